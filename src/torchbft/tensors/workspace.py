@@ -6,6 +6,7 @@ pool to which their memory returns by itself (``memory``)."""
 
 from __future__ import annotations
 
+import ctypes
 import threading
 from collections.abc import Sequence
 from math import prod
@@ -19,11 +20,14 @@ from torch import Tensor
 MOST_HELD_BYTES = 1 << 23
 """One buffer that a thread keeps: eight times the work block of a few rows. Larger requests, for
 many rows, are allocated each time; beside their work the faults are few."""
+_CACHE_LINE = 64
+"""Bytes. Where a buffer begins on one, no vector is written across two."""
 
 
 class _Held(threading.local):
     def __init__(self) -> None:
         self.buffers: dict[str, NDArray[np.uint8]] = {}
+        self.scratch = ctypes.create_string_buffer(0)
 
 
 _held = _Held()
@@ -36,8 +40,19 @@ def workspace(name: str, *shape: int, dtype: DTypeLike = np.float64) -> NDArray[
         return np.empty(shape, dtype)
     flat = _held.buffers.get(name)
     if flat is None or len(flat) < size:
-        flat = _held.buffers[name] = np.empty(size, np.uint8)
+        flat = np.empty(size + _CACHE_LINE, np.uint8)
+        flat = _held.buffers[name] = flat[-flat.ctypes.data % _CACHE_LINE :]
     return flat[:size].view(dtype).reshape(shape)
+
+
+def scratch(size: int) -> ctypes.Array[ctypes.c_char]:
+    """Return so many bytes or more for one call of a compiled function."""
+    found = _held.scratch
+    if len(found) < size:
+        found = ctypes.create_string_buffer(size)
+        if size <= MOST_HELD_BYTES:
+            _held.scratch = found
+    return found
 
 
 # Large tensors that outlive a function

@@ -9,8 +9,9 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -21,7 +22,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.tensors import kernels
 from torchbft.tensors.aggregation import geometry, spectrum
 from torchbft.tensors.aggregation.network import mean_of, order_statistics, pairs
-from torchbft.tensors.exact import Mixer, block_columns, weighted_sum
+from torchbft.tensors.exact import Mixer, matmul_in_order, weighted_sum
 from torchbft.tensors.kernels import Kernels, Rows
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -85,6 +86,15 @@ def rows_of(rows: np.ndarray | list[np.ndarray]) -> Rows:
     return found
 
 
+def by_both(compiled: Kernels, call: Callable[..., Any], *given: Any, **named: Any) -> list[Any]:
+    """What the reference returns, then what the compiled loops do."""
+    found = []
+    for serving in (None, compiled):
+        with kernels.using(serving):
+            found.append(call(*given, **named))
+    return found
+
+
 def same(left: np.ndarray, right: np.ndarray) -> bool:
     return left.dtype == right.dtype and left.tobytes() == right.tobytes()
 
@@ -122,10 +132,11 @@ def test_loops_for_other_processors_have_the_same_bits(tmp_path: Path) -> None:
 
 
 NETWORKS = ["median", "trimmed_mean", "meamed", "bulyan", "nnm+meamed"]
-SPANS = ["krum", "geometric_median", "centred_clipping", "arc+nnm+trimmed_mean"]
+SPANS = ["krum", "geometric_median", "centred_clipping", "arc+nnm+trimmed_mean", "caf"]
+BORDERS = ["cge", "arc+trimmed_mean", "norm_scaling+arc+cge", "norm_clipping+mean"]
 
 
-@pytest.mark.parametrize("name", NETWORKS + SPANS)
+@pytest.mark.parametrize("name", NETWORKS + SPANS + BORDERS)
 @pytest.mark.parametrize(("n", "f", "d"), [(7, 1, 13), (31, 7, 9_001), (9, 1, 70_001)])
 def test_deterministic_rules_have_the_bits_of_the_reference(
     compiled: Kernels, threads: int, name: str, n: int, f: int, d: int
@@ -186,14 +197,69 @@ def test_values_too_large_for_float32_are_left_to_the_reference(
     assert same(*grams)
 
 
-def test_a_library_that_cannot_take_such_values_says_where_it_stopped(compiled: Kernels) -> None:
-    x_ND = hostile(1, 3, 5000) * np.float32(2.0**-40)
-    width = block_columns(1000)
-    whole = compiled.gram_exact(rows_of(x_ND), 3, 5000, width, pairs(3, 1, 2))
-    assert len(whole) == -(-5000 // width)
-    x_ND[1, 3 * width] = 2.0**101
-    stopped = compiled.gram_exact(rows_of(x_ND), 3, 5000, width, pairs(3, 1, 2))
-    assert same(stopped, whole[:3])
+@pytest.mark.parametrize("border", [False, True])
+@pytest.mark.parametrize("bad", [2.0**101, np.inf, np.nan])
+def test_a_library_that_cannot_take_a_value_says_so(
+    compiled: Kernels, threads: int, bad: float, border: bool
+) -> None:
+    x_TD = hostile(1, 4, 50_000) * np.float32(2.0**-40)
+    given = (rows_of(x_TD), 3, 50_000, 1000, pairs(3, 1, 2), np.zeros((4, 4)))
+    assert compiled.add_gram_(*given, border=border)
+    x_TD[1, 43_000] = bad
+    assert not compiled.add_gram_(*given, border=border)
+
+
+@pytest.mark.parametrize("mode", ["fast", "deterministic"])
+@pytest.mark.parametrize("name", ["mean", "median", "meamed", "cge", "krum"])
+def test_a_value_that_is_no_number_is_found_on_the_way_and_never_written(
+    compiled: Kernels, threads: int, name: str, mode: str
+) -> None:
+    x_ND, out_D = torch.randn(35, 33_001), torch.zeros(33_001)
+    for row, column, bad in ((0, 0, np.nan), (17, 20_031, -np.inf), (34, 33_000, np.nan)):
+        x_ND[row, column] = bad
+        with kernels.using(compiled), pytest.raises(MisuseError, match=f"row {row}: .* {column}"):
+            robust.get(name)(x_ND, 0 if name == "mean" else 3, mode=mode, out=out_D)
+        assert torch.isfinite(out_D).all()
+        x_ND[row, column] = 0.0
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("references", [0, 1, 2])
+@pytest.mark.parametrize(("n", "d"), [(4, 5), (9, 40_001), (35, 1100)])
+def test_the_border_is_that_of_the_whole_matrix(
+    compiled: Kernels, threads: int, n: int, d: int, references: int, exact: bool
+) -> None:
+    x_TD = torch.randn(n + references, d, generator=torch.Generator().manual_seed(n)) + 0.5
+    whole_TT, found_TT = by_both(
+        compiled, geometry.centred_gram, x_TD[:n], [*x_TD[n:]], 1, exact=exact, border=True
+    )
+    wanted_TT = np.eye(len(whole_TT), dtype=bool)
+    wanted_TT[n:] = wanted_TT[:, n:] = True
+    assert np.abs(found_TT - whole_TT)[wanted_TT].max() <= (0.0 if exact else 1e-5 * d)
+    assert (found_TT[1, 3] == 0.0) == (references < kernels.BORDER_REFERENCES)
+
+
+def test_liars_who_move_the_quick_centre_do_not_blur_a_border(
+    compiled: Kernels, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    x_ND = torch.randn(9, 500, generator=torch.Generator().manual_seed(0))
+    x_ND[0], x_ND[4] = 1e7, 2e7
+    with kernels.using(compiled):
+        expected_D = robust.CGE()(x_ND.double(), 3).float()
+        assert torch.allclose(robust.CGE()(x_ND, 3, mode="fast"), expected_D, atol=1e-6)
+        monkeypatch.setattr(geometry, "neighbours_apart", lambda *_: True)  # negative control
+        assert not torch.allclose(robust.CGE()(x_ND, 3, mode="fast"), expected_D, atol=1e-6)
+
+
+def test_a_subclass_that_selects_otherwise_gets_all_products(compiled: Kernels) -> None:
+    class Other(robust.CGE):
+        def select(self, gram_PP: np.ndarray, **given: Any) -> np.ndarray:
+            assert gram_PP[1, 3] != 0.0
+            return robust.Krum().select(gram_PP, **given).astype(np.float32)
+
+    x_ND = torch.randn(9, 50)
+    with kernels.using(compiled):
+        assert torch.equal(Other()(x_ND, 2), robust.Krum()(x_ND, 2))
 
 
 @pytest.mark.parametrize("n", [2, 5, 10, 33])
@@ -230,15 +296,19 @@ def test_a_far_centre_is_told_as_the_reference_does(compiled: Kernels, n: int) -
     assert answers == {True, False}
 
 
-@pytest.mark.parametrize("n", [1, 2, 7, 20])
-def test_powers_have_the_bits_of_the_reference(compiled: Kernels, n: int) -> None:
-    rows_SND = np.random.default_rng(n).standard_normal((3, n, 9))
-    rows_SND[1], rows_SND[2] = 0.0, rows_SND[2] * 2.0**-400
-    results = []
-    for serving in (None, compiled):
-        with kernels.using(serving):
-            results.append(spectrum.squared(rows_SND @ rows_SND.transpose(0, 2, 1), 10))
-    assert same(*results)
+@pytest.mark.parametrize("n", [1, 2, 7, 20, 65])
+def test_eigenpairs_have_the_bits_of_the_reference(compiled: Kernels, n: int) -> None:
+    scales_S11 = np.array([1.0, 0.0, 2.0**-400, 2.0**-520, 2.0**480])[:, None, None]
+    rows_SND = np.random.default_rng(n).standard_normal((5, n, 9)) * scales_S11
+    found = by_both(compiled, spectrum.top_eigenpairs, rows_SND @ rows_SND.transpose(0, 2, 1))
+    assert all(map(same, *found))
+
+
+def test_products_of_any_shape_have_the_bits_of_the_reference(compiled: Kernels) -> None:
+    rng = np.random.default_rng(0)
+    for m, k, n in np.ndindex(7, 5, 20):
+        factors = rng.standard_normal((m, k)), rng.standard_normal((n, k)).T
+        assert same(*by_both(compiled, matmul_in_order, *factors))
 
 
 @pytest.mark.parametrize("u", [1, 4, 9])

@@ -6,7 +6,6 @@ Shapes: N rows, P rows and references.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 import numpy as np
 
@@ -76,4 +75,4 @@ class Bulyan(ClosestToMedian):
 
     def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
         """See Rule."""
-        return super().plan(gram_TT, replace(case, stages=(*case.stages, RepeatedKrum())))
+        return super().plan(gram_TT, case._replace(stages=(*case.stages, RepeatedKrum())))

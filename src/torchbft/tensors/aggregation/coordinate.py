@@ -52,6 +52,8 @@ from torchbft.tensors.kernels import Rows, serving
 _BLOCK_VALUES = 1 << 17
 """Values of a block of rows: 512 KiB of float32; with the network's workspace, half of a core's
 second-level cache."""
+_QUICK_VALUES = 3 << 19
+"""The same where nothing is mixed or widened: there a call costs more than a miss of that cache."""
 _LEAST_WIDTH, _MOST_WIDTH = 1 << 12, 1 << 16
 """Narrower blocks cost more in calls than they save in cache misses; wider ones gain nothing."""
 SHARE_COLUMNS = 1 << 13
@@ -60,6 +62,8 @@ SHARE_COLUMNS = 1 << 13
 
 class CoordinateRule(Rule):
     """A rule that treats each coordinate alike and knows nothing of the others."""
+
+    pairwise = False
 
     @abstractmethod
     def combine(self, block_NB: Block, f: int, *, exact: bool, out_B: Block | None = None) -> Block:
@@ -93,14 +97,18 @@ class CoordinateRule(Rule):
         mixture = mixture_of(gram_TT, case)
         return Plan(mixture.coefficients_MT, mixture.f, mixture.refused, mixture.norms_N)
 
+    def in_one_pass(self, work: Work) -> bool:
+        """See Rule."""
+        done = self._compiled(work, None, work.f, exact=work.exact, guarded=True)
+        return done and not _overflowed(work)
+
     def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
         """See Rule."""
         n, mixing_MN = work.rows_ND.shape[0], plan.mixing_MT
         if mixing_MN is not None:
             mixing_MN = mixing_MN[:, :n]
         counts_M = self._combine_all(work, mixing_MN, plan.f, exact=work.exact)
-        # a sum of float32 overflowed, or at least that of all results does
-        if not (work.exact or math.isfinite(work.out_D.sum())):
+        if _overflowed(work):
             counts_M = self._combine_all(work, mixing_MN, plan.f, exact=True)
         if mixing_MN is not None:
             counts_M = matmul_in_order(counts_M[None, :], mixing_MN)[0]
@@ -117,7 +125,8 @@ class CoordinateRule(Rule):
         if not work.info and self._compiled(work, mixing_MN, f, exact=exact):
             return counts_M
         mix = _mixer(mixing_MN, work.rows_ND, exact=work.exact)
-        width = _block_width(m, d) if work.exact else PLAIN_COLUMNS
+        quick = _block_width(m, d, _QUICK_VALUES) if mixing_MN is None else PLAIN_COLUMNS
+        width = _block_width(m, d) if work.exact else quick
         for span in spans(d, width):
             block_MB, into_B = mix(span), as_block(work.out_D[span])
             found_B = self.combine(block_MB, f, exact=exact, out_B=into_B)
@@ -128,7 +137,9 @@ class CoordinateRule(Rule):
                 counts_M += _kept_within(some_MS, self.behind(some_MS, f))
         return counts_M
 
-    def _compiled(self, work: Work, mixing_MN: Float64s | None, f: int, *, exact: bool) -> bool:
+    def _compiled(
+        self, work: Work, mixing_MN: Float64s | None, f: int, *, exact: bool, guarded: bool = False
+    ) -> bool:
         """Write the result by loops that mix and rank what lies in the cache, where they serve."""
         n, d = work.rows_ND.shape
         kernels, m = serving(work.rows_ND), n if mixing_MN is None else len(mixing_MN)
@@ -145,16 +156,23 @@ class CoordinateRule(Rule):
         for span, rows_ND in singles(work.rows_ND, width):
             chosen = rows_ND if picked is None else [rows_ND[row] for row in picked]
             rows, out_B = Rows.of_tensors(chosen), work.out_D[span].numpy()
-            if mixture is None:
-                kernels.ranks(rows, network, (first, last), out_B, nearest=nearest, exact=exact)
-            else:
+            if mixture is not None:
                 kernels.mixed_ranks(rows, mixture, network, (first, last), out_B, nearest=nearest)
+            elif not kernels.ranks(
+                rows, network, (first, last), out_B, nearest=nearest, exact=exact, guarded=guarded
+            ):
+                return False
         return True
 
 
-def _block_width(m: int, d: int) -> int:
+def _overflowed(work: Work) -> bool:
+    """Whether a sum of float32 overflowed, or at least that of all results does."""
+    return not (work.exact or math.isfinite(work.out_D.sum()))
+
+
+def _block_width(m: int, d: int, values: int = _BLOCK_VALUES) -> int:
     """Columns of a block of m rows, such that the blocks of d columns are alike."""
-    widest = min(max(_BLOCK_VALUES // m, _LEAST_WIDTH), _MOST_WIDTH)
+    widest = min(max(values // m, _LEAST_WIDTH), _MOST_WIDTH)
     return -(-d // max(1, -(-d // widest))) or 1
 
 

@@ -5,12 +5,15 @@ not change, but near-equal rows keep all their digits (an uncentred Gram matrix 
 with spread 3e-5 loses them in the expanded square), and unlike the mean no single row of 1e20 can
 move the centre.
 
+The *border* of a Gram matrix is its diagonal and the rows and columns of the references. It gives
+each contribution's distance to the centre, to zero and to a history, at a cost of O(nd).
+
 Shapes: N contributions, R references, T = N + R, D coordinates, B columns of one block.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -20,7 +23,6 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.aggregation.inputs import refuse_non_finite
 from torchbft.tensors.aggregation.network import as_block, median_of, pairs
 from torchbft.tensors.exact import (
-    COMPILED_COLUMNS,
     LARGEST_SINGLE,
     WORK_VALUES,
     Array,
@@ -35,7 +37,7 @@ from torchbft.tensors.exact import (
     working_dtype,
     workspace,
 )
-from torchbft.tensors.kernels import Kernels, Rows, active, serving
+from torchbft.tensors.kernels import BORDER_REFERENCES, Kernels, Rows, active, serving
 
 NORM_BOUND = 100.0
 """Rows farther from the median than this many times the (n−f)-th smallest distance are refused.
@@ -54,20 +56,34 @@ to that diameter."""
 
 
 def centred_gram(
-    rows_ND: RowSource, references: list[Tensor], f: int, *, exact: bool, precise: bool = False
+    rows_ND: RowSource,
+    references: list[Tensor],
+    f: int,
+    *,
+    exact: bool,
+    precise: bool = False,
+    border: bool = False,
 ) -> Float64s:
     """Return the Gram matrix (T, T) of rows, at most f of them a liar's, zero, then references.
 
     rows_ND: floats; a tensor that holds NaN or infinity is refused. references: float vectors of D
     entries. exact: quantised operands, same bits everywhere. Otherwise plain products: of float32
     about the middle of three rows, checked, and of float64 about the median where that centre turns
-    out to be far off or a square overflows. precise: about zero, in either way.
+    out to be far off or a square overflows. precise: about zero, in either way. border: only that
+    will be read, so other entries may be 0.
     """
-    quick = not (exact or precise)
-    if isinstance(rows_ND, Tensor) and not (quick and rows_ND.dtype != torch.float64):
+    kernels = None if precise else _serving(rows_ND, references)
+    border = border and len(references) < BORDER_REFERENCES
+    found_TT = None
+    if exact and kernels is not None:
+        found_TT = _compiled_exact(kernels, rows_ND, references, border=border)
+    elif not (exact or precise):
+        found_TT = _quick_gram(kernels, rows_ND, references, f, border=border)
+    # Either gives up at a value that is no number, so nobody has to look for one before.
+    if (found_TT is None or rows_ND.dtype == torch.float64) and isinstance(rows_ND, Tensor):
         refuse_non_finite(rows_ND)
-    if quick and (quick_TT := _quick_gram(rows_ND, references, f)) is not None:
-        return quick_TT
+    if found_TT is not None:
+        return found_TT
     if exact:
         zero_D = torch.zeros(1, dtype=torch.float32, device="cpu").expand(rows_ND.shape[1])
         gram_TT = _exact_gram(rows_ND, [zero_D, *references], about_zero=precise)
@@ -87,20 +103,10 @@ def _exact_gram(rows_ND: RowSource, references: list[Tensor], *, about_zero: boo
     total_TT = np.zeros((size, size))
     blocks, sources = Blocks(rows_ND), [Blocks(vector_D[None]) for vector_D in references]
     together = width * max(1, WORK_VALUES // (size * width))
-    kernels = None if about_zero else active()
-    for wide in spans(d, together * (max(1, COMPILED_COLUMNS // together) if kernels else 1)):
-        others, columns, done = [source[wide][0] for source in sources], len(range(d)[wide]), 0
-        if kernels is not None:
-            rows_TB = [*blocks.rows(wide), *others]
-            done = _add_compiled_(kernels, rows_TB, n, width, together, total_TT)
-        if done == columns:
-            continue
-        kernels, block_NB = None, blocks[wide]  # what follows is likely to be too large as well
-        for start in range(done, columns, together):
-            span = slice(start, start + together)
-            part_NB = block_NB[:, span]
-            centre_B = np.zeros_like(part_NB[0]) if about_zero else median_of(part_NB)
-            _add_blocks_(part_NB, [row_B[span] for row_B in others], centre_B, width, total_TT)
+    for span in spans(d, together):
+        block_NB = blocks[span]
+        centre_B = np.zeros_like(block_NB[0]) if about_zero else median_of(block_NB)
+        _add_blocks_(block_NB, [source[span][0] for source in sources], centre_B, width, total_TT)
     return total_TT
 
 
@@ -118,22 +124,27 @@ def _add_blocks_(
     add_gram_(points_TKB, largest_TK, total_TT)
 
 
-def _add_compiled_(
-    kernels: Kernels, rows_TB: list[Array], n: int, width: int, together: int, total_TT: Float64s
-) -> int:
-    """Do the same by compiled loops; return how many columns were added.
+def _serving(rows_ND: RowSource, references: list[Tensor]) -> Kernels | None:
+    return serving(rows_ND) if all(map(serving, references)) else None
 
-    Only columns that ``_add_blocks_`` would have taken in float32 are, of those taken ``together``.
-    """
-    rows, columns = Rows.of(rows_TB), len(rows_TB[0])
-    if rows is None:
-        return 0
-    products_KTT = kernels.gram_exact(rows, n, columns, width, pairs(n, (n - 1) // 2, n // 2 + 1))
-    done = min(columns, len(products_KTT) * width)
-    done = done if done == columns else done - done % together
-    for block_TT in products_KTT[: -(-done // width)]:
-        total_TT += block_TT
-    return done
+
+def _points(block_NB: Tensor | Sequence[Tensor], references: list[Tensor], span: slice) -> Rows:
+    others = [vector_D[span].float().contiguous() for vector_D in references]
+    return Rows.of_tensors(block_NB, others, zeros=1)
+
+
+def _compiled_exact(
+    kernels: Kernels, rows_ND: RowSource, references: list[Tensor], *, border: bool
+) -> Float64s | None:
+    """Return the bits of ``_exact_gram``, or None where a value is too large for float32."""
+    n, d = rows_ND.shape
+    size, width = n + 1 + len(references), block_columns(d)
+    total_TT, network = np.zeros((size, size)), pairs(n, (n - 1) // 2, n // 2 + 1)
+    for span, block_NB in singles(rows_ND, width):
+        rows, columns = _points(block_NB, references, span), span.stop - span.start
+        if not kernels.add_gram_(rows, n, columns, width, network, total_TT, border=border):
+            return None
+    return total_TT
 
 
 def _centred(rows_TB: list[Array], centre_B: Array, width: int, dtype: type) -> Array:
@@ -148,33 +159,34 @@ def _centred(rows_TB: list[Array], centre_B: Array, width: int, dtype: type) -> 
     return points_TKB
 
 
-def _quick_gram(rows_ND: RowSource, references: list[Tensor], f: int) -> Float64s | None:
-    """The same in float32 on a CPU, or None where that is not precise enough.
-
-    A value that is no number makes the squared length of its row none: nobody has to look for them
-    before.
-    """
-    quick_TT, n = _compiled_gram(rows_ND, references), rows_ND.shape[0]
-    plain = rows_ND.device.type == "cpu" and torch.get_float32_matmul_precision() == "highest"
-    if quick_TT is None and plain:
+def _quick_gram(
+    kernels: Kernels | None, rows_ND: RowSource, references: list[Tensor], f: int, *, border: bool
+) -> Float64s | None:
+    """The same in float32 on a CPU, or None where that is not precise enough."""
+    n, d = rows_ND.shape
+    if kernels is not None and d:
+        if border and 2 * f + 1 < n:
+            quick_TT = _compiled_quick(kernels, rows_ND, references, border=True)
+            if neighbours_apart(quick_TT, n, f):
+                return quick_TT
+        quick_TT = _compiled_quick(kernels, rows_ND, references, border=False)
+    elif rows_ND.device.type == "cpu" and torch.get_float32_matmul_precision() == "highest":
         quick_TT = _product(rows_ND, references, middle_of_three, working_dtype(rows_ND.dtype))
-    if quick_TT is not None and near_centre(quick_TT, n, max(1, n - f)):
-        return quick_TT
-    if isinstance(rows_ND, Tensor):
-        refuse_non_finite(rows_ND)
-    return None
-
-
-def _compiled_gram(rows_ND: RowSource, references: list[Tensor]) -> Float64s | None:
-    """Return the same product as ``_product`` about the middle of three rows, by compiled loops."""
-    kernels, points = serving(rows_ND), rows_ND.shape[0] + 1 + len(references)
-    if kernels is None or any(vector_D.dtype != torch.float32 for vector_D in references):
+    else:
         return None
-    total_TT = np.zeros((points, points))
+    return quick_TT if near_centre(quick_TT, n, max(1, n - f)) else None
+
+
+def _compiled_quick(
+    kernels: Kernels, rows_ND: RowSource, references: list[Tensor], *, border: bool
+) -> Float64s:
+    """Return the same product as ``_product`` about the middle of three rows, by compiled loops."""
+    total_TT = None
     for span, block_NB in singles(rows_ND):
-        others = [vector_D[span].contiguous() for vector_D in references]
-        rows = Rows.of_tensors(block_NB, others, zeros=1)
-        total_TT += kernels.gram_fast(rows, len(block_NB), span.stop - span.start)
+        rows, columns = _points(block_NB, references, span), span.stop - span.start
+        part_TT = kernels.gram_fast(rows, rows_ND.shape[0], columns, border=border)
+        total_TT = part_TT if total_TT is None else total_TT + part_TT
+    assert total_TT is not None
     return total_TT
 
 
@@ -229,6 +241,19 @@ def near_centre(gram_TT: Float64s, n: int, honest: int) -> bool:
     return reach > LEAST_SQUARE and int(close) < n + max(2, honest * (honest - 1))
 
 
+def neighbours_apart(gram_TT: Float64s, n: int, f: int) -> bool:
+    """Whether the products of each row with the next one are enough to show a centre near.
+
+    f rows are part of 2f such pairs at most. If more pairs lie about as far apart as the rows from
+    the centre, any n − f rows hold one of them.
+    """
+    squares_T, crossed_T = gram_TT.diagonal().tolist(), gram_TT.diagonal(1).tolist()
+    reach, apart = sorted(squares_T[:n])[n - f - 1], 0
+    for row in range(n - 1):
+        apart += (squares_T[row] + squares_T[row + 1] - 2 * crossed_T[row]) * FAR_CENTRE >= reach
+    return bool(sum(squares_T) < LARGEST_SINGLE and reach > LEAST_SQUARE and apart > 2 * f)
+
+
 def squared_distances(gram_TT: Float64s) -> Float64s:
     """Return the squared distances between the points of a Gram matrix, >= 0.
 
@@ -255,6 +280,6 @@ def kth_smallest(values_N: Float64s, k: int) -> float:
 
 def beyond_norm_bound(gram_NN: Float64s, n: int, f: int) -> tuple[int, ...]:
     """Return the rows (at most f) that lie too far from the coordinate-wise median."""
-    squares_N = gram_NN.diagonal()[:n]
-    bound = NORM_BOUND * NORM_BOUND * kth_smallest(squares_N, n - f)
-    return tuple(row for row, square in enumerate(squares_N.tolist()) if square > bound)
+    squares_N = gram_NN.diagonal().tolist()[:n]
+    bound = NORM_BOUND * NORM_BOUND * sorted(squares_N)[n - f - 1]
+    return tuple([row for row in range(n) if squares_N[row] > bound])

@@ -83,10 +83,13 @@ def as_rows(updates: Tensor) -> Tensor:
             where="aggregation",
             hint="convert them to float32 first",
         )
-    if updates.dim() == 0 or updates.shape[0] == 0:
+    shape = updates.shape
+    if not shape or shape[0] == 0:
         raise MisuseError("updates need a first axis of contributions", where="aggregation")
-    rows_ND = updates.detach().flatten(1) if updates.dim() > 1 else updates.detach()[:, None]
-    return rows_ND if rows_ND.stride(1) else rows_ND.contiguous()  # kernels read along the row
+    rows_ND = updates.detach() if updates.requires_grad else updates
+    if len(shape) != 2:
+        rows_ND = rows_ND.reshape(shape[0], shape[1:].numel())
+    return rows_ND if rows_ND.stride()[1] else rows_ND.contiguous()  # kernels read along the row
 
 
 def refuse_non_finite(rows_NB: Tensor, first: int = 0) -> None:

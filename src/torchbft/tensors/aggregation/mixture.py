@@ -12,8 +12,7 @@ B columns of one block.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 
@@ -22,8 +21,7 @@ from torchbft.tensors.aggregation.rule import Case, PreAggregation
 from torchbft.tensors.exact import Float64s, matmul_in_order, sqrt
 
 
-@dataclass(frozen=True)
-class Mixture:
+class Mixture(NamedTuple):
     """M mixed rows, f of them a liar's: x'_m = Σ_t coefficients_MT[m, t] · x_t.
 
     coefficients_MT: None as long as they are the rows themselves. gram_before: inner products of
@@ -51,7 +49,7 @@ class Mixture:
         """Where each reference stands in ``gram_PP``."""
         return {name: self.m + place for place, name in enumerate(self.names)}
 
-    @cached_property
+    @property
     def gram_PP(self) -> Float64s:
         """Inner products of the mixed rows, then of the references, about a common centre."""
         if self.step_PP is None:
@@ -66,11 +64,11 @@ class Mixture:
 
     def mixed_by(self, stage: PreAggregation) -> Mixture:
         """Return the mixture after one more stage."""
-        mixing_MP = stage.select(self.gram_PP, n=self.m, f=self.f, refs=self.refs)
-        return replace(
-            self,
+        gram_PP = self.gram_PP
+        mixing_MP = stage.select(gram_PP, n=self.m, f=self.f, refs=self.refs)
+        return self._replace(
             coefficients_MT=self.compose(mixing_MP),
-            gram_before=self.gram_PP,
+            gram_before=gram_PP,
             step_PP=self._with_references(mixing_MP),
         )
 

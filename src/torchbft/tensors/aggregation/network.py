@@ -138,13 +138,12 @@ def _program(
         )
     for low, high, wants_low, wants_high in network:
         below, above = slots[low], slots[high]
-        if wants_low:
-            slots[low] = free.pop()
-            steps.append(_Step(False, below, above, slots[low]))
-        if wants_high:
-            slots[high] = free.pop()
-            steps.append(_Step(True, below, above, slots[high]))
-        free += [slot for slot in (below, above) if slot >= n]
+        wanted = [(False, low)] * wants_low + [(True, high)] * wants_high
+        for larger, place in wanted:
+            if place == wanted[-1][1]:  # the last to read both may write over one
+                free += [slot for slot in (below, above) if slot >= n]
+            slots[place] = free.pop()
+            steps.append(_Step(larger, below, above, slots[place]))
     used = max((step.out + 1 for step in steps), default=n)
     return tuple(steps), used, tuple(slots[place] for place in places)
 

@@ -44,6 +44,8 @@ class NNM(PreAggregation):
 class _Clipping(PreAggregation):
     """Rows longer than a bound are shortened to it."""
 
+    pairwise = False
+
     def bound(self, norms_N: Float64s, n: int, f: int) -> float:
         """Return the length to which longer rows are clipped."""
         raise NotImplementedError
@@ -130,6 +132,7 @@ class NormScaling(PreAggregation):
 
     name = "norm_scaling"
     levels_lengths = True
+    pairwise = False
 
     def __init__(self, most: float = 32.0) -> None:
         if not 1.0 <= most < math.inf:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal, overload
+from typing import ClassVar, Literal, NamedTuple, overload
 
 import torch
 from torch import Tensor
@@ -27,6 +27,7 @@ Updates = Tensor | Sequence[Tensor] | RowSource
 """Contributions (N, ...): one tensor, a list of N tensors, or rows that are read by blocks."""
 
 MODES = ("deterministic", "fast")
+_CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True)
@@ -49,8 +50,7 @@ ZERO = "zero"
 """The reference vector 0."""
 
 
-@dataclass(frozen=True)
-class Case:
+class Case(NamedTuple):
     """What a Gram matrix is of: n rows, f of them a liar's, then the references ``names``.
 
     info: norms are wanted.
@@ -77,8 +77,7 @@ class Plan:
     norms_N: list[float] = field(default_factory=list)
 
 
-@dataclass(frozen=True)
-class Work:
+class Work(NamedTuple):
     """One call: checked rows, and how to aggregate them. info: norms and shares are wanted.
 
     out_D: where the result goes, in the working dtype and on the device of the rows. precise: as
@@ -99,13 +98,15 @@ class Work:
         if isinstance(self.rows_ND, Tensor):
             refuse_non_finite(self.rows_ND)
 
-    def gram(self) -> Float64s:
+    def gram(self, *, border: bool = False) -> Float64s:
         """Inner products of the rows, the zero vector and the history, by one pass.
 
-        Raises MisuseError as ``check`` does.
+        border: as ``centred_gram`` takes it. Raises MisuseError as ``check`` does.
         """
         references, precise = list(self.state.values()), self.precise
-        return centred_gram(self.rows_ND, references, self.f, exact=self.exact, precise=precise)
+        return centred_gram(
+            self.rows_ND, references, self.f, exact=self.exact, precise=precise, border=border
+        )
 
 
 class Stage(ABC):
@@ -114,6 +115,14 @@ class Stage(ABC):
     name: str
     requirement: ClassVar[str] = "2f < n"
     """The need, in words."""
+    pairwise: ClassVar[bool] = True
+    """False if it neither reads the inner product of two contributions nor mixes them for a later
+    step. A subclass with a ``select`` or ``plan`` of its own has to say so again."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if "pairwise" not in vars(cls) and vars(cls).keys() & {"select", "plan"}:
+            cls.pairwise = True
 
     def fits(self, n: int, f: int) -> bool:
         """Whether n contributions, at most f of them a liar's, are enough."""
@@ -248,8 +257,8 @@ class Rule(Stage):
         as a ``Rows`` object and are read by blocks.
         Raises PreconditionError (n and f), MisuseError (dtype, shape, non-finite values, mode).
         """
-        outcome = self._run(updates_ND, f, state, mode, out, want_info=return_info)
-        return (outcome[0], outcome[2]) if return_info else outcome[0]
+        result, _, info = self._run(updates_ND, f, state, mode, out, want_info=return_info)
+        return (result, info) if return_info else result
 
     def aggregate(
         self,
@@ -261,9 +270,13 @@ class Rule(Stage):
     ) -> tuple[Tensor, RuleState, AggregationInfo]:
         """Aggregate as ``__call__`` does; return result, next history and what was done. No state
         stands for that before the first round."""
-        return self._run(updates_ND, f, state, mode, out, want_info=True)
+        result, work, info = self._run(updates_ND, f, state, mode, out, want_info=True)
+        after = {  # a copy, since the caller may write to the result
+            name: vector_D.to(result.device, copy=True)
+            for name, vector_D in self.last.advance(work.state, work.out_D).items()
+        }
+        return result, after, info
 
-    @torch.no_grad()
     def _run(
         self,
         updates: Updates,
@@ -273,17 +286,11 @@ class Rule(Stage):
         out: Tensor | None,
         *,
         want_info: bool,
-    ) -> tuple[Tensor, RuleState, AggregationInfo]:
+    ) -> tuple[Tensor, Work, AggregationInfo]:
         work, result = self._work(updates, f, state, mode, out=out, want_info=want_info)
-        if not self.last.reads_gram(self.stages):
-            work.check()
         self.check(n=work.rows_ND.shape[0], f=f)
         info = self.last.run(work)
-        after = {  # a copy, since the caller may write to the result
-            name: vector_D.to(result.device, copy=True)
-            for name, vector_D in self.last.advance(work.state, work.out_D).items()
-        }
-        return _delivered(work.out_D, result), after, info
+        return _delivered(work.out_D, result), work, info
 
     def _work(
         self,
@@ -303,19 +310,22 @@ class Rule(Stage):
         rows_ND: RowSource = as_rows(updates) if isinstance(updates, Tensor) else updates
         state, exact = self._checked(state, rows_ND), mode == "deterministic"
         result = _checked_out(out, updates, self.name)
-        if exact and isinstance(rows_ND, Tensor):  # on the CPU, whatever holds the rows
-            rows_ND = rows_ND.cpu()
-        device = torch.device("cpu") if exact else rows_ND.device
+        device = rows_ND.device
+        if exact and device != _CPU:  # on the CPU, whatever holds the rows
+            rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
         state = {name: vector_D.detach().to(device) for name, vector_D in state.items()}
         dtype, d = working_dtype(rows_ND.dtype), rows_ND.shape[1]
-        fits = result.dtype == dtype and result.device == device and result.is_contiguous()
-        out_D = result.view(d) if fits else torch.empty(d, dtype=dtype, device=device)
+        if result.dtype == dtype and result.device == device and result.is_contiguous():
+            out_D = result if result.ndim == 1 else result.view(d)
+        else:
+            out_D = torch.empty(d, dtype=dtype, device=device)
         precise = self.last.precise
         return Work(rows_ND, f, self.stages, state, exact, want_info, out_D, precise), result
 
     def _checked(self, state: RuleState | None, rows_ND: RowSource) -> RuleState:
-        first = self.init(rows_ND.shape[1], rows_ND.device)
+        d = rows_ND.shape[1]
         if state is None:
+            first = self.init(d, rows_ND.device)
             if self.last.inputs and first:
                 raise MisuseError(
                     f"{self.name} needs {', '.join(self.last.inputs)}",
@@ -324,11 +334,11 @@ class Rule(Stage):
                 )
             return first
         shapes = {name: vector_D.shape for name, vector_D in state.items()}
-        if shapes != {name: vector_D.shape for name, vector_D in first.items()}:
+        if shapes != dict.fromkeys(self.init(1), (d,)):
             raise MisuseError(
                 f"the history holds {shapes}",
                 where=self.name,
-                hint=f"start from init({rows_ND.shape[1]}) and pass on what aggregate returns",
+                hint=f"start from init({d}) and pass on what aggregate returns",
             )
         if not all(all_finite(vector_D) for vector_D in state.values()):
             raise MisuseError("the history holds a non-finite value", where=self.name)
@@ -346,9 +356,20 @@ class Rule(Stage):
     def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
         """Write the result to ``work.out_D``; say what was done if ``work.info``."""
 
+    def in_one_pass(self, work: Work) -> bool:
+        """Write the result while the values are checked, if the rule can; say whether it did."""
+        return False
+
     def run(self, work: Work) -> AggregationInfo:
-        """Plan and carry out."""
-        gram_TT = work.gram() if self.reads_gram(work.stages) else None
+        """Check the values, plan and carry out."""
+        gram_TT = None
+        if self.reads_gram(work.stages):
+            pairwise = self.pairwise or any(stage.pairwise for stage in work.stages)
+            gram_TT = work.gram(border=not pairwise)
+        elif not work.info and self.in_one_pass(work):
+            return AggregationInfo([], (), [])
+        else:
+            work.check()
         case = Case(work.rows_ND.shape[0], work.f, work.stages, (ZERO, *work.state), work.info)
         return self.carry_out(work, self.plan(gram_TT, case))
 

@@ -179,6 +179,7 @@ class CGE(SpanRule):
     """
 
     name = "cge"
+    pairwise = False
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Return equal weights for the shortest rows."""
@@ -216,6 +217,7 @@ class NNA(SpanRule):
     """
 
     name = "nna"
+    pairwise = False
     inputs = ("own",)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:

@@ -28,10 +28,12 @@ from torchbft.tensors.aggregation.rule import (
 from torchbft.tensors.exact import (
     Float64s,
     row_norms,
+    singles,
     sqrt,
     sum_in_order,
     weighted_sum,
 )
+from torchbft.tensors.kernels import Rows, serving
 
 WEISZFELD_STEPS = 100
 """Weiszfeld converges linearly; published uses stop after 3 to 10 steps."""
@@ -72,10 +74,20 @@ def combine_rows(work: Work, weights_T: Float64s, plan: Plan) -> AggregationInfo
     weighted_sum(weights_T[:n], rows_ND, out_D, exact=work.exact)
     for weight, vector_D in zip(weights_T[n + 1 :].tolist(), work.state.values(), strict=True):
         if weight != 0.0:
-            out_D.copy_(out_D.double() + vector_D.double() * weight)
+            _add_(out_D, weight, vector_D)
     if not work.info:
         return AggregationInfo([], plan.refused, [])
     return AggregationInfo(shares(weights_T[:n]), plan.refused, plan.norms_N or row_norms(rows_ND))
+
+
+def _add_(out_D: Tensor, weight: float, vector_D: Tensor) -> None:
+    """Add a multiple of a vector, rounded in float64; by compiled loops without copies of both."""
+    kernels = serving(vector_D) and serving(out_D)
+    if kernels is None:
+        out_D.copy_(out_D.double() + 0.0 + vector_D.double() * weight)
+        return
+    rows = Rows.of_tensors([out_D, vector_D.float().contiguous()])
+    kernels.weighted(rows, np.array([1.0, weight]), out_D, slice(0, len(out_D)), exact=True)
 
 
 class Mean(SpanRule):
@@ -83,6 +95,7 @@ class Mean(SpanRule):
 
     name = "mean"
     requirement = "f = 0"
+    pairwise = False
 
     def fits(self, n: int, f: int) -> bool:
         """f = 0."""
@@ -106,6 +119,17 @@ class Mean(SpanRule):
         """Without stages no distance is needed and no row is refused."""
         return bool(stages)
 
+    def in_one_pass(self, work: Work) -> bool:
+        """Where every row has a weight, a value that is no number shows in the sum."""
+        kernels, weights_N = serving(work.rows_ND), self.weights(work.rows_ND.shape[0])
+        if kernels is None or 0.0 in weights_N.tolist():
+            return False
+        for span, block_NB in singles(work.rows_ND):
+            rows, exact = Rows.of_tensors(block_NB), work.exact
+            if not kernels.weighted(rows, weights_N, work.out_D, span, exact=exact, guarded=True):
+                return False
+        return True
+
     def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
         """See Rule."""
         if gram_TT is not None:
@@ -114,9 +138,10 @@ class Mean(SpanRule):
 
 
 def equal_weights(chosen: range | list[int], size: int) -> Float64s:
-    weights = np.zeros(size)
-    weights[list(chosen)] = 1.0 / len(chosen)
-    return weights
+    weights, share = [0.0] * size, 1.0 / len(chosen)
+    for row in chosen:
+        weights[row] = share
+    return np.array(weights)
 
 
 class WeightedMean(Mean):

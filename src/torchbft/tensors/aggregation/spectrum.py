@@ -20,8 +20,6 @@ from torchbft.tensors.kernels import active
 SQUARINGS = 10
 """The matrix to the power 2^10: a second eigenvalue 1 % below the first is left with weight
 3e-5, and one that is nearer spreads as far within 1 %."""
-COMPILED_ROWS = 20
-"""Larger matrices are squared faster by a BLAS; the bits are the same."""
 REFINEMENTS = 2
 """Steps with the matrix itself afterwards, which take away what squaring rounded."""
 
@@ -108,6 +106,8 @@ def top_eigenpairs(matrices_SNN: Float64s) -> tuple[Float64s, Float64s]:
     depend on the machine, and unlike power iteration no start vector can be made orthogonal to the
     answer.
     """
+    if (kernels := active()) is not None:
+        return kernels.top_eigenpairs(matrices_SNN, SQUARINGS, REFINEMENTS)
     units_S11 = units(matrices_SNN, 0)
     scaled_SNN = matrices_SNN / units_S11
     power_SNN = squared(scaled_SNN, SQUARINGS)
@@ -122,9 +122,6 @@ def top_eigenpairs(matrices_SNN: Float64s) -> tuple[Float64s, Float64s]:
 
 def squared(matrices_SNN: Float64s, times: int) -> Float64s:
     """Return matrices squared so many times, quantised before each."""
-    kernels = active()
-    if kernels is not None and matrices_SNN.shape[-1] <= COMPILED_ROWS:
-        return kernels.squared(matrices_SNN, times)
     for _ in range(times):
         whole_SNN = np.rint(matrices_SNN / units(matrices_SNN, QUANTISED_BITS))
         matrices_SNN = whole_SNN @ whole_SNN

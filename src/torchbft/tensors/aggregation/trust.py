@@ -109,10 +109,12 @@ class Zeno(Rule):
         assert plan.mixing_MT is not None
         return combine_rows(work, plan.mixing_MT[0], plan)
 
+    @torch.no_grad()
     def run(self, work: Work) -> AggregationInfo:
         """See Rule."""
         if work.stages:
             raise MisuseError("zeno judges single updates and takes no stage", where=self.name)
+        work.check()
         n, norms_N = work.rows_ND.shape[0], np.array(row_norms(work.rows_ND))
         rows = (work.rows_ND[row : row + 1, :][0] for row in range(n))
         scores_N = np.array([float(self.score(row_D)) for row_D in rows])

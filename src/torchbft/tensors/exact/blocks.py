@@ -68,7 +68,7 @@ def singles(
     unit step. Rows that are so come at once; other blocks are multiples of ``width``."""
     d = rows_ND.shape[1]
     if rows_ND.dtype == torch.float32:
-        if isinstance(rows_ND, Tensor) and rows_ND.stride(1) == 1:
+        if isinstance(rows_ND, Tensor) and rows_ND.stride()[1] == 1:
             yield slice(0, d), rows_ND
             return
         if isinstance(rows_ND, Apart) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
@@ -95,16 +95,9 @@ class Blocks:
         if plain and rows_ND.device.type == "cpu":
             self._array_ND = rows_ND[:, :].numpy()
         self._working = working
-        self._apart: list[Array] = []
-        if isinstance(rows_ND, Apart) and rows_ND.dtype == working and rows_ND.device.type == "cpu":
-            self._apart = [row_D.numpy() for row_D in rows_ND.rows]
 
     def __getitem__(self, span: slice) -> Array:
         if self._array_ND is not None:
             return self._array_ND[:, span]
         block: Array = self._rows_ND[:, span].to("cpu", self._working).numpy()
         return block
-
-    def rows(self, span: slice) -> list[Array]:
-        """Return the rows (B,) of a block, where they lie if they can be used there."""
-        return [row_D[span] for row_D in self._apart] or [*self[span]]

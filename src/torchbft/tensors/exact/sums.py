@@ -21,6 +21,7 @@ from torch import Tensor
 
 from torchbft.tensors.exact.blocks import RowSource
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS, Array, Float64s, magnitude, quantise_
+from torchbft.tensors.kernels import active
 from torchbft.tensors.workspace import workspace
 
 WORK_VALUES = 1 << 17
@@ -69,6 +70,8 @@ def sqrt(x: Tensor | Array) -> Tensor | Array:
 
 def matmul_in_order(left_MK: Float64s, right_KN: Float64s) -> Float64s:
     """Matrix product of small matrices: rounded products, added in the order of K."""
+    if (kernels := active()) is not None and left_MK.shape[1] == len(right_KN):
+        return kernels.product(left_MK, right_KN)
     out_MN = np.zeros((len(left_MK), right_KN.shape[1]))
     if right_KN.size:
         for span in spans(len(left_MK), max(1, _PRODUCT_VALUES // right_KN.size)):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -28,9 +29,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.workspace import workspace
+from torchbft.tensors.workspace import scratch
 
-VERSION = 6
+VERSION = 7
 """Of the interface of ``kernels.c``: a library of another version, left by an older checkout, is
 not used."""
 LEVELS = ("baseline", "avx2", "avx512")
@@ -47,12 +48,16 @@ Pairs = NDArray[np.int32]
 
 SORTED_ROWS = 32
 """SORTED_ROWS of kernels.c: so many rows it sorts without being told how."""
+BORDER_REFERENCES = 2
+"""References, the zero vector among them, that the border of a Gram matrix may have."""
 _COLUMNS = 64
 """COLUMNS of kernels.c."""
 _ALIGNMENT = 64
 """Bytes that a function may skip to reach a cache line."""
 _LEAST_SHARE = 1 << 14
 """Columns from which a second thread pays for being woken (some 20 µs)."""
+_HELD_PRODUCTS = 1 << 18
+"""Entries of the blocks' Gram matrices that threads make before they are added in order: 2 MiB."""
 _CPU = torch.device("cpu")
 _BYTES = 4
 """Of a float32."""
@@ -79,7 +84,7 @@ def _in_threads(count: int, least: int, call: Callable[[int, int], Any]) -> list
 class Rows:
     """Addresses of float32 rows that lie in memory; 0 stands for the zero vector."""
 
-    def __init__(self, addresses: list[int], keep: object) -> None:
+    def __init__(self, addresses: Sequence[int], keep: object) -> None:
         self._addresses, self._keep = addresses, keep
 
     def __len__(self) -> int:
@@ -97,17 +102,20 @@ class Rows:
     ) -> Rows:
         """Return float32 rows of unit step on the CPU, then so many zero vectors, then others."""
         if isinstance(rows_ND, Tensor):
-            first, step = rows_ND.data_ptr(), _BYTES * rows_ND.stride(0)
-            places = [first + step * row for row in range(len(rows_ND))]
+            first, step, n = rows_ND.data_ptr(), _BYTES * rows_ND.stride()[0], rows_ND.shape[0]
+            places = [*range(first, first + n * step, step)] if step else [first] * n
         else:
             places = [row_D.data_ptr() for row_D in rows_ND]
         places += [0] * zeros
-        return Rows(places + [row_D.data_ptr() for row_D in others], (rows_ND, others))
+        places += map(Tensor.data_ptr, others)
+        return Rows(places, (rows_ND, others))
 
-    def at(self, column: int) -> ctypes.Array[ctypes.c_void_p]:
-        """Return the addresses of a column."""
-        moved = [place and place + _BYTES * column for place in self._addresses]
-        return (_P * len(moved))(*moved)
+    def at(self, column: int) -> bytes:
+        """Return the addresses of a column, as an array of C."""
+        places = self._addresses
+        if column:
+            places = [place and place + _BYTES * column for place in places]
+        return struct.pack(f"{len(places)}P", *places)
 
 
 def _addresses(rows: Sequence[NDArray[Any]] | NDArray[Any]) -> list[int] | None:
@@ -139,25 +147,22 @@ class Kernels:
 
     def __init__(self, library: ctypes.CDLL, level: int) -> None:
         self.level = level
-        self._ranks, self._weighted = library.tb_ranks, library.tb_weighted
-        self._fast, self._exact = library.tb_gram_fast, library.tb_gram_exact
-        self._scratch, self._near = library.tb_gram_scratch, library.tb_near_centre
-        self._ranks.argtypes = (_I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _P, _P)
-        self._weighted.argtypes = (_I, _P, _P, _I, _L, _I, _P)
-        self._fast.argtypes = (_I, _P, _I, _I, _L, _P, _P)
-        self._exact.argtypes = (_I, _P, _I, _I, _L, _L, _P, _I, _P, _P)
-        self._scratch.argtypes = (_I, _I)
-        self._squared, self._squared.argtypes = library.tb_squared, (_I, _P, _I, _I, _P)
-        self._near.argtypes = (_P, _I, _I, _I, _D, _D)
-        self._mixed, self._mixed_scratch = library.tb_mixed_ranks, library.tb_mixed_scratch
-        self._mixed.argtypes = (
-            *(_I, _P, _I, _L, _P, _P, _I, _L, _I),
-            *(_P, _I, _I, _I, _I, _P, _P),
+
+        def bound(name: str, returns: Any, *takes: Any) -> Any:
+            return ctypes.CFUNCTYPE(returns, *takes)((f"tb_{name}", library))
+
+        self._ranks = bound("ranks", _I, _I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _I, _P, _P)
+        self._weighted = bound("weighted", _I, _I, _P, _P, _I, _L, _I, _I, _P)
+        self._mixed = bound(
+            "mixed_ranks", None, _I, _P, _I, _L, _P, _P, _I, _L, _I, _P, _I, _I, _I, _I, _P, _P
         )
-        self._mixed_scratch.argtypes, self._mixed_scratch.restype = (_I, _I, _L), _L
-        self._scratch.restype = self._exact.restype = _L
-        self._ranks.restype = self._weighted.restype = self._fast.restype = None
-        self._squared.restype = self._mixed.restype = None
+        self._mixed_scratch = bound("mixed_scratch", _L, _I, _I, _L)
+        self._fast = bound("gram_fast", None, _I, _P, _I, _I, _L, _I, _P, _P)
+        self._exact = bound("gram_exact", _I, _I, _P, _I, _I, _L, _L, _P, _I, _I, _I, _P, _P)
+        self._gram_scratch = cache(bound("gram_scratch", _L, _I))
+        self._near = bound("near_centre", _I, _P, _I, _I, _I, _D, _D)
+        self._product = bound("product", None, _I, _P, _P, _I, _I, _I, _P)
+        self._eigenpairs = bound("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
 
     def ranks(
         self,
@@ -168,30 +173,46 @@ class Kernels:
         *,
         nearest: int = 0,
         exact: bool,
-    ) -> None:
-        """Write the mean of the kept ranks of each column, or of the ``nearest`` to the median."""
+        guarded: bool = False,
+    ) -> bool:
+        """Write the mean of the kept ranks of each column, or of the ``nearest`` to the median.
 
-        def some(start: int, stop: int) -> None:
-            scratch = workspace("kernel", _COLUMNS * 4 * (len(rows) + 2) + 64, dtype=np.uint8)
-            sizes = (len(pairs), *kept, nearest, exact)
-            self._ranks(
+        guarded: stop, and return False, where a value may be NaN or infinite.
+        """
+
+        def some(start: int, stop: int) -> Any:
+            room = scratch(_COLUMNS * _BYTES * (len(rows) + 2) + _ALIGNMENT)
+            sizes = (len(pairs), *kept, nearest, exact, guarded)
+            return self._ranks(
                 *(self.level, rows.at(start), len(rows), stop - start, pairs.tobytes()),
-                *(*sizes, _of(scratch), _of(out_D) + _BYTES * start),
+                *(*sizes, room, _of(out_D) + _BYTES * start),
             )
 
-        _in_threads(len(out_D), _LEAST_SHARE, some)
+        return all(_in_threads(len(out_D), _LEAST_SHARE, some))
 
     def weighted(
-        self, rows: Rows, weights_N: Float64s, out_D: Tensor, span: slice, *, exact: bool
-    ) -> None:
-        """Write Σ w_n·x_n to a span: in float64, rounded once, rows in order, or in float32."""
-        weights, first = weights_N.tobytes(), out_D.data_ptr() + _BYTES * span.start
+        self,
+        rows: Rows,
+        weights_N: Float64s,
+        out_D: Tensor,
+        span: slice,
+        *,
+        exact: bool,
+        guarded: bool = False,
+    ) -> bool:
+        """Write Σ w_n·x_n to a span: in float64, rounded once, rows in order, or in float32.
 
-        def some(start: int, stop: int) -> None:
-            sizes, to = (len(rows), stop - start, exact), first + _BYTES * start
-            self._weighted(self.level, rows.at(start), weights, *sizes, to)
+        guarded: as in ``ranks``, of the rows that have a weight.
+        """
+        weights, first = _doubles(weights_N), out_D.data_ptr() + _BYTES * span.start
 
-        _in_threads(span.stop - span.start, _LEAST_SHARE, some)
+        def some(start: int, stop: int) -> Any:
+            at, to = rows.at(start), first + _BYTES * start
+            return self._weighted(
+                self.level, at, weights, len(rows), stop - start, exact, guarded, to
+            )
+
+        return all(_in_threads(span.stop - span.start, _LEAST_SHARE, some))
 
     def mixed_ranks(
         self,
@@ -205,28 +226,31 @@ class Kernels:
     ) -> None:
         """Write what ``ranks`` says of sums of rows, exact."""
         n, m, width = len(rows), mixture.sums, mixture.width
-        weights, chosen = mixture.weights.tobytes(), mixture.chosen
+        weights, chosen = _doubles(mixture.weights), mixture.chosen
         listed = None if chosen is None else chosen.tobytes()
 
         def some(start: int, stop: int) -> None:
             at, end = start * width, min(len(out_D), stop * width)
-            scratch = workspace("kernel", self._mixed_scratch(n, m, width), dtype=np.uint8)
             self._mixed(
                 *(self.level, rows.at(at), n, end - at, weights, listed, m, width, mixture.bits),
                 *(pairs.tobytes(), len(pairs), *kept, nearest),
-                *(_of(scratch), _of(out_D) + _BYTES * at),
+                *(scratch(self._mixed_scratch(n, m, width)), _of(out_D) + _BYTES * at),
             )
 
         _in_threads(-(-len(out_D) // width), max(1, _LEAST_SHARE // width), some)
 
-    def gram_fast(self, rows: Rows, n: int, d: int) -> Float64s:
-        """Return the inner products (T, T) about the middle of three rows, in float32."""
+    def gram_fast(self, rows: Rows, n: int, d: int, *, border: bool = False) -> Float64s:
+        """Return the inner products (T, T) about the middle of three rows, in float32.
+
+        border: zeros for two contributions that are no neighbours.
+        """
         size = len(rows)
 
         def some(start: int, stop: int) -> Float64s:
-            total_TT, scratch = np.zeros((size, size)), self._gram_scratch(size, n)
-            at, columns = rows.at(start), stop - start
-            self._fast(self.level, at, size, n, columns, _of(scratch), _of(total_TT))
+            total_TT, room = np.zeros((size, size)), scratch(self._gram_scratch(size))
+            self._fast(
+                self.level, rows.at(start), size, n, stop - start, border, room, _of(total_TT)
+            )
             return total_TT
 
         first_TT: Float64s
@@ -235,13 +259,24 @@ class Kernels:
             first_TT += part_TT
         return first_TT
 
-    def squared(self, matrices_SNN: Float64s, times: int) -> Float64s:
-        """Return what ``spectrum.squared`` says."""
-        found_SNN = np.array(matrices_SNN, order="C")
-        size, scratch = found_SNN.shape[-1], workspace("kernel", *found_SNN.shape[1:])
-        for matrix_NN in found_SNN:
-            self._squared(self.level, _of(matrix_NN), size, times, _of(scratch))
-        return found_SNN
+    def product(self, left_MK: Float64s, right_KN: Float64s) -> Float64s:
+        """Return what ``matmul_in_order`` says, of matrices that fit each other."""
+        m, (k, n) = len(left_MK), right_KN.shape
+        out_MN = np.empty((m, n))
+        self._product(self.level, _doubles(left_MK), _doubles(right_KN), m, k, n, _of(out_MN))
+        return out_MN
+
+    def top_eigenpairs(
+        self, matrices_SNN: Float64s, squarings: int, refinements: int
+    ) -> tuple[Float64s, Float64s]:
+        """Return what ``spectrum.top_eigenpairs`` says."""
+        count, n, _ = matrices_SNN.shape
+        found = np.empty((count, 1 + n))
+        room = scratch(3 * n * n * found.itemsize + _ALIGNMENT)
+        self._eigenpairs(
+            self.level, _doubles(matrices_SNN), count, n, squarings, refinements, room, _of(found)
+        )
+        return found[:, 0], found[:, 1:]
 
     def near_centre(
         self, gram_TT: Float64s, n: int, honest: int, *, least: float, far: float
@@ -249,30 +284,54 @@ class Kernels:
         """Say what ``geometry.near_centre`` says."""
         return bool(self._near(gram_TT.tobytes(), len(gram_TT), n, honest, least, far))
 
-    def gram_exact(self, rows: Rows, n: int, d: int, width: int, pairs: Pairs) -> Float64s:
-        """Return exact products (K, T, T) of blocks of ``width`` columns about their median.
+    def add_gram_(
+        self,
+        rows: Rows,
+        n: int,
+        d: int,
+        width: int,
+        pairs: Pairs,
+        total_TT: Float64s,
+        *,
+        border: bool = False,
+    ) -> bool:
+        """Add the exact products of blocks of ``width`` columns about their median, in order.
 
-        Fewer blocks than there are mean that the next one is too large for float32.
+        border: none of two contributions. Returns False, and leaves the total spoiled, if a value
+        is too large for float32 or is none.
         """
-        size, blocks = len(rows), -(-d // width)
-        products_KTT = np.empty((blocks, size, size))
+        size, threads = len(rows), torch.get_num_threads()
 
-        def some(start: int, stop: int) -> int:
-            at, scratch = rows.at(start * width), self._gram_scratch(size, n)
-            end = min(d, stop * width)
-            done: int = self._exact(
-                *(self.level, at, size, n, end - start * width, width, pairs.tobytes()),
-                *(len(pairs), _of(scratch), _of(products_KTT[start:])),
+        def add(start: int, stop: int, to: Float64s) -> bool:
+            room, apart = scratch(self._gram_scratch(size)), to is not total_TT
+            sizes = (size, n, min(d, stop) - start, width, pairs.tobytes(), len(pairs))
+            return bool(
+                self._exact(self.level, rows.at(start), *sizes, border, apart, room, _of(to))
             )
-            return start + done if done < stop - start else blocks
 
-        return products_KTT[: min(_in_threads(blocks, max(1, _LEAST_SHARE // width), some))]
+        if threads == 1 or d < 2 * _LEAST_SHARE:
+            return add(0, d, total_TT)
+        least = max(1, _LEAST_SHARE // width)
+        held = max(threads * least, _HELD_PRODUCTS // (size * size))
 
-    def _gram_scratch(self, size: int, n: int) -> NDArray[np.uint8]:
-        scratch: NDArray[np.uint8] = workspace(
-            "kernel", self._scratch(size, n) + _ALIGNMENT, dtype=np.uint8
-        )
-        return scratch
+        def add_held(at: int) -> bool:
+            blocks_KTT = np.zeros((min(held, -(-(d - at) // width)), size, size))
+
+            def some(start: int, stop: int) -> bool:
+                return add(at + start * width, at + stop * width, blocks_KTT[start:])
+
+            if not all(_in_threads(len(blocks_KTT), least, some)):
+                return False
+            for block_TT in blocks_KTT:
+                np.add(total_TT, block_TT, out=total_TT)
+            return True
+
+        return all(map(add_held, range(0, d, held * width)))
+
+
+def _doubles(values: NDArray[Any]) -> bytes:
+    """Return an array of C, also of what a user's rule made in another dtype."""
+    return np.asarray(values, np.float64).tobytes()
 
 
 def _of(array: NDArray[Any]) -> int:

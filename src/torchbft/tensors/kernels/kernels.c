@@ -15,7 +15,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 6 /* of this interface and of its arithmetic; kernels.VERSION must be equal */
+#define TB_VERSION 7 /* of this interface and of its arithmetic; kernels.VERSION must be equal */
 
 #if !defined(__GNUC__)
 #error "vector types of GCC or Clang are needed; without them the reference serves"
@@ -37,6 +37,22 @@
 #define MANTISSA_BITS 23
 /* Exponent of the smallest magnitude that a grid of float64 is made for (_LAYOUTS, 2^-400). */
 #define LEAST_FIELD (1023 - 400)
+/* As in exact/scaling.py. */
+#define LEAST_EXPONENT (-900)
+#define BLOCK_COLUMNS 4096
+/* Rows that a weighted sum reads side by side. */
+#define STREAMS 6
+
+/* What a point of a Gram matrix's border is multiplied with: two references, and two points. */
+enum { FIRST, SECOND, BEFORE, ITSELF, PARTNERS };
+
+/* As much of the zero vector as is read at once. */
+static const float ZEROS[BLOCK_COLUMNS] __attribute__((aligned(64)));
+
+#define AT_MOST(value, most) ((value) < (most) ? (value) : (most))
+#define UNROLLED _Pragma("GCC unroll 16")
+/* A processor follows few rows by itself. Beyond a row's end this does no harm. */
+#define READ_AHEAD(place, columns) __builtin_prefetch((void *)((uintptr_t)(place) + 4 * (columns)))
 
 /* What a comparator writes. */
 enum { LOW = 1, HIGH = 2, BOTH = 3 };
@@ -68,13 +84,8 @@ static inline char *aligned(void *memory) {
 #define MINIMUM(a, b) CHOSEN((a) < (b), a, b)
 #define MAXIMUM(a, b) CHOSEN((a) > (b), a, b)
 #endif
+#define WIDENED(half) __builtin_convertvector(half, VD)
 #include "body.h"
-#undef MINIMUM
-#undef MAXIMUM
-#undef NAME
-#undef TARGET
-#undef VECTOR_BYTES
-#undef SIDE
 
 #if defined(TB_X86)
 
@@ -84,13 +95,8 @@ static inline char *aligned(void *memory) {
 #define SIDE 3
 #define MINIMUM _mm256_min_ps
 #define MAXIMUM _mm256_max_ps
+#define WIDENED _mm256_cvtps_pd /* of which GCC would make two conversions */
 #include "body.h"
-#undef MINIMUM
-#undef MAXIMUM
-#undef NAME
-#undef TARGET
-#undef VECTOR_BYTES
-#undef SIDE
 
 #if defined(__clang__)
 #define TARGET __attribute__((target("avx512f,avx512bw,avx512dq,avx512vl,fma")))
@@ -103,13 +109,8 @@ static inline char *aligned(void *memory) {
 #define SIDE 4
 #define MINIMUM _mm512_min_ps
 #define MAXIMUM _mm512_max_ps
+#define WIDENED _mm512_cvtps_pd
 #include "body.h"
-#undef MINIMUM
-#undef MAXIMUM
-#undef NAME
-#undef TARGET
-#undef VECTOR_BYTES
-#undef SIDE
 
 #define RUN(level, name, ...)                                                                      \
     ((level) >= 2 ? name##_avx512(__VA_ARGS__)                                                     \
@@ -143,21 +144,23 @@ EXPORT int32_t tb_level(void) {
  * pairs: comparators (low, high, what is wanted) that merge sorted runs of SORTED_ROWS as far as
  * needed. nearest: 0, or how many values nearest to the median are kept of ranks 0 to m
  * (ClosestToMedian). exact: sums in float64, rounded once; otherwise in float32. scratch:
- * COLUMNS * (m + 2) floats and 64 bytes. */
-EXPORT void tb_ranks(int32_t level, const float *const *rows, int32_t m, int64_t d,
-                     const int32_t *pairs, int32_t comparators, int32_t first, int32_t last,
-                     int32_t nearest, int32_t exact, void *scratch, float *out) {
-    RUN(level, ranks, rows, m, d, pairs, comparators, first, last, nearest, exact, scratch, out);
+ * COLUMNS * (m + 2) floats and 64 bytes.
+ *
+ * guarded: stop and return 0 before columns are written that may hold NaN or infinity. */
+EXPORT int32_t tb_ranks(int32_t level, const float *const *rows, int32_t m, int64_t d,
+                        const int32_t *pairs, int32_t comparators, int32_t first, int32_t last,
+                        int32_t nearest, int32_t exact, int32_t guarded, void *scratch, float *out) {
+    return RUN(level, ranks, rows, m, d, pairs, comparators, first, last, nearest, exact, guarded,
+               scratch, out);
 }
 
 /* out = sum of w_i * x_i over u rows, those of weight 0 not read. exact: product and sum rounded in
- * float64, rows in order, then once to float32; same bits as weighted_sum. Otherwise in float32. */
-EXPORT void tb_weighted(int32_t level, const float *const *rows, const double *weights, int32_t u,
-                        int64_t d, int32_t exact, float *out) {
-    if (exact)
-        RUN(level, weighted_d, rows, weights, u, d, out);
-    else
-        RUN(level, weighted_f, rows, weights, u, d, out);
+ * float64, rows in order, then once to float32; same bits as weighted_sum. Otherwise in float32.
+ * guarded: as in tb_ranks. out may be one of the rows. */
+EXPORT int32_t tb_weighted(int32_t level, const float *const *rows, const double *weights,
+                           int32_t u, int64_t d, int32_t exact, int32_t guarded, float *out) {
+    return exact ? RUN(level, weighted_d, rows, weights, u, d, guarded, out)
+                 : RUN(level, weighted_f, rows, weights, u, d, guarded, out);
 }
 
 /* The exact mean of tb_ranks for m sums of n rows, made by blocks of width columns; same bits as
@@ -180,25 +183,37 @@ EXPORT int64_t tb_mixed_scratch(int32_t n, int32_t m, int64_t width) {
     return 64 * 4 + (n + m) * 8 + m * width * 4 + (int64_t)(n + m + 2) * COLUMNS * 8;
 }
 
-/* Bytes that tb_gram_fast and tb_gram_exact need for that many points, n of them rows. */
-EXPORT int64_t tb_gram_scratch(int32_t points, int32_t n) {
-    int64_t padded = points + 4, squares = (padded / 3 + 1) * (padded / 3 + 2) / 2;
-    return 64 * 8 + padded * (4096 * 4 + 512 * 8 + COLUMNS * 4) + squares * 16 * 64 +
-           (int64_t)(n + 2) * COLUMNS * 4 + SPAN * 4;
+/* Bytes that tb_gram_fast and tb_gram_exact need for that many points, at any vector width: for
+ * each a row of the tile, of the ranks and of the sums; centre and spare rows. */
+EXPORT int64_t tb_gram_scratch(int32_t points) {
+    int64_t padded = points + 4;
+    return padded * (TILE_BYTES + COLUMNS * 4 + (padded / 2 + PARTNERS + 4) * 64) +
+           BLOCK_COLUMNS * 4 + 4 * TILE_BYTES + 64;
 }
 
 /* Add the inner products of the points about the middle of three rows to total (points x points):
  * products of float32, sums of SPAN columns in float32 lanes, then in float64.
  *
- * rows: the first n are contributions; NULL is the zero vector. */
+ * rows: the first n are contributions; NULL is the zero vector. border: one or two references
+ * follow them, and only these entries are wanted: the diagonal, the references' rows and columns,
+ * and those of each contribution with the one before it. */
 EXPORT void tb_gram_fast(int32_t level, const float *const *rows, int32_t points, int32_t n,
-                         int64_t d, void *scratch, double *total) {
-    RUN(level, gram_fast, rows, points, n, d, scratch, total);
+                         int64_t d, int32_t border, void *scratch, double *total) {
+    RUN(level, gram_fast, rows, points, n, d, border, scratch, total);
 }
 
-/* Square a matrix (n x n) so many times; same bits as spectrum.squared. scratch: as large. */
-EXPORT void tb_squared(int32_t level, double *matrix, int32_t n, int32_t times, double *scratch) {
-    RUN(level, squared, matrix, scratch, n, times);
+/* out (m x n) = left (m x k) * right (k x n); same bits as matmul_in_order. */
+EXPORT void tb_product(int32_t level, const double *left, const double *right, int32_t m, int32_t k,
+                       int32_t n, double *out) {
+    RUN(level, product, left, right, m, k, n, out);
+}
+
+/* Write for each matrix (n x n) the largest eigenvalue, then its vector; same bits as
+ * spectrum.top_eigenpairs. scratch: three matrices and 64 bytes. */
+EXPORT void tb_top_eigenpairs(int32_t level, const double *matrices, int32_t count, int32_t n,
+                              int32_t squarings, int32_t refinements, void *scratch, double *out) {
+    for (; count > 0; count--, matrices += (int64_t)n * n, out += n + 1)
+        *out = RUN(level, top_eigenpair, matrices, n, squarings, refinements, scratch, out + 1);
 }
 
 /* Whether a Gram matrix is finite and its centre near enough: same as geometry.near_centre. */
@@ -227,13 +242,14 @@ EXPORT int32_t tb_near_centre(const double *gram, int32_t points, int32_t n, int
     return reach > least && close < (enough > 1 ? enough : 1);
 }
 
-/* Write the exact inner products of quantised points for each block of width columns (at most
- * 4096, a multiple of 8): out holds (blocks, points, points). Same bits as add_gram_'s blocks about
- * median_of.
+/* Add the exact inner products of quantised points to total (points x points), one block of width
+ * columns (at most 4096, a multiple of 8) after another; same bits as add_gram_ about median_of.
+ * apart: each block has a total of its own. border: as in tb_gram_fast, without the neighbours.
  *
- * Returns how many blocks were written: the next one holds a value from LARGEST_SINGLE on. */
-EXPORT int64_t tb_gram_exact(int32_t level, const float *const *rows, int32_t points, int32_t n,
+ * Returns 0, and leaves total spoiled, at a value that is none or from LARGEST_SINGLE on. */
+EXPORT int32_t tb_gram_exact(int32_t level, const float *const *rows, int32_t points, int32_t n,
                              int64_t d, int64_t width, const int32_t *pairs, int32_t comparators,
-                             void *scratch, double *out) {
-    return RUN(level, gram_exact, rows, points, n, d, width, pairs, comparators, scratch, out);
+                             int32_t border, int32_t apart, void *scratch, double *total) {
+    return RUN(level, gram_exact, rows, points, n, d, width, pairs, comparators, border, apart,
+               scratch, total);
 }

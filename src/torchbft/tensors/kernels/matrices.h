@@ -1,0 +1,81 @@
+/* Small matrices of float64, on which NumPy spends its time in calls. Included by body.h, once per
+ * vector width. Every sum is taken first term first, as sum_in_order takes it. */
+
+/* out (m x n) = left (m x k) * right (k x n), by four rows and two vectors. At an edge they overlap
+ * those before them, and write the same values again. */
+TARGET static void NAME(product)(const double *left, const double *right, int64_t m, int64_t k,
+                                 int64_t n, double *restrict out) {
+    for (int64_t i = 0; n < DOUBLES && i < m; i++)
+        for (int64_t j = 0; j < n; j++) {
+            double sum = 0.0;
+            for (int64_t at = 0; at < k; at++)
+                sum += left[i * k + at] * right[at * n + j];
+            out[i * n + j] = sum;
+        }
+    for (int64_t j = 0; n >= DOUBLES && j < n; j += 2 * DOUBLES) {
+        int64_t low = AT_MOST(j, n - DOUBLES), high = AT_MOST(j + DOUBLES, n - DOUBLES);
+        for (int64_t i = 0; i < m; i += 4) {
+            VD sums[4][2] = {{{0}}};
+            for (int64_t at = 0; at < k; at++)
+                UNROLLED for (int32_t row = 0; row < 4; row++) {
+                    double by = left[AT_MOST(i + row, m - 1) * k + at];
+                    sums[row][0] += by * *(const VW *)(right + at * n + low);
+                    sums[row][1] += by * *(const VW *)(right + at * n + high);
+                }
+            UNROLLED for (int32_t row = 0; row < 4; row++) {
+                double *to = out + AT_MOST(i + row, m - 1) * n;
+                *(VW *)(to + low) = sums[row][0], *(VW *)(to + high) = sums[row][1];
+            }
+        }
+    }
+}
+
+/* The power of two that scaling.units finds for so many values. */
+TARGET static double NAME(unit)(const double *values, int64_t size, int32_t bits) {
+    union {
+        double real;
+        int64_t bits;
+    } value;
+    int32_t field = 0;
+    int64_t any = 0;
+    for (int64_t i = 0; i < size; i++) {
+        value.real = values[i];
+        int32_t own = (int32_t)((uint64_t)value.bits >> 52) & 0x7ff;
+        field = own > field ? own : field, any |= value.bits & INT64_MAX;
+    }
+    int64_t exponent = any ? field - 1022 : 0;
+    value.bits = ((exponent > LEAST_EXPONENT ? exponent : LEAST_EXPONENT) - bits + 1023) << 52;
+    return value.real;
+}
+
+TARGET static void NAME(of_length_one)(const double *from, int64_t n, double *to) {
+    double square;
+    NAME(product)(from, from, 1, n, 1, &square);
+    double length = square > 0.0 ? __builtin_sqrt(square) : 1.0;
+    for (int64_t i = 0; i < n; i++)
+        to[i] = from[i] / length;
+}
+
+TARGET static double NAME(top_eigenpair)(const double *matrix, int64_t n, int32_t squarings,
+                                         int32_t refinements, void *scratch, double *vector) {
+    const double rounder = 0x1.8p52, unit = NAME(unit)(matrix, n * n, 0), inverse = 1.0 / unit;
+    double *whole = (double *)aligned(scratch), *power = whole + n * n, *scaled = power + n * n;
+    double *image = whole, value;
+    for (int64_t i = 0; i < n * n; i++)
+        power[i] = scaled[i] = matrix[i] * inverse;
+    for (; squarings > 0; squarings--) {
+        double scale = 1.0 / NAME(unit)(power, n * n, QUANTISED_BITS);
+        for (int64_t i = 0; i < n * n; i++)
+            whole[i] = (power[i] * scale + rounder) - rounder;
+        NAME(product)(whole, whole, n, n, n, power);
+    }
+    int64_t best = 0;
+    for (int64_t i = 1; i < n; i++)
+        best = power[i * (n + 1)] > power[best * (n + 1)] ? i : best;
+    for (int32_t step = 0; step <= refinements; step++) {
+        NAME(of_length_one)(step ? image : power + best * n, n, vector);
+        NAME(product)(scaled, vector, n, n, 1, image);
+    }
+    NAME(product)(image, vector, 1, n, 1, &value);
+    return value * unit;
+}
