@@ -42,6 +42,7 @@ from torchbft.tensors.aggregation import (
     Rule,
     RuleState,
     SignMajority,
+    SpanRule,
     StaticClipping,
     TrimmedMean,
     WeightedMean,
@@ -52,6 +53,7 @@ from torchbft.tensors.aggregation import (
     describe,
     get,
     known,
+    pre_aggregate,
     rules_that_fit,
     stream,
 )
@@ -89,6 +91,7 @@ __all__ = [
     "Rule",
     "RuleState",
     "SignMajority",
+    "SpanRule",
     "StaticClipping",
     "TrimmedMean",
     "WeightedMean",
@@ -99,6 +102,7 @@ __all__ = [
     "describe",
     "get",
     "known",
+    "pre_aggregate",
     "rules_that_fit",
     "stream",
 ]

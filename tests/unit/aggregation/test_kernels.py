@@ -348,6 +348,16 @@ def test_mixtures_have_the_bits_of_the_reference(
     assert same(expected_D, found_D)
 
 
+@pytest.mark.parametrize("name", ["nnm", "arc", "bucketing"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_mixed_rows_have_the_bits_of_the_reference(
+    compiled: Kernels, threads: int, name: str, dtype: torch.dtype
+) -> None:
+    x_ND = torch.from_numpy(hostile(2, 11, 70_001) * np.float32(2.0**-40)).to(dtype)
+    found = by_both(compiled, robust.pre_aggregate, name, x_ND, 2)
+    assert same(*(mixed_MD.float().numpy() for mixed_MD in found))
+
+
 def test_a_fused_multiply_add_would_change_those_bits() -> None:
     """Negative control: on such input one rounding less is another result."""
     x_N, weights_N = hostile(4, 2, 40_001).astype(np.longdouble), np.array([0.1, 0.7])

@@ -206,9 +206,11 @@ def test_a_list_of_updates_is_taken_as_well() -> None:
     assert torch.equal(
         robust.get("median")(list(updates_ND), 1), robust.get("median")(updates_ND, 1)
     )
-    for other in (torch.zeros(2, 2), torch.zeros(3, 2).double(), {"weight": torch.zeros(3, 2)}):
+    for other in (torch.zeros(2, 2), torch.zeros(3, 2).double()):
         with pytest.raises(MisuseError, match="row 1: not a tensor of the same shape"):
             robust.get("median")([updates_ND[0], other, updates_ND[2]], 1)
+    with pytest.raises(MisuseError, match="row 1: dict instead of a dense tensor"):
+        robust.get("median")([updates_ND[0], {"weight": updates_ND[1]}, updates_ND[2]], 1)
     with pytest.raises(MisuseError, match="nothing to aggregate"):
         robust.get("median")([], 0)
 

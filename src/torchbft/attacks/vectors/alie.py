@@ -13,6 +13,7 @@ from torch import Tensor
 from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
 from torchbft.attacks.vectors.search import strongest
 from torchbft.attacks.vectors.view import KnownRule, VectorAttack, VectorView
+from torchbft.primitives.errors import PreconditionError
 
 
 class ALittleIsEnough(VectorAttack):
@@ -40,6 +41,8 @@ class ALittleIsEnough(VectorAttack):
         search: str = "grid",
         knowledge: Knowledge | str | None = None,
     ) -> None:
+        if isinstance(z, str) and z != "optimal":
+            raise PreconditionError(f'z is a number or "optimal", not {z[:40]!r}', where=self.name)
         self.search = search
         self.optimal = z is None or z == "optimal"
         super().__init__(None if isinstance(z, str) else z, knowledge=knowledge)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 from torchbft.attacks.declaration import Attack, Kind, Knowledge
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import PreconditionError
+from torchbft.tensors.aggregation import Rule
 
 KnownRule = Callable[[Tensor], Tensor]
 """The swarm's rule as a liar may run it: updates (n, D) -> aggregate (D)."""
@@ -35,6 +37,17 @@ class VectorView:
     round: int = 0
     seed: bytes = field(default=b"", repr=False)
     rule: KnownRule | None = None
+    """A function of all updates, or a rule of ``robust``, which is told f."""
+
+    def __post_init__(self) -> None:
+        if self.rule is not None and self.honest_ND is not None and len(self.honest_ND) > self.n:
+            raise PreconditionError(
+                f"{len(self.honest_ND)} honest updates, but n={self.n}",
+                where="VectorView",
+                hint="give n and f: a search with no liars finds no harm",
+            )
+        if isinstance(self.rule, Rule):
+            object.__setattr__(self, "rule", partial(self.rule, f=self.f, mode="fast"))
 
     def generator(self, purpose: str) -> torch.Generator:
         """Randomness of this liar, round and purpose: the same in every repetition."""
@@ -56,6 +69,11 @@ class VectorAttack(Attack):
         self, strength: float | None = None, *, knowledge: Knowledge | str | None = None
     ) -> None:
         self.strength = self.default_strength if strength is None else float(strength)
+        known = [each.value for each in Knowledge]
+        if not isinstance(knowledge, Knowledge | None) and knowledge not in known:
+            raise PreconditionError(
+                f"no knowledge {knowledge!r}", hint=f"one of {', '.join(known)}"
+            )
         self.knowledge = self.most_knowledge if knowledge is None else Knowledge(knowledge)
         order = list(Knowledge)
         if order.index(self.knowledge) > order.index(self.most_knowledge):

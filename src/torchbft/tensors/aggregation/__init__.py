@@ -66,6 +66,7 @@ from torchbft.tensors.aggregation.span import (
 from torchbft.tensors.aggregation.sparse import (
     aggregate_sparse,
 )
+from torchbft.tensors.aggregation.stages import pre_aggregate
 from torchbft.tensors.aggregation.trust import (
     FLTrust,
     Zeno,
@@ -116,6 +117,7 @@ __all__ = [
     "describe",
     "get",
     "known",
+    "pre_aggregate",
     "rules_that_fit",
     "stream",
 ]

@@ -6,8 +6,9 @@ import inspect
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_type_hints
 
+import msgspec
 import torch
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
@@ -160,6 +161,18 @@ def get(name: str) -> Rule:
     return Compose(*stages, last) if stages or not isinstance(last, Rule) else last
 
 
+def get_stage(name: str) -> PreAggregation:
+    """Return the one pre-aggregation of a name such as ``"nnm"``. Raises PreconditionError."""
+    part = _PART.fullmatch(name)
+    if part is None or part["name"] not in _PRE_AGGREGATIONS:
+        raise PreconditionError(
+            f"no pre-aggregation {name[:80]!r}", hint=f"one of {', '.join(_PRE_AGGREGATIONS)}"
+        )
+    stage = _build(part["name"], part["given"])
+    assert isinstance(stage, PreAggregation)
+    return stage
+
+
 _JOIN = re.compile(r"\+(?![^(]*\))")
 _PART = re.compile(r"(?P<name>\w+)(\((?P<given>[^()]*)\))?")
 
@@ -168,8 +181,12 @@ def _build(name: str, given: str | None) -> PreAggregation | Rule:
     cls: Any = {**_RULES, **_PRE_AGGREGATIONS}[name]
     pairs = [pair.partition("=") for pair in (given or "").split(",") if pair.strip()]
     try:
-        part: PreAggregation | Rule = cls(**{key.strip(): _value(text) for key, _, text in pairs})
-    except TypeError as error:
+        values = {key.strip(): _value(text) for key, _, text in pairs}
+        for key, kind in get_type_hints(cls.__init__).items() if values else ():
+            if key in values:
+                msgspec.convert(values[key], kind)
+        part: PreAggregation | Rule = cls(**values)
+    except (TypeError, msgspec.ValidationError) as error:
         raise PreconditionError(
             f"{name} cannot be made from its name: {error}",
             where="aggregation",
@@ -210,7 +227,11 @@ def describe(name: str) -> Description:
     try:
         cls: Any = {**_RULES, **_PRE_AGGREGATIONS}[name]
     except KeyError:
-        raise PreconditionError(f"no aggregation rule {name[:80]!r}", where="aggregation") from None
+        raise PreconditionError(
+            f"no aggregation rule {name[:80]!r}",
+            where="aggregation",
+            hint="ask for one part of a composition at a time, without parameters",
+        ) from None
     text = inspect.cleandoc(cls.__doc__ or "")
     flat = " ".join(text.split())
     facts = {key: m[1] if (m := pattern.search(flat)) else "" for key, pattern in _FACTS.items()}

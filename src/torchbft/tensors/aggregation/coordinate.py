@@ -147,14 +147,12 @@ class CoordinateRule(Rule):
         if kernels is None or wanted is None:
             return False
         mixture = picked = None
-        if mixing_MN is not None and work.exact:
+        if mixing_MN is not None and not (picked := _picked(mixing_MN)):
             mixture = Mixer(mixing_MN).compiled(width)
-        elif mixing_MN is not None and not (picked := _picked(mixing_MN)):
-            return False
         first, last, nearest = wanted
         network = pairs(m, first, last)
         for span, rows_ND in singles(work.rows_ND, width):
-            chosen = rows_ND if picked is None else [rows_ND[row] for row in picked]
+            chosen = [rows_ND[row] for row in picked] if picked else rows_ND
             rows, out_B = Rows.of_tensors(chosen), work.out_D[span].numpy()
             if mixture is not None:
                 kernels.mixed_ranks(rows, mixture, network, (first, last), out_B, nearest=nearest)

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.aggregation.inputs import refuse_non_finite
+from torchbft.tensors.aggregation.inputs import check_values
 from torchbft.tensors.aggregation.network import as_block, median_of, pairs
 from torchbft.tensors.exact import (
     LARGEST_SINGLE,
@@ -80,8 +80,8 @@ def centred_gram(
     elif not (exact or precise):
         found_TT = _quick_gram(kernels, rows_ND, references, f, border=border)
     # Either gives up at a value that is no number, so nobody has to look for one before.
-    if (found_TT is None or rows_ND.dtype == torch.float64) and isinstance(rows_ND, Tensor):
-        refuse_non_finite(rows_ND)
+    if found_TT is None or rows_ND.dtype == torch.float64:
+        check_values(rows_ND, references)
     if found_TT is not None:
         return found_TT
     if exact:
@@ -129,7 +129,11 @@ def _serving(rows_ND: RowSource, references: list[Tensor]) -> Kernels | None:
 
 
 def _points(block_NB: Tensor | Sequence[Tensor], references: list[Tensor], span: slice) -> Rows:
-    others = [vector_D[span].float().contiguous() for vector_D in references]
+    others = []
+    for vector_D in references:  # each call of torch is a twentieth of a rule on short updates
+        part_B = vector_D if vector_D.shape[0] == span.stop - span.start else vector_D[span]
+        ready = part_B.dtype == torch.float32 and part_B.stride() == (1,)
+        others.append(part_B if ready else part_B.float().contiguous())
     return Rows.of_tensors(block_NB, others, zeros=1)
 
 
@@ -267,10 +271,10 @@ def squared_distances(gram_TT: Float64s) -> Float64s:
 
 def squares_from(gram_TT: Float64s, point: int, n: int) -> Float64s:
     """Return ``squared_distances(gram_TT)[point, :n]`` for a point behind the first n, alone."""
-    squares_T = gram_TT.diagonal()
-    crossed_N = gram_TT[point, :n] + gram_TT[:n, point]
-    found: Float64s = np.maximum(squares_T[point] + squares_T[:n] - crossed_N, 0.0)
-    return found
+    squares_T = gram_TT.diagonal().tolist()  # so few values are quicker without NumPy
+    own, row_T, column_T = squares_T[point], gram_TT[point].tolist(), gram_TT[:, point].tolist()
+    found_N = [own + squares_T[i] - (row_T[i] + column_T[i]) for i in range(n)]
+    return np.array([0.0 if square < 0.0 else square for square in found_N])
 
 
 def kth_smallest(values_N: Float64s, k: int) -> float:

@@ -6,13 +6,14 @@ Shapes: N contributions, D coordinates.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterable, Sequence
 
 import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.exact import MAX_MAGNITUDE, working_dtype
+from torchbft.tensors.exact import MAX_MAGNITUDE, RowSource, all_finite, working_dtype
 
 SUPPORTED_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 
@@ -54,21 +55,47 @@ def _not_finite(values: Tensor, first: int = 0) -> str | None:
     return None
 
 
+def odd_one(kinds: Sequence[Hashable]) -> tuple[int, int] | None:
+    """Return the first row that is not of the most frequent kind, and the first that is.
+
+    None if all are alike. The first row is no measure: it may be a liar's.
+    """
+    counts = Counter(kinds)
+    if len(counts) < 2:
+        return None
+    usual = counts.most_common(1)[0][0]
+    return next(row for row, kind in enumerate(kinds) if kind != usual), kinds.index(usual)
+
+
+def no_tensor(what: str, found: object) -> MisuseError:
+    """Return the error for something that stands in the place of a dense tensor."""
+    kind = found.layout if isinstance(found, Tensor) else type(found).__name__
+    return MisuseError(
+        f"{what}: {kind} instead of a dense tensor",
+        where="aggregation",
+        hint="torch.as_tensor converts arrays; dictionaries of parameters go to robust.aggregate,"
+        " sparse updates to robust.aggregate_sparse",
+    )
+
+
+def is_dense(found: object) -> bool:
+    """Whether it is a tensor whose values all lie in memory."""
+    return isinstance(found, Tensor) and found.layout == torch.strided
+
+
 def stacked(updates: Sequence[Tensor]) -> Tensor:
     """Return a list of contributions, all of one shape and dtype, as one tensor (N, ...)."""
     if not updates:
         raise MisuseError("there is nothing to aggregate", where="aggregation")
-    first = updates[0]
     for row, update in enumerate(updates):
-        if not isinstance(update, Tensor) or (update.shape, update.dtype) != (
-            first.shape,
-            first.dtype,
-        ):
-            raise MisuseError(
-                f"row {row}: not a tensor of the same shape and dtype as row 0",
-                where="aggregation",
-                hint="dictionaries of parameters go to robust.aggregate",
-            )
+        if not is_dense(update):
+            raise no_tensor(f"row {row}", update)
+    if odd := odd_one([(update.shape, update.dtype) for update in updates]):
+        raise MisuseError(
+            f"row {odd[0]}: not a tensor of the same shape and dtype as row {odd[1]}",
+            where="aggregation",
+            hint="refuse such rows with check_updates before the rule runs",
+        )
     return torch.stack([update.detach() for update in updates])
 
 
@@ -83,6 +110,8 @@ def as_rows(updates: Tensor) -> Tensor:
             where="aggregation",
             hint="convert them to float32 first",
         )
+    if updates.layout != torch.strided:
+        raise no_tensor("updates", updates)
     shape = updates.shape
     if not shape or shape[0] == 0:
         raise MisuseError("updates need a first axis of contributions", where="aggregation")
@@ -90,6 +119,14 @@ def as_rows(updates: Tensor) -> Tensor:
     if len(shape) != 2:
         rows_ND = rows_ND.reshape(shape[0], shape[1:].numel())
     return rows_ND if rows_ND.stride()[1] else rows_ND.contiguous()  # kernels read along the row
+
+
+def check_values(rows_ND: RowSource, history: Iterable[Tensor]) -> None:
+    """Raise MisuseError if a value is NaN or infinite. Rows read by blocks do it themselves."""
+    if isinstance(rows_ND, Tensor):
+        refuse_non_finite(rows_ND)
+    if not all(map(all_finite, history)):
+        raise MisuseError("the history holds a non-finite value", where="aggregation")
 
 
 def refuse_non_finite(rows_NB: Tensor, first: int = 0) -> None:
@@ -105,5 +142,5 @@ def refuse_non_finite(rows_NB: Tensor, first: int = 0) -> None:
             raise MisuseError(
                 f"row {row}: {reason}",
                 where="aggregation",
-                hint="refuse such rows with check_updates before the rule runs",
+                hint='robust.aggregate(..., non_finite="absent") leaves such rows out',
             )

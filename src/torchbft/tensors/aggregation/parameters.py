@@ -8,90 +8,199 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.compose import get
-from torchbft.tensors.aggregation.inputs import check_updates
+from torchbft.tensors.aggregation.inputs import (
+    SUPPORTED_DTYPES,
+    check_updates,
+    is_dense,
+    no_tensor,
+    odd_one,
+)
+from torchbft.tensors.aggregation.network import as_block, order_statistics
 from torchbft.tensors.aggregation.rows import Parameters, Rows
 from torchbft.tensors.aggregation.rule import AggregationInfo, Rule, RuleState
-from torchbft.tensors.exact import Float64s, RowSource
+from torchbft.tensors.exact import Float64s, RowSource, spans
 
-Groups = str | Sequence[Sequence[str]]
-"""``"vector"``: all entries as one vector; ``"layer"``: each entry by itself; or lists of names."""
+Groups = str | int | Sequence[Sequence[str]]
+"""``"vector"``: all entries as one vector; ``"layer"``: each entry by itself; a number: blocks of
+so many coordinates of that vector; or lists of names."""
+VECTOR = "vector"
+"""Names the group of all entries, and the one entry of an update that is a bare tensor."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What ``aggregate`` gives: parameters by name; history and info by group; rows left out."""
+    """What ``aggregate`` gives: parameters by name; history and info by group; why peers were left
+    out; and the peers in the order in which info tells of them, the absent with weight 0."""
 
     parameters: dict[str, Tensor]
     state: dict[str, RuleState]
     info: dict[str, AggregationInfo]
-    absent: dict[int, str]
+    absent: dict[Any, str]
+    peers: tuple[Any, ...]
 
 
+@torch.no_grad()
 def aggregate(
     rule: Rule | str,
-    updates: Sequence[Parameters],
+    updates: Tensor | Sequence[Parameters | Tensor] | Mapping[Any, Parameters | Tensor],
     f: int,
     *,
-    per: Groups = "vector",
+    per: Groups = VECTOR,
     state: Mapping[str, RuleState] | None = None,
     mode: str = "deterministic",
     out: Mapping[str, Tensor] | None = None,
     non_finite: str = "refuse",
 ) -> Outcome:
-    """Aggregate dictionaries of float tensors with the same names and shapes, f of them a liar's.
+    """Aggregate dictionaries of tensors with the same names and shapes, f of them a liar's.
 
-    rule: as ``get`` gives it, or its name. per: the rule runs once for each group of names. A rule
-    by layer bounds the error of each layer and may follow different rows in each. state: what the
-    last call's outcome held, by group (its first name; ``"vector"`` for one group). out: tensors to
-    write to, by name. non_finite: ``"refuse"`` raises MisuseError for NaN and infinity;
+    rule: as ``get`` gives it, or its name. updates: a list, or a mapping from peer ids, which is
+    read in their sorted order, so that neither bits nor ties depend on who came first. A bare
+    tensor stands for ``{"vector": tensor}``. per: the rule runs once for each group. A rule by
+    layer bounds the error of each layer and may follow different rows in each. state: what the
+    last call's outcome held, by group (``"vector"``, its first name, or ``"start:stop"``). out:
+    tensors to write to, by name. non_finite: ``"refuse"`` raises MisuseError for NaN and infinity;
     ``"absent"`` leaves such a row out and counts it among the f, so that the rule runs on the rest
     with one liar less.
-    Entries come back in their own dtype, on the CPU for ``deterministic``.
+    Entries come back in their own dtype and on their device. Those of whole numbers, as BatchNorm's
+    counter, are part of no group and take the lower median.
+    Raises PreconditionError (n and f), MisuseError (names, shapes, dtypes, state, out).
     """
     rule = get(rule) if isinstance(rule, str) else rule
     if non_finite not in ("refuse", "absent"):
         raise MisuseError(f"unknown policy {non_finite!r}", where="non_finite")
-    absent = _non_finite(updates) if non_finite == "absent" else {}
-    if len(absent) > f:
-        raise PreconditionError(
-            f"{len(absent)} updates hold values that are no numbers, but f={f}",
-            where="aggregation",
-            hint=f"rows {', '.join(map(str, absent))}",
+    by_peer = _by_peer(updates)
+    absent = _absent(by_peer, f, refuse=non_finite == "refuse")
+    present = [one for peer, one in by_peer.items() if peer not in absent]
+    rule.check(n=len(present), f=f - len(absent))
+    outcome, like = Outcome({}, {}, {}, absent, (*by_peer,)), present[0]
+
+    def run(key: str, rows: RowSource) -> Tensor:
+        before = _state_of(rule, state, key)
+        result_D, outcome.state[key], info = rule.aggregate(rows, f - len(absent), before, mode)
+        outcome.info[key] = _of_all_peers(info, outcome)
+        return result_D
+
+    found: dict[str, Tensor] = {}
+    for key, names in _groups(like, per).items():
+        rows = _rows_of(present, names)
+        blocks = spans(rows.shape[1], per) if isinstance(per, int) else ()
+        parts = [run(f"{span.start}:{span.stop}", rows[:, span]) for span in blocks]
+        result_D = torch.cat(parts) if parts else run(key, rows)
+        found |= zip(
+            names, torch.split(result_D, [like[name].numel() for name in names]), strict=True
         )
-    present = [one for row, one in enumerate(updates) if row not in absent]
-    outcome = Outcome({}, {}, {}, absent)
-    for key, names in _groups(updates, per).items():
-        _aggregate_group(rule, present, f - len(absent), key, names, state, mode, out, outcome)
+    for name, values in like.items():
+        entries = [one[name] for one in present]
+        piece = found[name].view(values.shape) if name in found else _lower_median(entries)
+        outcome.parameters[name] = piece.to(reduce(torch.promote_types, (x.dtype for x in entries)))
+    if out is not None:
+        _write(outcome.parameters, out)
     return outcome
 
 
-def _aggregate_group(
-    rule: Rule,
-    updates: Sequence[Parameters],
-    f: int,
-    key: str,
-    names: Sequence[str],
-    state: Mapping[str, RuleState] | None,
-    mode: str,
-    out: Mapping[str, Tensor] | None,
-    outcome: Outcome,
-) -> None:
-    rows = _rows_of(updates, names)
-    before = None if state is None else state[key]
-    result_D, outcome.state[key], outcome.info[key] = rule.aggregate(rows, f, before, mode)
-    first = 0
-    for name in names:
-        like = updates[0][name]
-        piece = result_D[first : first + like.numel()].view(like.shape)
-        first += like.numel()
-        widest = reduce(torch.promote_types, (one[name].dtype for one in updates))
-        outcome.parameters[name] = piece.to(widest) if out is None else out[name].copy_(piece)
+def _by_peer(updates: Any) -> dict[Any, Parameters]:
+    """Return dictionaries that fit each other, in order of peer id."""
+    given = updates if isinstance(updates, Mapping) else dict(enumerate(updates))
+    try:
+        peers = sorted(given)
+    except TypeError as error:
+        raise MisuseError(f"peer ids have no order: {error}", where="aggregation") from None
+    rows = [
+        one if isinstance(one, Mapping) else {VECTOR: one} for one in map(given.__getitem__, peers)
+    ]
+    if not any(rows):
+        raise MisuseError("there is nothing to aggregate", where="aggregation")
+
+    def alike(what: str, kinds: list[Any], where: str = "aggregation") -> None:
+        if odd := odd_one(kinds):
+            raise MisuseError(
+                f"row {peers[odd[0]]}: other {what} than row {peers[odd[1]]}", where=where
+            )
+
+    alike("names", [frozenset(one) for one in rows])
+    for name in rows[0]:
+        entries: list[Any] = [one[name] for one in rows]
+        for peer, values in zip(peers, entries, strict=True):
+            if not is_dense(values):
+                raise no_tensor(f"row {peer}: {name}", values)
+        alike("shapes", [values.shape for values in entries], name)
+        alike("dtypes", [x.dtype in SUPPORTED_DTYPES or x.dtype for x in entries], name)
+    # a liar's order of names must not say which coordinate of a history is which
+    orders = [tuple(one) for one in rows]
+    order = orders[odd[1] if (odd := odd_one(orders)) else 0]
+    return {
+        peer: {name: one[name] for name in order} for peer, one in zip(peers, rows, strict=True)
+    }
+
+
+def _absent(by_peer: Mapping[Any, Parameters], f: int, *, refuse: bool) -> dict[Any, str]:
+    """Return who sent a value that is no number, and where."""
+    found = {}
+    for peer, one in by_peer.items():
+        for name, values in one.items():
+            if values.dtype not in SUPPORTED_DTYPES:
+                continue
+            if (reason := check_updates([values.reshape(-1)], values.numel())[0]) is None:
+                continue
+            if refuse:
+                hint = 'non_finite="absent" leaves such rows out'
+                raise MisuseError(f"row {peer}: {reason}", where=name, hint=hint)
+            found[peer] = f"{name}: {reason}"
+            break
+    if found and len(found) > f:
+        raise PreconditionError(
+            f"{len(found)} updates hold values that are no numbers, but f={f}",
+            where="aggregation",
+            hint=f"rows {', '.join(map(str, found))}",
+        )
+    return found
+
+
+def _state_of(rule: Rule, state: Mapping[str, RuleState] | None, key: str) -> RuleState | None:
+    names = [*rule.init(1)]
+    if not names or not (state or rule.last.inputs):
+        return None
+    if not state or not isinstance(state.get(key), Mapping):
+        raise MisuseError(
+            f"{rule.name} needs {', '.join(names)} for the group {key!r}",
+            where="state",
+            hint=f"the last outcome's state, or state={{{key!r}: {{{names[0]!r}: vector}}}}",
+        )
+    return state[key]
+
+
+def _of_all_peers(info: AggregationInfo, outcome: Outcome) -> AggregationInfo:
+    """Return the info with a place for each absent peer: weight 0, and no finite norm."""
+    places = [place for place, peer in enumerate(outcome.peers) if peer not in outcome.absent]
+    weights_N, norms_N = [0.0] * len(outcome.peers), [torch.inf] * len(outcome.peers)
+    for place, weight, norm in zip(places, info.weights_N, info.norms_N, strict=True):
+        weights_N[place], norms_N[place] = weight, norm
+    return AggregationInfo(weights_N, tuple(places[row] for row in info.refused_by_norm), norms_N)
+
+
+def _lower_median(entries: list[Tensor]) -> Tensor:
+    """Of whole numbers, which a float would round."""
+    rank = (len(entries) - 1) // 2
+    block_NB = torch.stack(entries).view(len(entries), entries[0].numel())
+    (median_B,) = order_statistics(as_block(block_NB), rank, rank + 1)
+    return torch.as_tensor(median_B).clone().view(entries[0].shape)
+
+
+def _write(parameters: dict[str, Tensor], out: Mapping[str, Tensor]) -> None:
+    """Move all results to ``out``, or none."""
+    for name, values in parameters.items():
+        to = out.get(name)
+        if to is None or to.shape != values.shape or not torch.can_cast(values.dtype, to.dtype):
+            wanted = f"{values.dtype} of shape {tuple(values.shape)}"
+            raise MisuseError(f"has no place for {name}, a {wanted}", where="out")
+    parameters |= {name: out[name].copy_(values) for name, values in parameters.items()}
 
 
 def _rows_of(updates: Sequence[Parameters], names: Sequence[str]) -> RowSource:
@@ -103,65 +212,75 @@ def _rows_of(updates: Sequence[Parameters], names: Sequence[str]) -> RowSource:
     return torch.stack(flat)
 
 
-def _groups(updates: Sequence[Parameters], per: Groups) -> dict[str, Sequence[str]]:
-    if not updates or not updates[0]:
-        raise MisuseError("there is nothing to aggregate", where="aggregation")
-    names = list(updates[0])
-    for row, one in enumerate(updates):
-        if one.keys() != updates[0].keys():
-            raise MisuseError(f"row {row}: other names than row 0", where="aggregation")
-    if per == "vector":
-        return {"vector": names}
-    groups = [[name] for name in names] if per == "layer" else [list(group) for group in per]
+def _groups(like: Parameters, per: Groups) -> dict[str, Sequence[str]]:
+    """Return the names of each group, without those of whole numbers."""
+    whole = {name for name, x in like.items() if not (x.is_floating_point() or x.is_complex())}
+    names = [name for name in like if name not in whole]
+    if not names:
+        raise MisuseError(
+            "there is nothing to aggregate: no entry has a float dtype", where="aggregation"
+        )
+    if per == VECTOR or (isinstance(per, int) and per > 0):
+        return {VECTOR: names}
+    listed = [[name] for name in names] if per == "layer" else per
+    groups = [
+        [name for name in group if name not in whole]
+        for group in (listed if isinstance(listed, Iterable) else ())
+    ]
     if sorted(name for group in groups for name in group) != sorted(names):
         raise MisuseError(
             f"groups {per!r} do not hold each entry once",
             where="per",
-            hint='"vector", "layer", or lists of names that cover all entries',
+            hint='"vector", "layer", the length of a block, or lists of names that cover all',
         )
-    return {group[0]: group for group in groups}
-
-
-def _non_finite(updates: Sequence[Parameters]) -> dict[int, str]:
-    found = {}
-    for row, one in enumerate(updates):
-        for name, values in one.items():
-            reason = check_updates([values.reshape(-1)], values.numel())[0]
-            if reason is not None and not reason.startswith("wrong"):
-                found[row] = f"{name}: {reason}"
-                break
-    return found
+    return {group[0]: group for group in groups if group}
 
 
 def stream(
-    rule: Rule,
-    blocks: Callable[[], Iterable[Tensor]],
+    rule: Rule | str,
+    blocks: Iterable[Tensor] | Callable[[], Iterable[Tensor]],
     *,
     n: int,
     f: int,
     mode: str = "deterministic",
 ) -> Iterator[Tensor]:
-    """Yield the aggregate block by block, of blocks (N, B) that ``blocks()`` gives in order.
+    """Yield the aggregate block by block, of blocks (N, B) that ``blocks`` gives in order.
 
-    Rules that look at distances go through the blocks twice, so ``blocks`` is called again and must
-    give the same. Rules without history and without ``inputs`` only.
-    Raises PreconditionError (n and f) before the first block is read.
+    Rules that look at distances go through the blocks twice: they need a list, or a function that
+    gives the same blocks at each call. For a rule by coordinate an iterator is enough. Rules
+    without history and without ``inputs`` only.
+    Raises PreconditionError (n and f) before the first block is read; MisuseError for a block that
+    does not fit, and if the second pass has another length than the first.
     """
+    rule = get(rule) if isinstance(rule, str) else rule
     if rule.init(1) or rule.last.inputs:
         raise MisuseError(f"{rule.name} has a history, which has no blocks", where="stream")
     rule.check(n=n, f=f)
+    lengths: list[int] = []
 
     def whole() -> Iterator[Tensor]:
-        for block_NB in blocks():
-            if block_NB.shape[0] != n:
-                raise MisuseError(f"a block of {block_NB.shape[0]} rows, not {n}", where="stream")
+        lengths.append(0)
+        for block_NB in blocks() if callable(blocks) else blocks:
+            if not is_dense(block_NB):
+                raise no_tensor("a block", block_NB)
+            if len(block_NB) != n:
+                raise MisuseError(f"a block of {len(block_NB)} rows, not {n}", where="stream")
+            lengths[-1] += block_NB.numel() // n
             yield block_NB
+        if lengths[-1] != lengths[0]:
+            raise MisuseError(
+                f"{rule.name} reads the blocks twice: {lengths[0]} columns came, then {lengths[1]}",
+                where="stream",
+                hint="hand over a function that begins anew at each call",
+            )
 
     gram_NN: Float64s | None = None
     if rule.last.reads_gram(rule.stages):
         for block_NB in whole():
             part_NN = rule.partial_gram(block_NB, mode=mode)
             gram_NN = part_NN if gram_NN is None or part_NN is None else gram_NN + part_NN
+        if gram_NN is None:
+            return
     plan = rule.plan_for(gram_NN, n=n, f=f)
     for block_NB in whole():
         yield rule.combine_slice(plan, block_NB, mode=mode)

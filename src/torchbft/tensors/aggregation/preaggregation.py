@@ -34,10 +34,10 @@ class NNM(PreAggregation):
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Return 1/(n−f) at each row's nearest rows."""
         mixing_NP = np.zeros((n, len(gram_PP)))
-        for row, distances_N in enumerate(squared_distances(gram_PP[:n, :n]).tolist()):
-            distances_N[row] = -1.0
-            nearest = sorted(range(n), key=distances_N.__getitem__)[: n - f]
-            mixing_NP[row, nearest] = 1.0 / (n - f)
+        distances_NN = squared_distances(gram_PP[:n, :n])
+        distances_NN.flat[:: n + 1] = -1.0
+        nearest = np.lexsort((distances_NN,))[:, : n - f]
+        mixing_NP[np.arange(n)[:, None], nearest] = 1.0 / (n - f)
         return mixing_NP
 
 
@@ -167,8 +167,10 @@ class Bucketing(PreAggregation):
     """Rows in random order, each ``size`` of them replaced by their mean.
 
     The order follows from ``seed`` and from a digest of the rows' inner products: new in each
-    round, the same for all peers, and not known before the rows are. ⌈n/size⌉ rows come out, up to
-    f of them spoiled. Need 2f < ⌈n/size⌉. Cost O(n²d).
+    round, the same for all peers, and not known before the rows are. A liar who sees the rows
+    before it sends its own, which commit–reveal rules out, can try lies until it likes the order.
+    With ``from_rows=False`` the seed alone decides, as in the paper: give a new one for each round.
+    ⌈n/size⌉ rows come out, up to f of them spoiled. Need 2f < ⌈n/size⌉. Cost O(n²d).
     Source: after Karimireddy, He and Jaggi 2022, "Byzantine-robust learning on heterogeneous
     datasets via bucketing".
     """
@@ -176,10 +178,10 @@ class Bucketing(PreAggregation):
     name = "bucketing"
     requirement = "2f < ⌈n/size⌉"
 
-    def __init__(self, size: int = 2, seed: int = 0) -> None:
+    def __init__(self, size: int = 2, seed: int = 0, from_rows: bool = True) -> None:
         if size < 1 or seed < 0:
             raise PreconditionError(f"bucketing needs size >= 1 and seed >= 0, not {size}, {seed}")
-        self.size, self.seed = size, seed
+        self.size, self.seed, self.from_rows = size, seed, from_rows
 
     def fits(self, n: int, f: int) -> bool:
         """Spoiled buckets are a minority."""
@@ -191,7 +193,8 @@ class Bucketing(PreAggregation):
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Return 1/size at the rows of each bucket."""
-        key = sha256("aggregation/bucketing", str(self.seed).encode(), gram_PP[:n, :n].tobytes())
+        drawn = gram_PP[:n, :n].tobytes() if self.from_rows else b""
+        key = sha256("aggregation/bucketing", str(self.seed).encode(), drawn)
         order = sorted(range(n), key=lambda row: sha256("bucket", key, row.to_bytes(4, "big")))
         mixing_BP = np.zeros((self.rows_after(n, f), len(gram_PP)))
         for bucket, weights_P in enumerate(mixing_BP):

@@ -18,11 +18,13 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.aggregation.inputs import SUPPORTED_DTYPES, refuse_non_finite
+from torchbft.tensors.aggregation.inputs import SUPPORTED_DTYPES, odd_one, refuse_non_finite
 from torchbft.tensors.exact import workspace
 
 Parameters = Mapping[str, Tensor]
 """One contribution by parameter name, as ``state_dict()`` or gradients give it."""
+_WITH_HEADER = (".npy", ".npz", ".pt", ".pth", ".safetensors")
+"""Files whose header would be read as values."""
 
 
 class Piece(Protocol):
@@ -46,6 +48,12 @@ class _InFile:
     """Raw values of a float dtype, in the byte order of this machine."""
 
     def __init__(self, path: Path, dtype: torch.dtype) -> None:
+        if path.suffix in _WITH_HEADER:
+            raise MisuseError(
+                "holds more than raw values",
+                where=str(path),
+                hint="load it memory-mapped and hand the tensors to Rows.of",
+            )
         self._path, self._dtype = path, dtype
         self._bytes, length = dtype.itemsize, path.stat().st_size
         if length % self._bytes:
@@ -75,8 +83,12 @@ class Rows:
 
     def __init__(self, pieces: Sequence[Sequence[Piece]], dtype: torch.dtype) -> None:
         sizes = [[piece.size for piece in row] for row in pieces]
-        if not sizes or any(row != sizes[0] for row in sizes):
-            raise MisuseError("rows must be of equal length", where="aggregation")
+        if not sizes:
+            raise MisuseError("there is nothing to aggregate", where="aggregation")
+        if odd := odd_one([tuple(row) for row in sizes]):
+            raise MisuseError(
+                f"row {odd[0]}: not of equal length with row {odd[1]}", where="aggregation"
+            )
         if dtype not in SUPPORTED_DTYPES:
             raise MisuseError(f"rows of dtype {dtype} cannot be aggregated", where="aggregation")
         self._pieces, self._ends = pieces, np.cumsum(sizes[0]).tolist()
@@ -90,10 +102,8 @@ class Rows:
         Nothing is copied. Of several dtypes the widest is read. Entries keep the first row's order.
         """
         rows = [[one] if isinstance(one, Tensor) else _entries(one, updates[0]) for one in updates]
-        shapes = [[values.shape for values in row] for row in rows]
-        for row, found in enumerate(shapes):
-            if found != shapes[0]:
-                raise MisuseError(f"row {row}: other shapes than row 0", where="aggregation")
+        if odd := odd_one([tuple(values.shape for values in row) for row in rows]):
+            raise MisuseError(f"row {odd[0]}: other shapes than row {odd[1]}", where="aggregation")
         dtypes = {values.dtype for row in rows for values in row} or {torch.float32}
         wrong = dtypes - set(SUPPORTED_DTYPES)
         if wrong:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cached_property
 from typing import ClassVar, Literal, NamedTuple, overload
 
 import torch
@@ -17,8 +18,8 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.geometry import centred_gram
-from torchbft.tensors.aggregation.inputs import as_rows, refuse_non_finite, stacked
-from torchbft.tensors.exact import Float64s, RowSource, all_finite, working_dtype
+from torchbft.tensors.aggregation.inputs import as_rows, check_values, no_tensor, stacked
+from torchbft.tensors.exact import Float64s, RowSource, working_dtype
 
 RuleState = dict[str, Tensor]
 """A rule's history, named float tensors of shape (D,); empty for rules without history."""
@@ -46,6 +47,8 @@ class AggregationInfo:
     norms_N: list[float]
 
 
+NO_INFO = AggregationInfo([], (), [])
+"""Where nobody asked for it."""
 ZERO = "zero"
 """The reference vector 0."""
 
@@ -63,8 +66,7 @@ class Case(NamedTuple):
     info: bool = True
 
 
-@dataclass(frozen=True)
-class Plan:
+class Plan(NamedTuple):
     """What a rule does to the rows, slice by slice, once it knows how they lie to each other.
 
     mixing_MT: the coefficients of each mixed row over the rows and the references (the zero vector,
@@ -74,7 +76,7 @@ class Plan:
     mixing_MT: Float64s | None
     f: int
     refused: tuple[int, ...] = ()
-    norms_N: list[float] = field(default_factory=list)
+    norms_N: list[float] | None = None
 
 
 class Work(NamedTuple):
@@ -94,9 +96,8 @@ class Work(NamedTuple):
     precise: bool = False
 
     def check(self) -> None:
-        """Raise MisuseError if a value is NaN or infinite. Rows read by blocks do it themselves."""
-        if isinstance(self.rows_ND, Tensor):
-            refuse_non_finite(self.rows_ND)
+        """Raise MisuseError if a value is NaN or infinite, in the rows or in the history."""
+        check_values(self.rows_ND, self.state.values())
 
     def gram(self, *, border: bool = False) -> Float64s:
         """Inner products of the rows, the zero vector and the history, by one pass.
@@ -142,6 +143,8 @@ class Stage(ABC):
 
     def need(self, holds: bool, bound: str, *, n: int, f: int) -> None:
         """Raise PreconditionError, naming rule, n, f and the bound, unless ``holds``."""
+        if not hasattr(f, "__index__"):
+            raise PreconditionError(f"f is a whole number of liars, not {f!r}", where=self.name)
         if n < 1 or f < 0 or not holds:
             raise PreconditionError(
                 f"{self.name} needs {bound}, but n={n}, f={f}",
@@ -208,6 +211,10 @@ class Rule(Stage):
         """
         return {name: torch.zeros(d, dtype=torch.float32, device=device) for name in self.inputs}
 
+    @cached_property
+    def _state_names(self) -> tuple[str, ...]:
+        return (*self.init(1),)
+
     def advance(self, state: RuleState, result_D: Tensor) -> RuleState:
         """Return the history after a round that gave ``result_D`` (in the working dtype)."""
         return {}
@@ -253,8 +260,9 @@ class Rule(Stage):
         to their own dtype at the end; float64 stays float64. Rows are read in the caller's order,
         which is peer id. The input is neither changed nor aliased. ``state`` is read, never
         written: rules with history go on through ``aggregate``. ``out`` takes the result if it is
-        given: of its shape and dtype, and no part of the input. Rows that do not fit in memory come
-        as a ``Rows`` object and are read by blocks.
+        given: of its shape and dtype, and no part of the input; after an error it may hold the
+        beginning of the result. Rows that do not fit in memory come as a ``Rows`` object and are
+        read by blocks.
         Raises PreconditionError (n and f), MisuseError (dtype, shape, non-finite values, mode).
         """
         result, _, info = self._run(updates_ND, f, state, mode, out, want_info=return_info)
@@ -303,17 +311,14 @@ class Rule(Stage):
         want_info: bool,
     ) -> tuple[Work, Tensor]:
         """Return the work, of values not looked at, and the tensor that takes the result."""
-        if mode not in MODES:
-            raise MisuseError(f"unknown mode {mode!r}", where=self.name, hint=f"one of {MODES}")
-        if not isinstance(updates, Tensor) and isinstance(updates, Sequence):
-            updates = stacked(updates)
+        updates = checked_call(updates, mode, self.name)
         rows_ND: RowSource = as_rows(updates) if isinstance(updates, Tensor) else updates
         state, exact = self._checked(state, rows_ND), mode == "deterministic"
-        result = _checked_out(out, updates, self.name)
+        result = checked_out(out, updates.shape[1:], updates, self.name)
         device = rows_ND.device
         if exact and device != _CPU:  # on the CPU, whatever holds the rows
             rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
-        state = {name: vector_D.detach().to(device) for name, vector_D in state.items()}
+        state = {name: _on(device, vector_D) for name, vector_D in state.items()}
         dtype, d = working_dtype(rows_ND.dtype), rows_ND.shape[1]
         if result.dtype == dtype and result.device == device and result.is_contiguous():
             out_D = result if result.ndim == 1 else result.view(d)
@@ -334,14 +339,12 @@ class Rule(Stage):
                 )
             return first
         shapes = {name: vector_D.shape for name, vector_D in state.items()}
-        if shapes != dict.fromkeys(self.init(1), (d,)):
+        if shapes != dict.fromkeys(self._state_names, (d,)):
             raise MisuseError(
                 f"the history holds {shapes}",
                 where=self.name,
                 hint=f"start from init({d}) and pass on what aggregate returns",
             )
-        if not all(all_finite(vector_D) for vector_D in state.values()):
-            raise MisuseError("the history holds a non-finite value", where=self.name)
         return state
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
@@ -366,8 +369,8 @@ class Rule(Stage):
         if self.reads_gram(work.stages):
             pairwise = self.pairwise or any(stage.pairwise for stage in work.stages)
             gram_TT = work.gram(border=not pairwise)
-        elif not work.info and self.in_one_pass(work):
-            return AggregationInfo([], (), [])
+        elif not (work.info or work.state) and self.in_one_pass(work):
+            return NO_INFO
         else:
             work.check()
         case = Case(work.rows_ND.shape[0], work.f, work.stages, (ZERO, *work.state), work.info)
@@ -392,7 +395,7 @@ class Rule(Stage):
     def plan_for(self, gram_TT: Float64s | None, *, n: int, f: int) -> Plan:
         """Decide for n rows, f of them a liar's, from the sum of the slices' Gram matrices."""
         self.check(n=n, f=f)
-        return self.last.plan(gram_TT, Case(n, f, self.stages, (ZERO, *self.init(1))))
+        return self.last.plan(gram_TT, Case(n, f, self.stages, (ZERO, *self._state_names)))
 
     def combine_slice(
         self,
@@ -409,8 +412,21 @@ class Rule(Stage):
         return _delivered(work.out_D, result)
 
 
-def _checked_out(out: Tensor | None, updates: Tensor | RowSource, where: str) -> Tensor:
-    shape = updates.shape[1:]
+def checked_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
+    """Return the updates, a list of them as one tensor. Raises MisuseError (their kind, mode)."""
+    if mode not in MODES:
+        raise MisuseError(f"unknown mode {mode!r}", where=where, hint=f"one of {MODES}")
+    if isinstance(getattr(updates, "dtype", None), torch.dtype):
+        return updates  # type: ignore[return-value]
+    if isinstance(updates, Sequence):
+        return stacked(updates)
+    raise no_tensor("updates", updates)
+
+
+def checked_out(
+    out: Tensor | None, shape: tuple[int, ...], updates: Tensor | RowSource, where: str
+) -> Tensor:
+    """Return what takes a result of this shape: ``out``, or a new tensor. Raises MisuseError."""
     if out is None:
         return torch.empty(shape, dtype=updates.dtype, device=updates.device)
     if (out.shape, out.dtype) != (shape, updates.dtype) or out.requires_grad:
@@ -422,8 +438,13 @@ def _checked_out(out: Tensor | None, updates: Tensor | RowSource, where: str) ->
     return out
 
 
+def _on(device: torch.device, vector_D: Tensor) -> Tensor:
+    ready = vector_D.device == device and not vector_D.requires_grad
+    return vector_D if ready else vector_D.detach().to(device)
+
+
 def _delivered(out_D: Tensor, result: Tensor) -> Tensor:
     """Copy the result to where it is wanted, unless it is there."""
-    if out_D.data_ptr() != result.data_ptr() or out_D.dtype != result.dtype:
+    if out_D is not result and (out_D.data_ptr(), out_D.dtype) != (result.data_ptr(), result.dtype):
         result.copy_(out_D.view(result.shape))
     return result

@@ -17,6 +17,7 @@ from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.aggregation.geometry import kth_smallest, squared_distances
 from torchbft.tensors.aggregation.mixture import mixture_of, shares
 from torchbft.tensors.aggregation.rule import (
+    NO_INFO,
     AggregationInfo,
     Case,
     Plan,
@@ -76,7 +77,7 @@ def combine_rows(work: Work, weights_T: Float64s, plan: Plan) -> AggregationInfo
         if weight != 0.0:
             _add_(out_D, weight, vector_D)
     if not work.info:
-        return AggregationInfo([], plan.refused, [])
+        return NO_INFO
     return AggregationInfo(shares(weights_T[:n]), plan.refused, plan.norms_N or row_norms(rows_ND))
 
 

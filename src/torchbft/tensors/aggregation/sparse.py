@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
+from torchbft.tensors.aggregation.compose import get
 from torchbft.tensors.aggregation.inputs import SUPPORTED_DTYPES
 from torchbft.tensors.aggregation.rule import AggregationInfo, Rule
 from torchbft.tensors.exact import MAX_MAGNITUDE
@@ -22,9 +23,13 @@ class SparseRows:
     """The U columns of a sparse matrix (N, D) that hold a value, as rows (N, U) read by blocks."""
 
     def __init__(self, updates_ND: Tensor) -> None:
-        if updates_ND.layout != torch.sparse_coo or updates_ND.dtype not in SUPPORTED_DTYPES:
+        coo = isinstance(updates_ND, Tensor) and updates_ND.layout == torch.sparse_coo
+        matrix = coo and updates_ND.dim() == updates_ND.sparse_dim() == 2
+        if not matrix or updates_ND.dtype not in SUPPORTED_DTYPES:
             raise MisuseError(
-                "sparse updates are a float matrix in COO layout", where="aggregation"
+                "sparse updates are a float matrix in COO layout",
+                where="aggregation",
+                hint="sparse along both axes; torch.stack joins sparse rows",
             )
         entries = updates_ND.detach().coalesce()
         rows_E, coordinates_E = entries.indices()
@@ -58,7 +63,7 @@ def _refuse_bad(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None
 
 
 def aggregate_sparse(
-    rule: Rule, updates_ND: Tensor, f: int, *, mode: str = "deterministic"
+    rule: Rule | str, updates_ND: Tensor, f: int, *, mode: str = "deterministic"
 ) -> tuple[Tensor, AggregationInfo]:
     """Aggregate a sparse matrix (N, D) in COO layout, one contribution a row, f of them a liar's.
 
@@ -70,6 +75,7 @@ def aggregate_sparse(
     is mostly 0. No rule is robust on them; runs with f > 0 refuse the combination.
     Raises PreconditionError (n and f), MisuseError (layout, dtype, non-finite values, mode).
     """
+    rule = get(rule) if isinstance(rule, str) else rule
     if rule.init(1) or rule.last.inputs:
         raise MisuseError(f"{rule.name} has a history, which is dense", where="sparse")
     rows = SparseRows(updates_ND)

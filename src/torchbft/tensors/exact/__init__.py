@@ -8,7 +8,7 @@ from torchbft.tensors.exact.blocks import (
     singles,
     working_dtype,
 )
-from torchbft.tensors.exact.mixing import Mixer, weighted_sum
+from torchbft.tensors.exact.mixing import Mixer, mix_rows, weighted_sum
 from torchbft.tensors.exact.scaling import (
     BLOCK_COLUMNS,
     LARGEST_SINGLE,
@@ -53,6 +53,7 @@ __all__ = [
     "gram",
     "magnitude",
     "matmul_in_order",
+    "mix_rows",
     "quantise_",
     "row_norms",
     "singles",

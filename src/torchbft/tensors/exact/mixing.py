@@ -34,46 +34,48 @@ class Mixer:
     grid for the block (at most 2^(52 − ⌈log2 N⌉) steps; an error of at most that fraction of the
     block's largest) and added by an exact product with a 0/1 matrix. Any other matrix is applied
     term by term, rows in order, each product and each sum rounded in float64. One last rounding
-    gives the result. Rows of weight 0 take no part.
+    gives the result. Rows of weight 0 take no part. Without ``on_grid`` every matrix is applied
+    term by term.
     """
 
-    def __init__(self, mixing_MN: Float64s) -> None:
-        chosen_MN, column_N = mixing_MN != 0, mixing_MN.max(0)
+    def __init__(self, mixing_MN: Float64s, *, on_grid: bool = True) -> None:
         self._mixing_MN = mixing_MN
-        dense = np.count_nonzero(chosen_MN) > _DENSE * mixing_MN.shape[1]
-        self.by_product = bool(dense) and np.array_equal(mixing_MN, chosen_MN * column_N)
-        used = np.flatnonzero(chosen_MN.any(0))
-        self._used = slice(None) if len(used) == len(column_N) else used
+        self.by_product = on_grid and np.count_nonzero(mixing_MN) > _DENSE * mixing_MN.shape[1]
+        if not self.by_product:
+            return
+        chosen_MN, column_N = mixing_MN != 0, mixing_MN.max(0)
+        self.by_product = bool((mixing_MN == chosen_MN * column_N).all())
         self._weight_N, self._chosen_MN = column_N, chosen_MN
         self._bits = _EXACT_BITS - (len(column_N) - 1).bit_length()
 
     def __call__(self, block_NB: Array, out_MB: Array) -> None:
         """Write the mixture of finite rows to ``out_MB``; both float32 or float64."""
         if self.by_product:
-            self._multiply(block_NB[self._used], out_MB)
+            self._multiply(block_NB, out_MB)
             return
         for out_B, weights_N in zip(out_MB, self._mixing_MN.tolist(), strict=True):
             np.copyto(out_B, _weighted(weights_N, block_NB), casting="same_kind")
 
     def compiled(self, width: int) -> Mixture:
         """Return the same for compiled loops, by blocks of ``width`` columns."""
-        m, n = self._chosen_MN.shape
+        m, n = self._mixing_MN.shape
         if not self.by_product:
             return Mixture(self._mixing_MN, None, m, _TILE_COLUMNS, 0)
-        listed = np.zeros((m, n + 1), np.int32)
-        for places, chosen_N in zip(listed, self._chosen_MN, strict=True):
-            places[0] = chosen_N.sum()
-            places[1 : places[0] + 1] = np.flatnonzero(chosen_N)
+        listed = np.empty((m, n + 1), np.int32)
+        listed[:, 0] = n - self._chosen_MN.sum(1)
+        listed[:, 1:] = self._chosen_MN.argsort(kind="stable")
         return Mixture(self._weight_N, listed, m, width, self._bits)
 
-    def _multiply(self, rows_UB: Array, out_MB: Array) -> None:
+    def _multiply(self, block_NB: Array, out_MB: Array) -> None:
+        used = slice(None) if self._weight_N.all() else np.flatnonzero(self._weight_N)
+        rows_UB = block_NB[used]
         terms_UB = workspace("terms", *rows_UB.shape)
         np.copyto(terms_UB, rows_UB)
-        torch.from_numpy(terms_UB).mul_(torch.from_numpy(self._weight_N[self._used, None]))
+        torch.from_numpy(terms_UB).mul_(torch.from_numpy(self._weight_N[used, None]))
         largest = magnitude(terms_UB.reshape(1, -1), 1)
         rounded_UB = to_grid_(terms_UB, rounder(largest, self._bits))
         mixed_MB = workspace("sums", *out_MB.shape)
-        chosen_MU = torch.from_numpy(self._chosen_MN[:, self._used].astype(np.float64))
+        chosen_MU = torch.from_numpy(self._chosen_MN[:, used].astype(np.float64))
         torch.mm(chosen_MU, rounded_UB, out=torch.from_numpy(mixed_MB))
         np.copyto(out_MB, mixed_MB, casting="same_kind")
 
@@ -112,6 +114,18 @@ def weighted_sum(
     else:
         _add_plainly(weights_N, rows_ND, out_D)
     return out_D
+
+
+def mix_rows(mixer: Mixer, rows_ND: RowSource, out_MD: Tensor) -> None:
+    """Write the mixture of finite rows to a contiguous matrix of the working dtype on the CPU."""
+    if (kernels := serving(rows_ND)) is not None:
+        mixture = mixer.compiled(_TILE_COLUMNS)
+        for span, block_NB in singles(rows_ND, _TILE_COLUMNS):
+            kernels.mixed(Rows.of_tensors(block_NB), mixture, out_MD[:, span])
+        return
+    blocks = Blocks(rows_ND)
+    for span in spans(rows_ND.shape[1], _TILE_COLUMNS):
+        mixer(blocks[span], out_MD[:, span].numpy())
 
 
 def _add_plainly(weights_N: Float64s, rows_ND: RowSource, out_D: Tensor) -> None:

@@ -133,10 +133,10 @@ def _addresses(rows: Sequence[NDArray[Any]] | NDArray[Any]) -> list[int] | None:
 
 
 class Mixture(NamedTuple):
-    """Sums of rows, as ``tb_mixed_ranks`` in kernels.c takes them."""
+    """Sums of rows, as ``tb_mixed`` in kernels.c takes them."""
 
     weights: Float64s
-    chosen: Pairs | None
+    absent: Pairs | None
     sums: int
     width: int
     bits: int
@@ -153,9 +153,9 @@ class Kernels:
 
         self._ranks = bound("ranks", _I, _I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _I, _P, _P)
         self._weighted = bound("weighted", _I, _I, _P, _P, _I, _L, _I, _I, _P)
-        self._mixed = bound(
-            "mixed_ranks", None, _I, _P, _I, _L, _P, _P, _I, _L, _I, _P, _I, _I, _I, _I, _P, _P
-        )
+        mixing = (_I, _P, _I, _L, _P, _P, _I, _L, _I)
+        self._mixed = bound("mixed", None, *mixing, _L, _P, _P)
+        self._mixed_ranks = bound("mixed_ranks", None, *mixing, _P, _I, _I, _I, _I, _P, _P)
         self._mixed_scratch = bound("mixed_scratch", _L, _I, _I, _L)
         self._fast = bound("gram_fast", None, _I, _P, _I, _I, _L, _I, _P, _P)
         self._exact = bound("gram_exact", _I, _I, _P, _I, _I, _L, _L, _P, _I, _I, _I, _P, _P)
@@ -225,19 +225,30 @@ class Kernels:
         nearest: int = 0,
     ) -> None:
         """Write what ``ranks`` says of sums of rows, exact."""
+        ranking = (pairs.tobytes(), len(pairs), *kept, nearest)
+        self._mix(self._mixed_ranks, rows, mixture, ranking, _of(out_D), len(out_D))
+
+    def mixed(self, rows: Rows, mixture: Mixture, out_MD: Tensor) -> None:
+        """Write sums of rows, exact, to float32 rows of unit step."""
+        self._mix(
+            self._mixed, rows, mixture, out_MD.stride()[:1], out_MD.data_ptr(), out_MD.shape[1]
+        )
+
+    def _mix(
+        self, call: Any, rows: Rows, mixture: Mixture, more: tuple[Any, ...], out: int, d: int
+    ) -> None:
         n, m, width = len(rows), mixture.sums, mixture.width
-        weights, chosen = _doubles(mixture.weights), mixture.chosen
-        listed = None if chosen is None else chosen.tobytes()
+        weights, absent = _doubles(mixture.weights), mixture.absent
+        listed = None if absent is None else absent.tobytes()
 
         def some(start: int, stop: int) -> None:
-            at, end = start * width, min(len(out_D), stop * width)
-            self._mixed(
+            at, end = start * width, min(d, stop * width)
+            call(
                 *(self.level, rows.at(at), n, end - at, weights, listed, m, width, mixture.bits),
-                *(pairs.tobytes(), len(pairs), *kept, nearest),
-                *(scratch(self._mixed_scratch(n, m, width)), _of(out_D) + _BYTES * at),
+                *(*more, scratch(self._mixed_scratch(n, m, width)), out + _BYTES * at),
             )
 
-        _in_threads(-(-len(out_D) // width), max(1, _LEAST_SHARE // width), some)
+        _in_threads(-(-d // width), max(1, _LEAST_SHARE // width), some)
 
     def gram_fast(self, rows: Rows, n: int, d: int, *, border: bool = False) -> Float64s:
         """Return the inner products (T, T) about the middle of three rows, in float32.

@@ -195,20 +195,15 @@ TARGET static double NAME(grid)(const float *const *rows, const double *weights,
     for (int32_t row = 0; row < u; row++) {
         if (weights[row] == 0.0)
             continue;
-        const float *restrict from = rows[row];
-        float peak[COLUMNS] = {0.0f}, highest = 0.0f;
-        int64_t at = 0;
-        for (; at + COLUMNS <= d; at += COLUMNS)
-            for (int32_t j = 0; j < COLUMNS; j++) {
-                float magnitude = from[at + j] < 0.0f ? -from[at + j] : from[at + j];
-                peak[j] = peak[j] > magnitude ? peak[j] : magnitude;
-            }
-        for (; at < d; at++) {
-            float magnitude = from[at] < 0.0f ? -from[at] : from[at];
-            highest = highest > magnitude ? highest : magnitude;
+        float spare[COLUMNS], highest = 0.0f;
+        VF peak = {0};
+        for (int64_t at = 0; at < d; at += COLUMNS) {
+            const VU *from = (const VU *)NAME(padded)(rows[row], at, AT_MOST(d - at, COLUMNS), spare);
+            for (int32_t j = 0; j < COLUMNS / SINGLES; j++)
+                peak = MAXIMUM((VF)((VI)from[j] & INT32_MAX), peak);
         }
-        for (int32_t j = 0; j < COLUMNS; j++)
-            highest = highest > peak[j] ? highest : peak[j];
+        for (int32_t lane = 0; lane < SINGLES; lane++)
+            highest = highest > peak[lane] ? highest : peak[lane];
         double product = (double)highest * weights[row]; /* rounding keeps the order */
         largest.real = largest.real > product ? largest.real : product;
     }
@@ -217,67 +212,76 @@ TARGET static double NAME(grid)(const float *const *rows, const double *weights,
     return largest.real * 1.5;
 }
 
-/* out (m x d) = sums of w_i * x_i, each product rounded to one grid. chosen: for each sum how many
- * rows it has, and which, in u + 1 places. */
-TARGET static void NAME(mixed)(const float *const *rows, const double *weights, int32_t u,
-                               const int32_t *chosen, int32_t m, int64_t d, int32_t bits,
-                               void *scratch, float *out) {
+/* out (m x d, stride apart) = sums of w_i * x_i, each product rounded to one grid. Sums are exact
+ * there, so each is that of all rows less the few that it leaves out. */
+TARGET static void NAME(on_grid)(const float *const *rows, const double *weights, int32_t u,
+                                 const int32_t *absent, int32_t m, int64_t d, int32_t bits,
+                                 void *scratch, int64_t stride, float *out) {
     enum { LANES = VECTOR_BYTES / 8 };
     double grid = NAME(grid)(rows, weights, u, d, bits);
     double *terms = (double *)aligned(scratch);
     for (int64_t at = 0; at < d; at += COLUMNS) {
         int32_t count = d - at < COLUMNS ? (int32_t)(d - at) : COLUMNS;
+        VD all[COLUMNS / LANES] = {{0.0}};
         for (int32_t row = 0; row < u; row++) {
-            const float *restrict from = rows[row] + at;
-            double *restrict to = terms + row * COLUMNS, by = weights[row];
-            if (count == COLUMNS)
-                for (int32_t j = 0; j < COLUMNS; j++)
-                    to[j] = ((double)from[j] * by + grid) - grid;
-            else
-                for (int32_t j = 0; j < COLUMNS; j++)
-                    to[j] = j < count ? ((double)from[j] * by + grid) - grid : 0.0;
+            float spare[COLUMNS];
+            const VH *from = (const VH *)NAME(padded)(rows[row], at, count, spare);
+            VD *to = (VD *)(terms + row * COLUMNS);
+            double by = weights[row];
+            for (int32_t j = 0; j < COLUMNS / LANES; j++)
+                all[j] += to[j] = (WIDENED(from[j]) * by + grid) - grid;
         }
-        const int32_t *some = chosen;
+        const int32_t *some = absent;
         for (int32_t sum = 0; sum < m; sum++, some += u + 1) {
-            float result[COLUMNS], *to = count == COLUMNS ? out + sum * d + at : result;
-            for (int32_t j = 0; j < COLUMNS; j += 4 * LANES) {
-                VD a = {0.0}, b = {0.0}, c = {0.0}, e = {0.0};
-                for (int32_t i = 1; i <= some[0]; i++) {
-                    const VD *term = (const VD *)(terms + some[i] * COLUMNS + j);
-                    a += term[0], b += term[1], c += term[2], e += term[3];
-                }
-                *(VH *)(to + j) = __builtin_convertvector(a, VH);
-                *(VH *)(to + j + LANES) = __builtin_convertvector(b, VH);
-                *(VH *)(to + j + 2 * LANES) = __builtin_convertvector(c, VH);
-                *(VH *)(to + j + 3 * LANES) = __builtin_convertvector(e, VH);
+            float result[COLUMNS], *to = count == COLUMNS ? out + sum * stride + at : result;
+            for (int32_t j = 0; j < COLUMNS; j += 8 * LANES) {
+                VD rest[8];
+                READ_AHEAD(to + j, COLUMNS), READ_AHEAD(to + j + 4 * LANES, COLUMNS);
+                UNROLLED for (int32_t k = 0; k < 8; k++)
+                    rest[k] = all[j / LANES + k];
+                for (int32_t i = 1; i <= some[0]; i++)
+                    UNROLLED for (int32_t k = 0; k < 8; k++)
+                        rest[k] -= ((const VD *)(terms + some[i] * COLUMNS + j))[k];
+                UNROLLED for (int32_t k = 0; k < 8; k++)
+                    ((VH *)(to + j))[k] = __builtin_convertvector(rest[k], VH);
             }
             for (int32_t j = 0; count < COLUMNS && j < count; j++)
-                out[sum * d + at + j] = result[j];
+                out[sum * stride + at + j] = result[j];
         }
     }
 }
 
-/* The ranks of sums of rows, which are made and ranked by blocks of width columns. Without chosen
- * a sum has a weight for each row (m x n) and is that of weighted_d. */
+/* Sums of the columns from start to stop, by blocks of width columns; out is where start goes. */
+TARGET static void NAME(mixed)(const float *const *rows, int32_t n, int64_t start, int64_t stop,
+                               const double *weights, const int32_t *absent, int32_t m,
+                               int64_t width, int32_t bits, void *scratch, int64_t stride,
+                               float *out) {
+    const float **from = (const float **)aligned(scratch);
+    for (int64_t at = start; at < stop; at += width, out += width) {
+        int64_t count = AT_MOST(stop - at, width);
+        for (int32_t row = 0; row < n; row++)
+            from[row] = rows[row] + at;
+        if (absent)
+            NAME(on_grid)(from, weights, n, absent, m, count, bits, from + n, stride, out);
+        for (int32_t sum = 0; !absent && sum < m; sum++)
+            NAME(weighted_d)(from, weights + sum * n, n, count, 0, out + sum * stride);
+    }
+}
+
+/* The ranks of sums of rows, which are made and ranked by blocks of width columns. */
 TARGET static void NAME(mixed_ranks)(const float *const *rows, int32_t n, int64_t d,
-                                     const double *weights, const int32_t *chosen, int32_t m,
+                                     const double *weights, const int32_t *absent, int32_t m,
                                      int64_t width, int32_t bits, const int32_t *pairs,
                                      int32_t comparators, int32_t first, int32_t last,
                                      int32_t nearest, void *scratch, float *out) {
-    const float **from = (const float **)aligned(scratch), **sums = from + n;
+    const float **sums = (const float **)aligned(scratch);
     float *mixed = (float *)aligned(sums + m);
     void *rest = mixed + m * width;
     for (int64_t at = 0; at < d; at += width) {
         int64_t count = d - at < width ? d - at : width;
-        for (int32_t row = 0; row < n; row++)
-            from[row] = rows[row] + at;
-        if (chosen)
-            NAME(mixed)(from, weights, n, chosen, m, count, bits, rest, mixed);
-        for (int32_t sum = 0; sum < m; sum++) {
+        NAME(mixed)(rows, n, at, at + count, weights, absent, m, width, bits, rest, count, mixed);
+        for (int32_t sum = 0; sum < m; sum++)
             sums[sum] = mixed + sum * count;
-            if (!chosen)
-                NAME(weighted_d)(from, weights + sum * n, n, count, 0, mixed + sum * count);
-        }
         NAME(ranks)(sums, m, count, pairs, comparators, first, last, nearest, 1, 0, rest, out + at);
     }
 }

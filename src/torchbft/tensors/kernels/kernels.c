@@ -163,22 +163,28 @@ EXPORT int32_t tb_weighted(int32_t level, const float *const *rows, const double
                  : RUN(level, weighted_f, rows, weights, u, d, guarded, out);
 }
 
-/* The exact mean of tb_ranks for m sums of n rows, made by blocks of width columns; same bits as
- * Mixer's.
+/* Write m sums of n rows, stride values apart, made by blocks of width columns; same bits as Mixer's.
  *
- * Without chosen: weights (m x n), each sum as tb_weighted's. Otherwise chosen (m x n + 1) says how
- * many rows each sum has, and which; weights (n), none below 0: products in float64, rounded to one
- * grid for the block on which the largest has at most 2^bits steps, so that their sums are exact;
- * then rounded to float32. scratch: tb_mixed_scratch bytes. */
+ * Without absent: weights (m x n), each sum as tb_weighted's. Otherwise absent (m x n + 1) says how
+ * many rows each sum leaves out, and which; weights (n), none below 0: products in float64, rounded
+ * to one grid for the block on which the largest has at most 2^bits steps, so that their sums are
+ * exact; then rounded to float32. scratch: tb_mixed_scratch bytes. */
+EXPORT void tb_mixed(int32_t level, const float *const *rows, int32_t n, int64_t d,
+                     const double *weights, const int32_t *absent, int32_t m, int64_t width,
+                     int32_t bits, int64_t stride, void *scratch, float *out) {
+    RUN(level, mixed, rows, n, 0, d, weights, absent, m, width, bits, scratch, stride, out);
+}
+
+/* The exact mean of tb_ranks for the sums of tb_mixed. */
 EXPORT void tb_mixed_ranks(int32_t level, const float *const *rows, int32_t n, int64_t d,
-                           const double *weights, const int32_t *chosen, int32_t m, int64_t width,
+                           const double *weights, const int32_t *absent, int32_t m, int64_t width,
                            int32_t bits, const int32_t *pairs, int32_t comparators, int32_t first,
                            int32_t last, int32_t nearest, void *scratch, float *out) {
-    RUN(level, mixed_ranks, rows, n, d, weights, chosen, m, width, bits, pairs, comparators, first,
+    RUN(level, mixed_ranks, rows, n, d, weights, absent, m, width, bits, pairs, comparators, first,
         last, nearest, scratch, out);
 }
 
-/* Bytes that tb_mixed_ranks needs. */
+/* Bytes that tb_mixed and tb_mixed_ranks need. */
 EXPORT int64_t tb_mixed_scratch(int32_t n, int32_t m, int64_t width) {
     return 64 * 4 + (n + m) * 8 + m * width * 4 + (int64_t)(n + m + 2) * COLUMNS * 8;
 }

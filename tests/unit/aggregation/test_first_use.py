@@ -1,0 +1,137 @@
+"""What a researcher hands to the rules: whole state dictionaries, peers by name, and mistakes."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+
+from torchbft import attacks, robust
+from torchbft.primitives.errors import MisuseError, PreconditionError
+
+X_ND = torch.randn(13, 50, generator=torch.Generator().manual_seed(0)) + 1.0
+MODELS = [{"w": row_D} for row_D in X_ND]
+MEDIAN = robust.Median()
+
+
+def test_counters_take_the_median_and_are_no_part_of_a_distance() -> None:
+    models = [torch.nn.BatchNorm1d(50).state_dict() for _ in X_ND]
+    for row, model in enumerate(models):
+        model["weight"] = X_ND[row]
+        model["num_batches_tracked"] += 2**60 + row if row else -1
+    target = torch.nn.BatchNorm1d(50)
+    robust.aggregate("krum", models, 3, out=target.state_dict(keep_vars=True))
+    assert int(target.num_batches_tracked) == 2**60 + 6
+    assert torch.equal(target.weight, robust.Krum()(X_ND, 3))
+
+
+@pytest.mark.parametrize("name", ["multi_krum", "geometric_median", "caf"])
+def test_the_order_in_which_named_peers_come_changes_no_bit(name: str) -> None:
+    rows_ND, rule = X_ND.double() / 3, robust.get(name)
+    arrived = {f"peer-{row:02}": rows_ND[row] for row in reversed(range(13))}
+    outcome = robust.aggregate(rule, arrived, 3)
+    assert outcome.peers == tuple(sorted(arrived))
+    assert torch.equal(outcome.parameters["vector"], rule(rows_ND, 3))
+    assert not torch.equal(rule(rows_ND.flip(0), 3), rule(rows_ND, 3)), "without names it does"
+
+
+def test_the_first_peer_does_not_choose_the_order_of_entries() -> None:
+    models = [{"a": row_D[:25], "b": row_D[25:]} for row_D in X_ND]
+    models[0] = dict(reversed(models[0].items()))
+    state = robust.aggregate("centred_clipping", models, 3).state
+    assert torch.equal(state["vector"]["centre"], robust.CentredClipping()(X_ND, 3))
+
+
+def test_info_keeps_the_places_of_absent_rows() -> None:
+    rows_ND = X_ND.clone()
+    rows_ND[0, 3], rows_ND[5] = torch.nan, 1e20
+    outcome = robust.aggregate("krum", rows_ND, 3, non_finite="absent")
+    info = outcome.info["vector"]
+    assert ([*outcome.absent], info.refused_by_norm) == ([0], (5,))
+    assert torch.equal(rows_ND[info.weights_N.index(1.0)], outcome.parameters["vector"])
+
+
+def test_blocks_of_a_length_have_results_and_histories_of_their_own() -> None:
+    rule = robust.CentredClipping()
+    first = robust.aggregate(rule, MODELS, 3, per=20, state={})
+    assert [*first.state] == ["0:20", "20:40", "40:50"]
+    second_D = robust.aggregate(rule, MODELS, 3, per=20, state=first.state).parameters["w"]
+    for block_NB, found_B in zip(X_ND.split(20, 1), second_D.split(20), strict=True):
+        assert torch.equal(found_B, rule(block_NB, 3, state={"centre": rule(block_NB, 3)}))
+
+
+def test_an_iterator_is_enough_for_a_rule_by_coordinate() -> None:
+    parts = robust.stream("median", iter(X_ND.split(7, 1)), n=13, f=3)
+    assert torch.equal(torch.cat([*parts]), MEDIAN(X_ND, 3))
+    assert [*robust.stream("krum", [], n=13, f=3)] == []
+
+
+def test_buckets_may_follow_from_the_seed_alone() -> None:
+    def buckets(name: str, scale: float) -> list[list[int]]:
+        return robust.pre_aggregate(name, scale * torch.eye(13), 2).nonzero().tolist()
+
+    seeded = "bucketing(from_rows=false)"
+    assert buckets(seeded, 1.0) == buckets(seeded, 3.0)
+    assert buckets(seeded, 1.0) != buckets("bucketing(from_rows=false, seed=1)", 1.0)
+    assert buckets("bucketing", 1.0) != buckets("bucketing", 3.0)
+
+
+@pytest.mark.parametrize("mode", ["fast", "deterministic"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("lie", [3.0, 1e20])
+def test_mixed_rows_are_the_means_of_the_nearest(mode: str, dtype: torch.dtype, lie: float) -> None:
+    rows_ND = X_ND.to(dtype, copy=True)
+    rows_ND[0] = lie
+    exact_ND = rows_ND.double()
+    expected = [exact_ND[(exact_ND - x_D).norm(dim=1).argsort()[:10]].mean(0) for x_D in exact_ND]
+    found = robust.pre_aggregate("nnm", rows_ND.view(13, 5, 10), 3, mode=mode)
+    torch.testing.assert_close(found, torch.stack(expected).to(dtype).view(13, 5, 10))
+
+
+def test_an_attack_takes_a_rule_as_it_is() -> None:
+    def lie(rule: Callable[..., torch.Tensor] | None) -> torch.Tensor:
+        return attacks.ALIE().forge(attacks.VectorView(X_ND[0], X_ND, n=16, f=3, rule=rule))
+
+    assert torch.equal(lie(MEDIAN), lie(lambda rows_ND: MEDIAN(rows_ND, 3, mode="fast")))
+    assert not torch.equal(lie(MEDIAN), lie(None))
+
+
+MISTAKES: dict[str, Callable[[], object]] = {
+    "ndarray instead": lambda: MEDIAN(X_ND.numpy(), 3),
+    "sparse_coo instead": lambda: MEDIAN(X_ND.to_sparse(), 3),
+    "row 0: w: ndarray": lambda: robust.aggregate(MEDIAN, [{"w": X_ND.numpy()}], 0),
+    "row 0: not a tensor of the same": lambda: MEDIAN([torch.ones(7), *X_ND], 3),
+    "row 0: other shapes": lambda: robust.aggregate(MEDIAN, [{"w": X_ND}, *MODELS], 3),
+    "row 0: other names": lambda: robust.aggregate(MEDIAN, [{}, *MODELS], 3),
+    "row 0: other dtypes": lambda: robust.aggregate(MEDIAN, [X_ND[0].long(), *X_ND], 3),
+    "no order": lambda: robust.aggregate(MEDIAN, {1: X_ND, "b": X_ND}, 0),
+    "whole number": lambda: MEDIAN(X_ND, 0.2),
+    "no place for w": lambda: robust.aggregate(MEDIAN, MODELS, 3, out={"w": X_ND.clone()}),
+    "for the group": lambda: robust.aggregate("fltrust", MODELS, 3, state={"root": X_ND[0]}),
+    "each entry once": lambda: robust.aggregate(MEDIAN, MODELS, 3, per=0),
+    "50 columns came, then 0": lambda: [*robust.stream("krum", iter([X_ND]), n=13, f=3)],
+    "float matrix in COO": lambda: robust.aggregate_sparse("krum", X_ND.to_sparse(1), 3),
+    "more than raw values": lambda: robust.Rows.from_files([Path("peer.npy")]),
+    "Expected `bool`": lambda: robust.get("centred_clipping(history=no)"),
+    "Expected `int": lambda: robust.get("multi_krum(m=2.5)"),
+    "no pre-aggregation": lambda: robust.pre_aggregate("median", X_ND, 3),
+    "not 'optimum'": lambda: attacks.ALIE(z="optimum"),
+    "no knowledge": lambda: attacks.ALIE(knowledge="all"),
+    "but n=1": lambda: attacks.VectorView(X_ND[0], X_ND, rule=MEDIAN),
+}
+
+
+@pytest.mark.parametrize("said", MISTAKES)
+def test_a_mistake_is_told(said: str) -> None:
+    with pytest.raises((MisuseError, PreconditionError), match=said):
+        MISTAKES[said]()
+
+
+@pytest.mark.parametrize("mode", ["fast", "deterministic"])
+@pytest.mark.parametrize("name", ["nna", "fltrust", "centred_clipping"])
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf])
+def test_a_history_that_is_no_number_is_refused(name: str, mode: str, bad: float) -> None:
+    state = robust.get(name).init(50)
+    next(iter(state.values()))[49] = bad
+    with pytest.raises(MisuseError, match="history holds a non-finite"):
+        robust.get(name)(X_ND, 3, state=state, mode=mode)
