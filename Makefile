@@ -28,7 +28,7 @@ bench: $(READY) ## round and transport figures, as ratios to a reference in the 
 
 libraries: $(READY) ## an environment in which benchmarks/aggregation.py finds ByzFL, ByzPy and krum
 	test -x $(LIBRARIES)/bin/python || $(PYTHON) -m venv $(LIBRARIES)
-	$(BIN)/uv pip install --quiet --python $(LIBRARIES)/bin/python -c constraints.txt -e .
+	$(BIN)/uv pip install --quiet --python $(LIBRARIES)/bin/python -c constraints.txt -e '.[bench]'
 	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps \
 		--ignore-requires-python byzfl==0.0.11 byzpy==0.1.4 krum==0.9.1
 

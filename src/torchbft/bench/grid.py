@@ -6,7 +6,7 @@
     gamma = [0.0, 1.0]
     attack = ["sign_flip", { name = "alie", search = "line", label = "optimal_alie" }]
     seed = [0, 1, 2]
-    [groups]                         # worst cases are taken over each group of attacks
+    [groups]                         # worst cases are taken over each group; without: over all
     anchor = ["sign_flip", "optimal_alie"]
     [[targets]]                      # what a table is compared with
     gamma = 0.0
@@ -104,6 +104,7 @@ def parse(read: dict[str, Any]) -> Grid:
     }
     if missing:
         raise ConfigError(f"groups name attacks that do not run: {sorted(missing)}", where="grid")
+    groups = groups or {"all": tuple(dict.fromkeys(setting.label for setting in settings))}
     return Grid(settings, groups, tuple(read.get("targets", ())))
 
 
@@ -150,12 +151,19 @@ def run(
     jobs: int = 0,
     report: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """Run the settings that have no result yet; ``jobs`` processes of one thread, 0: all cores."""
+    """Run the settings that have no result yet; ``jobs`` processes of one thread, 0: all cores.
+
+    Raises before the first run if one of them cannot be carried out.
+    """
+    from torchbft.bench.training import check
+
     left = [setting for setting in settings if setting.key not in results.lines]
+    for setting in left:
+        check(setting)
     with closing(_lines(left, jobs or os.cpu_count() or 1)) as lines:  # or others run on
         for number, line in enumerate(lines, start=1):
             results.add(line)
-            shown = f"{100 * line['accuracy']:.1f} %"
+            shown = "diverged" if line.get("diverged") else f"{100 * line['accuracy']:.1f} %"
             report(f"{number} of {len(left)}: {line['name']}: {shown}, {line['cpu_s']:.0f} s")
 
 

@@ -11,6 +11,8 @@ import sys
 import types
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
+from math import comb
 from typing import Any
 
 import torch
@@ -18,22 +20,27 @@ import torch
 Call = Callable[[torch.Tensor], Any]
 
 ITERATIONS = 10
-"""Of the libraries' iterative rules; ours iterate in weight space, at no cost per coordinate."""
-MOST_SETS_N = 10
-"""MDA of the libraries looks at all sets of rows: at n=30 for seconds, at n=64 memory runs out."""
+"""Of the libraries' iterative rules, and of our centred clipping."""
+MOST_SETS = 1000
+"""MDA and SMEA of the libraries look at all sets of rows, some with a pass over the rows for each:
+n=10 has 45, n=20 has 15504."""
+MOST_PRUNED_ROWS = 20
+"""ByzPy reads the sets from one matrix of distances, and gets so far in seconds."""
 
 
 def liars(rule: str, n: int) -> int:
-    """n/4, or the most that Bulyan allows."""
-    return (n - 3) // 4 if rule == "bulyan" else n // 4
+    """n/4, or the most that the rule allows."""
+    fewer = {"mean": 0, "bulyan": (n - 3) // 4, "bucketing": (n - 1) // 4}
+    return fewer.get(rule.partition("+")[0], n // 4)
 
 
 def libraries(rule: str, n: int, f: int) -> dict[str, Call]:
     """The same rule in other libraries, as far as they are installed and have it."""
-    if rule == "mda" and n > MOST_SETS_N:
-        return {}
+    builders = {"byzfl": _byzfl, "byzpy": _byzpy, "krum": _krum}
+    if rule in ("mda", "smea") and comb(n, f) > MOST_SETS:
+        builders = {"byzpy": _byzpy} if n <= MOST_PRUNED_ROWS else {}
     found: dict[str, Call] = {}
-    for name, builder in (("byzfl", _byzfl), ("byzpy", _byzpy), ("krum", _krum)):
+    for name, builder in builders.items():
         with suppress(ImportError):
             call = builder(rule, n, f)
             if call is not None:
@@ -56,17 +63,21 @@ def _byzfl(rule: str, n: int, f: int) -> Call | None:
         "mda": lambda: rules.MDA(f),
         "meamed": lambda: rules.Meamed(f),
         "caf": lambda: rules.CAF(f),
-        "nnm+trimmed_mean": lambda: _chain(stages.NNM(f), rules.TrMean(f)),
-        "arc+nnm+trimmed_mean": lambda: _chain(stages.ARC(f), stages.NNM(f), rules.TrMean(f)),
+        "mean": rules.Average,
+        "nna": lambda: rules.MoNNA(f),
+        "smea": lambda: rules.SMEA(f),
+        "nnm": lambda: stages.NNM(f),
+        "arc": lambda: stages.ARC(f),
+        "bucketing": lambda: stages.Bucketing(2),
     }
-    return builders[rule]() if rule in builders else None
+    return _composed(rule, builders)
 
 
 def _byzpy(rule: str, n: int, f: int) -> Call | None:
     columns = importlib.import_module("byzpy.aggregators.coordinate_wise")
     geometry = importlib.import_module("byzpy.aggregators.geometric_wise")
     norms = importlib.import_module("byzpy.aggregators.norm_wise")
-    stages = importlib.import_module("byzpy.pre_aggregators.nnm")
+    stages = importlib.import_module("byzpy.pre_aggregators")
     trimmed = columns.CoordinateWiseTrimmedMean(f)
     builders: dict[str, Callable[[], Any]] = {
         "trimmed_mean": lambda: trimmed.aggregate,
@@ -78,11 +89,15 @@ def _byzpy(rule: str, n: int, f: int) -> Call | None:
         "mda": lambda: geometry.MinimumDiameterAveraging(f).aggregate,
         "caf": lambda: norms.CAF(f).aggregate,
         "cge": lambda: norms.ComparativeGradientElimination(f).aggregate,
-        "nnm+trimmed_mean": lambda: _chain(
-            stages.NearestNeighborMixing(f).pre_aggregate, trimmed.aggregate
-        ),
+        "meamed": lambda: columns.MeanOfMedians(f).aggregate,
+        "nna": lambda: geometry.MoNNA(f).aggregate,
+        "smea": lambda: geometry.SMEA(f).aggregate,
+        "nnm": lambda: stages.NearestNeighborMixing(f).pre_aggregate,
+        "arc": lambda: stages.ARC(f).pre_aggregate,
+        "bucketing": lambda: stages.Bucketing(2).pre_aggregate,
     }
-    return _of_rows(builders[rule]()) if rule in builders else None
+    call: Any = _composed(rule, builders)
+    return None if call is None else lambda updates_ND: call(list(updates_ND))
 
 
 def _krum(rule: str, n: int, f: int) -> Call | None:
@@ -90,26 +105,34 @@ def _krum(rule: str, n: int, f: int) -> Call | None:
         "trimmed_mean": ("trimmed_mean", "TrimmedMean", {}),
         "median": ("median", "Median", {}),
         "krum": ("krum", "Krum", {}),
-        "multi_krum": ("multikrum", "MultiKrum", {}),
+        "multi_krum": ("multikrum", "MultiKrum", {"m": n - f - 2}),
         "geometric_median": ("geometric_median", "GeometricMedian", {}),
         "bulyan": ("bulyan", "Bulyan", {"m": 1}),
         "mda": ("brute", "Brute", {}),
+        "mean": ("average", "Average", {}),
+        "nna": ("nearest_neighbor_average", "NearestNeighborAverage", {"num_closest": n - f}),
     }
     if rule not in names:
         return None
     module, name, options = names[rule]
     cls = getattr(importlib.import_module(f"krum.primitives.aggregators.{module}"), name)
-    return _of_rows(lambda rows: cls.aggregate(rows, n=n, f=f, **options))
+    out_of = cache(torch.empty)  # like ours it takes the matrix, and a place for the result
+
+    def call(x_ND: torch.Tensor) -> Any:
+        own = {"pivot": x_ND[0]} if rule == "nna" else {}
+        return cls.aggregate(x_ND, out_of(x_ND.shape[1]), n=n, f=f, **options, **own)
+
+    return call
 
 
-def _chain(*calls: Call) -> Call:
+def _composed(rule: str, builders: dict[str, Callable[[], Call]]) -> Call | None:
+    if not builders.keys() >= set(rule.split("+")):
+        return None
+    calls = [builders[part]() for part in rule.split("+")]
+
     def chained(x: Any) -> Any:
         for call in calls:
             x = call(x)
         return x
 
     return chained
-
-
-def _of_rows(call: Callable[[list[Any]], Any]) -> Call:
-    return lambda updates_ND: call(list(updates_ND))

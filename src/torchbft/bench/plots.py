@@ -1,8 +1,9 @@
-"""Plots of a table: a heat map of worst cases for each group of attacks. Needs matplotlib."""
+"""Heat maps: of worst cases for each group of attacks, and of speed. Needs matplotlib."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from torchbft.bench.grid import Grid
 from torchbft.bench.table import Cell
@@ -13,13 +14,11 @@ FORMAT = "svg"
 INCHES_A_ROW, INCHES_A_COLUMN, INCHES_OF_NAMES = 0.42, 1.1, 3.4
 BRIGHT = 55.0
 """Percent above which a cell is so light that its number is printed dark."""
+DEEPEST = 1000.0
+"""The ratio of the deepest colour: so far out that black numbers stay legible."""
 
 
-def heat_maps(grid: Grid, table: list[Cell], folder: Path) -> list[Path]:
-    """Write ``worst-GROUP.svg`` for each group that has a worst case; return where they are.
-
-    Raises ConfigError without matplotlib.
-    """
+def _prepare(folder: Path) -> None:
     try:
         import matplotlib
     except ImportError:
@@ -28,6 +27,14 @@ def heat_maps(grid: Grid, table: list[Cell], folder: Path) -> list[Path]:
         ) from None
     matplotlib.use("agg")
     folder.mkdir(parents=True, exist_ok=True)
+
+
+def heat_maps(grid: Grid, table: list[Cell], folder: Path) -> list[Path]:
+    """Write ``worst-GROUP.svg`` for each group that has a worst case; return where they are.
+
+    Raises ConfigError without matplotlib.
+    """
+    _prepare(folder)
     written = []
     for group in grid.groups:
         known = [cell for cell in table if cell.worst_case(group) is not None]
@@ -61,3 +68,30 @@ def _heat_map(group: str, known: list[Cell], path: Path) -> None:
     figure.colorbar(shown, label="accuracy, percent")
     figure.savefig(path, format=FORMAT, metadata={"Date": None})
     pyplot.close(figure)
+
+
+def ratio_map(results: list[dict[str, Any]], field: str, folder: Path) -> list[Path]:
+    """Write ``FIELD.svg``, a ratio by rule and size, if a result has it; return where it is.
+
+    Raises ConfigError without matplotlib.
+    """
+    _prepare(folder)
+    from matplotlib import colors, pyplot
+
+    known = {(each["rule"], (each["d"], each["n"])): each[field] for each in results if each[field]}
+    if not known:
+        return []
+    rules, sizes = [*dict.fromkeys(rule for rule, _ in known)], sorted({size for _, size in known})
+    inches = (INCHES_OF_NAMES + INCHES_A_COLUMN / 2 * len(sizes), 1.2 + INCHES_A_ROW * len(rules))
+    figure, axes = pyplot.subplots(figsize=inches, layout="constrained")
+    values = [[known.get((rule, size), float("nan")) for size in sizes] for rule in rules]
+    axes.imshow(values, norm=colors.LogNorm(1 / DEEPEST, DEEPEST), cmap="RdBu", aspect="auto")
+    for (rule, size), value in known.items():
+        axes.text(sizes.index(size), rules.index(rule), f"{value:.3g}", ha="center", va="center")
+    axes.set_xticks(range(len(sizes)), [f"n={n}\n{d:.0e}" for d, n in sizes], fontsize=8)
+    axes.set_yticks(range(len(rules)), rules, fontsize=8)
+    axes.set_title(field.replace("_", " "), fontsize=9)
+    path = folder / f"{field}.{FORMAT}"
+    figure.savefig(path, format=FORMAT, metadata={"Date": None})
+    pyplot.close(figure)
+    return [path]

@@ -9,9 +9,11 @@ A grid is a TOML file:
 
     repetitions = 3
     [axes]                       # every combination runs
-    rule = ["krum", "median"]
+    rule = ["krum", "nnm+median", "nnm"]
     n = [10, 30]
     d = [1_000_000]
+
+Combinations in which n is too small or too large for the rule are left out, unless all are.
 """
 
 from __future__ import annotations
@@ -25,24 +27,31 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 import torch
 
 from torchbft import robust
 from torchbft.bench.grid import Results, read_toml
-from torchbft.bench.libraries import Call, liars, libraries
-from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
+from torchbft.bench.libraries import ITERATIONS, Call, liars, libraries
+from torchbft.primitives.errors import CANNOT_TAKE, ConfigError, PreconditionError
+from torchbft.primitives.patience import told_after
+from torchbft.tensors import kernels
+from torchbft.tensors.aggregation.compose import get_stage
+from torchbft.tensors.exact import all_finite
 
 EXAMPLES = files("torchbft.bench") / "speeds"
 MOST_REPETITIONS, ENOUGH_S = 50, 0.5
 """The least of many turns is steadier, and on short updates they cost nothing."""
-LONG_MS = 10_000.0
-"""Who takes so long for one call has had all its turns: some libraries need minutes for one."""
+LONG_MS = 5_000.0
+"""Who has taken so long in all has had its turns: some libraries need minutes for one call."""
+SPEEDUPS = {"fast": "speedup_vs_best_library", "deterministic": "deterministic_speedup"}
+"""Where a result compares each mode with the best library."""
 CLEAR_PEAK = "5"
 """Written to clear_refs it sets the peak of resident memory back (man 5 proc)."""
 SHARE_OF_MEMORY = 0.6
@@ -56,14 +65,27 @@ class Point(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     rule: str
-    n: int
-    d: int
+    n: Annotated[int, msgspec.Meta(gt=0)]
+    d: Annotated[int, msgspec.Meta(gt=0)]
     repetitions: int = 3
 
     @property
     def key(self) -> str:
         """Names it in a results file."""
         return f"{self.rule} n={self.n} d={self.d}"
+
+    @property
+    def f(self) -> int:
+        """Liars that the rule is told of."""
+        return liars(self.rule, self.n)
+
+    def subject(self) -> robust.Rule | robust.PreAggregation:
+        """What is measured. Raises PreconditionError if nothing has that name."""
+        if self.rule == robust.CentredClipping.name:
+            return robust.CentredClipping(iterations=ITERATIONS)
+        with suppress(PreconditionError):
+            return get_stage(self.rule)
+        return robust.get(self.rule)
 
 
 def load(name: str | Path) -> list[Point]:
@@ -74,11 +96,13 @@ def load(name: str | Path) -> list[Point]:
         combinations = itertools.product(*axes.values())
         rows = [{**read, **dict(zip(axes, values, strict=True))} for values in combinations]
         points = msgspec.convert(rows, list[Point])
-        for point in points:
-            robust.get(point.rule).check(n=point.n, f=liars(point.rule, point.n))
     except (TypeError, AttributeError, msgspec.ValidationError) as error:
         raise ConfigError(f"is no grid of rule, n and d: {error}", where=str(name)) from None
-    return points
+    fitting = [point for point in points if point.subject().withstands(n=point.n, f=point.f)]
+    for point in points:
+        if all(other.rule != point.rule for other in fitting):
+            point.subject().check(n=point.n, f=point.f)
+    return fitting
 
 
 def run(points: Sequence[Point], results: Results, report: Callable[[str], None]) -> None:
@@ -93,11 +117,20 @@ def run(points: Sequence[Point], results: Results, report: Callable[[str], None]
         text=True,
     ) as process:
         assert process.stdout is not None
-        for raw in process.stdout:
-            results.add(json.loads(raw))
-            report(line(json.loads(raw)))
-    if process.returncode:
-        raise ConfigError(f"the measurement ended with code {process.returncode}", where="bench")
+        for number, point in enumerate(left, start=1):
+            place = f"{number} of {len(left)}"
+            with told_after(LONG_MS / 1e3, partial(report, f"{place}: measuring {point.key}…")):
+                raw = process.stdout.readline()
+            found = json.loads(raw) if raw else {"error": f"ended with code {process.wait()}"}
+            if "error" in found:
+                raise ConfigError(
+                    f"the measurement failed: {found['error']}",
+                    where=point.key,
+                    hint=f"the updates alone take {4e-9 * point.n * point.d:.2g} GB: free memory,"
+                    " or take a smaller grid; results so far are kept",
+                )
+            results.add(found)
+            report(f"{place}: {line(found)}")
 
 
 def cpu_ms(call: Call, updates_ND: torch.Tensor) -> float:
@@ -123,40 +156,69 @@ def _status(field: str) -> int:
     return 1024 * int(next(line for line in lines if line.startswith(field)).split()[1])
 
 
-def usable(call: Call, updates_ND: torch.Tensor) -> float | None:
-    """CPU time of a library's first call; None if it cannot take this input or gives no numbers."""
+def usable(call: Call, updates_ND: torch.Tensor) -> float:
+    """CPU time of a first call. Raises ValueError if it gives no numbers."""
     start = time.process_time()
-    try:
-        finite = bool(torch.isfinite(torch.as_tensor(call(updates_ND))).all())
-    except CANNOT_TAKE as error:
-        print(f"left out: {type(error).__name__}: {error}"[:200], file=sys.stderr)
-        return None
-    return 1e3 * (time.process_time() - start) if finite else None
+    found = call(updates_ND)
+    took = 1e3 * (time.process_time() - start)
+    if not all(
+        all_finite(torch.as_tensor(x)) for x in (found if isinstance(found, list) else [found])
+    ):
+        raise ValueError("the result is not finite")
+    return took
+
+
+def _reason(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"[:200]
+
+
+def _ours(point: Point, updates_ND: torch.Tensor) -> dict[str, Call]:
+    subject, call = point.subject(), partial[Any](robust.pre_aggregate)
+    if isinstance(subject, robust.Rule):
+        state = subject.init(point.d) | dict.fromkeys(subject.last.inputs, updates_ND[0])
+        call = partial(subject, state=state or None, out=torch.empty(point.d))
+    else:
+        call = partial(
+            call, subject, out=torch.empty(subject.rows_after(point.n, point.f), point.d)
+        )
+    return {mode: partial(call, f=point.f, mode=mode) for mode in SPEEDUPS}
+
+
+def _in_turns(
+    ours: dict[str, Call], others: dict[str, Call], updates_ND: torch.Tensor, repetitions: int
+) -> tuple[dict[str, list[float]], dict[str, str]]:
+    """The time of each call in ms, and why libraries failed."""
+    times: dict[str, list[float]] = {}
+    failed: dict[str, str] = {}
+    start, turns = time.process_time(), 0
+    while turns <= repetitions or (
+        turns < MOST_REPETITIONS and time.process_time() - start < ENOUGH_S
+    ):
+        for key, call in (ours | others).items():
+            if key in failed or sum(times.get(key, ())) > LONG_MS:
+                continue
+            try:
+                took = (cpu_ms if turns else usable)(call, updates_ND)
+            except CANNOT_TAKE as error:
+                if key in ours:
+                    raise
+                failed[key] = _reason(error)
+            else:
+                times.setdefault(key, []).append(took)
+        turns += 1
+    return times, failed
 
 
 def measure(point: Point) -> dict[str, Any]:
-    """Time one rule in both modes, a read pass and the libraries, in turns."""
-    name, n, d, f = point.rule, point.n, point.d, liars(point.rule, point.n)
-    generator = torch.Generator().manual_seed(n)
-    updates_ND = torch.randn(n, d, generator=generator) + 0.1
-    rule, out_D = robust.get(name), torch.empty(d)
-    ours: dict[str, Call] = {
-        mode: lambda x, mode=mode: rule(x, f, mode=mode, out=out_D)  # type: ignore[misc]
-        for mode in ("fast", "deterministic")
-    }
-    others = libraries(name, n, f)
-    first = {library: usable(call, updates_ND) for library, call in others.items()}
-    long = {library: took for library, took in first.items() if took and took > LONG_MS}
-    others = {library: call for library, call in others.items() if first[library] is not None}
-    contenders = {"read": lambda x: x.sum(), **ours, **others}
-    best, start, turns = dict.fromkeys(contenders, float("inf")) | long, time.process_time(), 0
-    while turns <= point.repetitions or (
-        turns < MOST_REPETITIONS and time.process_time() - start < ENOUGH_S
-    ):
-        turns += 1
-        for key, call in contenders.items():
-            if key not in long:
-                best[key] = min(best[key], cpu_ms(call, updates_ND))
+    """Time one rule in both modes, a read pass and the libraries, in turns. The seed is n."""
+    name, n, d, f = point.rule, point.n, point.d, point.f
+    updates_ND = torch.randn(n, d, generator=torch.Generator().manual_seed(n)).add_(0.1)
+    ours: dict[str, Call] = {"read": torch.sum, **_ours(point, updates_ND)}
+    times, failed = _in_turns(ours, libraries(name, n, f), updates_ND, point.repetitions)
+    best, others = (
+        {key: min(each) for key, each in times.items()},
+        [key for key in times if key not in ours],
+    )
     fastest = min(others, key=best.__getitem__, default=None)
     matrix = updates_ND.numel() * updates_ND.element_size()
     return {
@@ -172,7 +234,8 @@ def measure(point: Point) -> dict[str, Any]:
         "deterministic_over_fast": best["deterministic"] / best["fast"],
         "peak_matrices": peak_bytes(ours["fast"], updates_ND) / matrix,
         "libraries_ms": {library: best[library] for library in others},
-        "called_once": [*long],
+        "called_once": [library for library in others if len(times[library]) == 1],
+        "failed": failed,
         "best_library": fastest,
         "speedup_vs_best_library": best[fastest] / best["fast"] if fastest else None,
         "deterministic_speedup": best[fastest] / best["deterministic"] if fastest else None,
@@ -182,16 +245,30 @@ def measure(point: Point) -> dict[str, Any]:
 def versions() -> dict[str, str]:
     """What ran."""
     found = {"python": platform.python_version(), "cpu": torch.backends.cpu.get_cpu_capability()}
+    serving = kernels.active()
+    found["kernels"] = kernels.OFF if serving is None else kernels.LEVELS[serving.level]
     for package in ("torch", "numpy", "byzfl", "byzpy", "krum"):
         with suppress(PackageNotFoundError):
             found[package] = version(package)
     return found
 
 
+def slower(results: Sequence[dict[str, Any]]) -> dict[str, list[str]]:
+    """For each mode, the keys of the results in which a library was faster."""
+    return {
+        mode: [result["key"] for result in results if (result[field] or 1.0) < 1.0]
+        for mode, field in SPEEDUPS.items()
+    }
+
+
 def line(result: dict[str, Any]) -> str:
     """One row of the table."""
     speedup = result["speedup_vs_best_library"]
-    against = f"{speedup:6.1f}x {result['best_library']}" if speedup else "     – no library"
+    against = f"{speedup:6.2f}x {result['best_library']}" if speedup else "     – no library"
+    if speedup:
+        against += f", det {result['deterministic_speedup']:.2f}x"
+    if result.get("failed"):
+        against += f" (failed: {', '.join(result['failed'])})"
     return (
         f"{result['rule']:27} n={result['n']:<3} d={result['d']:<9} {result['cpu_ms']:8.2f} ms"
         f" {result['passes']:6.1f} passes  det {result['deterministic_over_fast']:4.1f}x"
@@ -215,5 +292,8 @@ def _bound_memory() -> None:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     _bound_memory()
-    for each in msgspec.json.decode(sys.argv[1], type=list[Point]):
-        print(json.dumps(measure(each)), flush=True)
+    try:
+        for each in msgspec.json.decode(sys.argv[1], type=list[Point]):
+            print(json.dumps(measure(each)), flush=True)
+    except CANNOT_TAKE as failure:
+        print(json.dumps({"error": _reason(failure)}))

@@ -76,6 +76,18 @@ def _standardised(
     return lambda batch: (prepare(batch) - mean) / scale
 
 
+def check(setting: Setting) -> None:
+    """Raise ConfigError or PreconditionError if rule, attack and data do not fit the setting."""
+    rule, liars = aggregation.get(setting.rule), setting.f if _attack(setting) else 0
+    if rule.last.inputs:
+        needed = ", ".join(rule.last.inputs)
+        raise ConfigError(f"{rule.name} needs {needed}, which a grid has not", where="grid: rule")
+    rule.check(n=setting.honest + liars, f=_declared(setting))
+    samples = len(_data(setting.task, standardise=setting.standardise).labels)
+    if setting.honest > samples:
+        raise ConfigError(f"{setting.honest} peers for {samples} samples", where="grid: honest")
+
+
 def train(setting: Setting) -> Outcome:
     """Run one setting. Deterministic in the setting on one machine; uses torch's threads."""
     return _Training(setting).run()
@@ -113,9 +125,11 @@ class _Training:
     def run(self) -> Outcome:
         for round in range(self._setting.steps // self._setting.local_steps):
             updates_ND = self._contributions(round)
-            if not bool(torch.isfinite(updates_ND).all()):
+            finite_N, f = torch.isfinite(updates_ND).all(dim=1), _declared(self._setting)
+            refused = int((~finite_N).sum())  # as in a run: each is one liar less
+            if refused > f or not bool(finite_N[: self._setting.honest].all()):
                 return Outcome(0.0, True)
-            self._apply(updates_ND)
+            self._apply(updates_ND[finite_N], f - refused)
         if not bool(torch.isfinite(self._parameters_D).all()):
             return Outcome(0.0, True)
         test = (self._data.test_images, self._data.test_labels)
@@ -206,21 +220,22 @@ class _Training:
             f=self._setting.f,
             round=round,
             seed=self._seed,
-            rule=Known(self._rule, self._declared(), self._state),
+            rule=Known(self._rule, _declared(self._setting), self._state),
         )
 
-    def _declared(self) -> int:
-        """What the rule is told: f; a plain mean bears none, so it is told 0."""
-        return 0 if self._rule.name == aggregation.Mean.name else self._setting.f
-
-    def _apply(self, updates_ND: Tensor) -> None:
-        result_D = self._rule(updates_ND, self._declared(), state=self._state, mode="fast")
+    def _apply(self, updates_ND: Tensor, f: int) -> None:
+        result_D = self._rule(updates_ND, f, state=self._state, mode="fast")
         self._state = self._rule.last.advance(self._state, result_D)
         self._history = [*self._history, result_D][-HISTORY_ROUNDS:]
         walked = self._setting.contribution == "pseudo_gradient"
         rate = 1.0 if walked else self._setting.learning_rate
         decay = self._setting.learning_rate * self._setting.weight_decay
         self._parameters_D = self._parameters_D * (1.0 - decay) - rate * result_D
+
+
+def _declared(setting: Setting) -> int:
+    """What the rule is told: f; a plain mean bears none, so it is told 0."""
+    return 0 if setting.rule == aggregation.Mean.name else setting.f
 
 
 def _attack(setting: Setting) -> VectorAttack | None:

@@ -45,7 +45,7 @@ def bench(
     grid = grid or KINDS[kind]
     folder = out or Path("runs") / f"bench-{Path(grid).stem}"
     if kind == "aggregation":
-        found, text = aggregation(grid, folder, table_only=table_only)
+        found, text = aggregation(grid, folder, plots=plots, table_only=table_only)
         emit(found, as_json=as_json, text=text)
         return
     found, text = accuracy(grid, folder, jobs, plots=plots, table_only=table_only)
@@ -87,7 +87,9 @@ def accuracy(
     return found, "\n".join(lines)
 
 
-def aggregation(name: str, folder: Path, *, table_only: bool) -> tuple[dict[str, Any], str]:
+def aggregation(
+    name: str, folder: Path, *, plots: bool, table_only: bool
+) -> tuple[dict[str, Any], str]:
     """Measure what is left of a grid; what to print as JSON, and for people."""
     from torchbft.bench import speed
     from torchbft.bench.grid import Results
@@ -96,8 +98,16 @@ def aggregation(name: str, folder: Path, *, table_only: bool) -> tuple[dict[str,
     if not table_only:
         speed.run(points, results, say)
     rows = [results.lines[point.key] for point in points if point.key in results.lines]
-    found = {"versions": speed.versions(), "results": rows}
-    return found, "\n".join(map(speed.line, rows))
+    drawn: list[str] = []
+    if plots:
+        from torchbft.bench.plots import ratio_map
+
+        for field in ("passes", *speed.SPEEDUPS.values()):
+            drawn += map(str, ratio_map(rows, field, folder))
+    slower = speed.slower(rows)
+    found = {"versions": speed.versions(), "results": rows, "slower": slower, "plots": drawn}
+    lost = [f"a library is faster than {mode}: {key}" for mode in slower for key in slower[mode]]
+    return found, "\n".join([*map(speed.line, rows), *lost, *drawn])
 
 
 def as_row(grid: Any, cell: Any) -> dict[str, Any]:

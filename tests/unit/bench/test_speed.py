@@ -1,5 +1,8 @@
 """Who takes turns in a measurement of speed."""
 
+from itertools import count
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import Tensor
@@ -13,9 +16,6 @@ def test_a_library_that_takes_minutes_is_called_once(monkeypatch: pytest.MonkeyP
 
     def called(name: str, updates_ND: Tensor) -> Tensor:
         calls[name] += 1
-        if name == "slow":  # CPU time that no other thread can take away
-            for _ in range(200):
-                updates_ND.sort()
         return updates_ND.mean(0)
 
     def refuses(_updates_ND: Tensor) -> Tensor:
@@ -24,11 +24,33 @@ def test_a_library_that_takes_minutes_is_called_once(monkeypatch: pytest.MonkeyP
     found = {name: lambda x, name=name: called(name, x) for name in calls}
     others = found | {"refuses": refuses, "nan": lambda x: x[0] * torch.nan}
     monkeypatch.setattr(speed, "libraries", lambda rule, n, f: others)
-    monkeypatch.setattr(speed, "LONG_MS", 5.0)
+    clock, ticks = SimpleNamespace(), count()
+    clock.process_time = lambda: 60.0 * calls["slow"] + 1e-3 * next(ticks)
+    monkeypatch.setattr(speed, "time", clock)
     row = speed.measure(Point("median", n=5, d=1000))
     assert calls["slow"] == 1
     assert calls["quick"] > Point("median", n=5, d=1000).repetitions
     assert row["called_once"] == ["slow"]
     assert [*row["libraries_ms"]] == ["quick", "slow"]
-    assert row["libraries_ms"]["slow"] > 5.0
+    assert row["libraries_ms"]["slow"] > 60_000.0
     assert row["best_library"] == "quick"
+    assert [*row["failed"]] == ["refuses", "nan"]
+
+
+@pytest.mark.parametrize("rule", sorted({point.rule for point in speed.load("speed")}))
+def test_every_rule_of_the_grid_can_be_measured(rule: str) -> None:
+    assert speed.measure(Point(rule, n=10, d=20))["passes"] > 0.0
+
+
+def test_only_sizes_that_a_rule_cannot_take_are_left_out() -> None:
+    points = speed.load("sizes")
+    assert {point.n for point in points if point.rule == "smea"} == {5, 10, 20}
+    assert {point.n for point in points if point.rule == "bulyan"} == {5, 10, 20, 30, 64}
+
+
+def test_where_a_library_is_faster_is_told() -> None:
+    rows = [
+        {"key": key, "speedup_vs_best_library": fast, "deterministic_speedup": exact}
+        for key, fast, exact in (("a", 0.9, 0.5), ("b", 1.1, 0.99), ("c", None, None))
+    ]
+    assert speed.slower(rows) == {"fast": ["a"], "deterministic": ["a", "b"]}

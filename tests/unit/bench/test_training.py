@@ -132,6 +132,13 @@ def test_a_model_of_no_numbers_has_no_accuracy_and_says_so() -> None:
         assert (outcome.accuracy, outcome.diverged) == (0.0, True)
 
 
+@pytest.mark.parametrize("attack", ["nan", "inf"])
+def test_lies_that_are_no_numbers_are_refused_as_in_a_run(attack: str) -> None:
+    outcome = train(settings_of({"attack": attack, "steps": 5}))
+    assert not outcome.diverged
+    assert outcome == train(settings_of({"f": 0, "steps": 5}))
+
+
 def test_inputs_are_standardised_by_the_train_set() -> None:
     run, raw = training(), training(standardise=False)
     values = run._data.prepare(run._data.images).double().numpy()

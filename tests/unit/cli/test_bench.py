@@ -66,7 +66,38 @@ def test_aggregation_is_measured_where_no_result_is_there(
         ("median", 5, 1, 50),
     ]
     assert all(row["cpu_ms"] > 0.0 for row in found)
-    again = torchbft("bench", "aggregation", grid, *out)  # measured anew it would differ
+    again = torchbft("bench", "aggregation", grid, *out, "--plots")  # measured anew it would differ
     assert again.data["results"] == found
+    assert "krum" in (tmp_path / "o" / "passes.svg").read_text()
     grid.write_text('[axes]\nrule = ["krum"]\nn = [4]\nd = [50]\n')
     assert "krum needs" in torchbft("bench", "aggregation", grid, *out).err
+
+
+def test_a_measurement_without_memory_says_which_and_why(
+    torchbft: Callable[..., Any], tmp_path: Path
+) -> None:
+    grid = tmp_path / "huge.toml"
+    grid.write_text(f'[axes]\nrule = ["krum"]\nn = [5]\nd = [50, {10**15}]\n')
+    ran = torchbft("bench", "aggregation", grid, "--out", tmp_path)
+    assert f"krum n=5 d={10**15}: the measurement failed" in ran.err
+    assert "allocate" in ran.err
+    assert len((tmp_path / "results.jsonl").read_text().splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("axis", "said"),
+    [
+        ('rule = ["median", "bulyan"]', "bulyan needs"),
+        ('rule = ["median", "fltrust"]', "needs root"),
+        ('knowledge = ["own", "all"]', "no knowledge"),
+        ("honest = [10, 2000]", "2000 peers"),
+    ],
+)
+def test_a_grid_that_cannot_be_finished_is_not_begun(
+    torchbft: Callable[..., Any], tmp_path: Path, axis: str, said: str
+) -> None:
+    grid = tmp_path / "wrong.toml"
+    grid.write_text(f'[setting]\nsteps = 1\nattack = "alie"\n[axes]\n{axis}\n')
+    ran = torchbft("bench", "accuracy", grid, "--out", tmp_path, "--jobs", "1")
+    assert (ran.code, said in ran.err) == (ExitCode.USAGE, True)
+    assert not (tmp_path / "results.jsonl").exists()
