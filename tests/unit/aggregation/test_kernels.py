@@ -114,7 +114,7 @@ def test_ranks_have_the_bits_of_the_network(
     np.testing.assert_array_equal(found_D, quick_D)  # a zero may have either sign
 
 
-@pytest.mark.parametrize("n", [31, 32, 33, 64, 70])
+@pytest.mark.parametrize("n", [31, 32, 33, 34, 47, 62, 63, 64, 65, 70])
 @pytest.mark.parametrize("middle", [True, False])
 def test_many_rows_are_merged_from_sorted_runs(compiled: Kernels, n: int, middle: bool) -> None:
     kept = ((n - 1) // 2, n // 2 + 1) if middle else (n // 4, n - n // 4)

@@ -47,7 +47,7 @@ class Mixture(NamedTuple):
     @property
     def refs(self) -> dict[str, int]:
         """Where each reference stands in ``gram_PP``."""
-        return {name: self.m + place for place, name in enumerate(self.names)}
+        return {name: place for place, name in enumerate(self.names, self.m)}
 
     @property
     def gram_PP(self) -> Float64s:

@@ -313,24 +313,22 @@ class Rule(Stage):
         """Return the work, of values not looked at, and the tensor that takes the result."""
         updates = checked_call(updates, mode, self.name)
         rows_ND: RowSource = as_rows(updates) if isinstance(updates, Tensor) else updates
-        state, exact = self._checked(state, rows_ND), mode == "deterministic"
+        exact = mode == "deterministic"
         result = checked_out(out, updates.shape[1:], updates, self.name)
         device = rows_ND.device
         if exact and device != _CPU:  # on the CPU, whatever holds the rows
             rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
-        state = {name: _on(device, vector_D) for name, vector_D in state.items()}
         dtype, d = working_dtype(rows_ND.dtype), rows_ND.shape[1]
         if result.dtype == dtype and result.device == device and result.is_contiguous():
             out_D = result if result.ndim == 1 else result.view(d)
         else:
             out_D = torch.empty(d, dtype=dtype, device=device)
-        precise = self.last.precise
+        state, precise = self._checked(state, d, device), self.last.precise
         return Work(rows_ND, f, self.stages, state, exact, want_info, out_D, precise), result
 
-    def _checked(self, state: RuleState | None, rows_ND: RowSource) -> RuleState:
-        d = rows_ND.shape[1]
+    def _checked(self, state: RuleState | None, d: int, device: torch.device) -> RuleState:
         if state is None:
-            first = self.init(d, rows_ND.device)
+            first = self.init(d, device)
             if self.last.inputs and first:
                 raise MisuseError(
                     f"{self.name} needs {', '.join(self.last.inputs)}",
@@ -338,14 +336,22 @@ class Rule(Stage):
                     hint="hand each over by name: state={name: vector}",
                 )
             return first
-        shapes = {name: vector_D.shape for name, vector_D in state.items()}
-        if shapes != dict.fromkeys(self._state_names, (d,)):
+        found = {}
+        for name in self._state_names:
+            vector_D = state.get(name)
+            if isinstance(vector_D, Tensor) and vector_D.shape == (d,):
+                ready = vector_D.device == device and not vector_D.requires_grad
+                found[name] = vector_D if ready else vector_D.detach().to(device)
+        if not len(found) == len(state) == len(self._state_names):
+            held = {
+                name: x.shape if isinstance(x, Tensor) else type(x) for name, x in state.items()
+            }
             raise MisuseError(
-                f"the history holds {shapes}",
+                f"the history holds {held}",
                 where=self.name,
                 hint=f"start from init({d}) and pass on what aggregate returns",
             )
-        return state
+        return found
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
         """Whether the plan depends on the rows at all."""
@@ -436,11 +442,6 @@ def checked_out(
             hint=f"a {updates.dtype} of shape {tuple(shape)} without gradient",
         )
     return out
-
-
-def _on(device: torch.device, vector_D: Tensor) -> Tensor:
-    ready = vector_D.device == device and not vector_D.requires_grad
-    return vector_D if ready else vector_D.detach().to(device)
 
 
 def _delivered(out_D: Tensor, result: Tensor) -> Tensor:

@@ -73,8 +73,8 @@ def combine_rows(work: Work, weights_T: Float64s, plan: Plan) -> AggregationInfo
     """Write Σ w_t·x_t over rows and references to ``work.out_D``; report the weights if wanted."""
     rows_ND, out_D, n = work.rows_ND, work.out_D, work.rows_ND.shape[0]
     weighted_sum(weights_T[:n], rows_ND, out_D, exact=work.exact)
-    for weight, vector_D in zip(weights_T[n + 1 :].tolist(), work.state.values(), strict=True):
-        if weight != 0.0:
+    for place, vector_D in enumerate(work.state.values(), n + 1):
+        if weight := weights_T.item(place):
             _add_(out_D, weight, vector_D)
     if not work.info:
         return NO_INFO

@@ -5,7 +5,7 @@ Shapes: N rows, D columns, B columns of one block.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -63,21 +63,18 @@ class Apart:
 
 def singles(
     rows_ND: RowSource, width: int = 1
-) -> Iterator[tuple[slice, Tensor | Sequence[Tensor]]]:
-    """Yield rows on the CPU by blocks, and where these are, as compiled loops take them: float32 of
+) -> Iterable[tuple[slice, Tensor | Sequence[Tensor]]]:
+    """Give rows on the CPU by blocks, and where these are, as compiled loops take them: float32 of
     unit step. Rows that are so come at once; other blocks are multiples of ``width``."""
     d = rows_ND.shape[1]
     if rows_ND.dtype == torch.float32:
         if isinstance(rows_ND, Tensor) and rows_ND.stride()[1] == 1:
-            yield slice(0, d), rows_ND
-            return
+            return [(slice(0, d), rows_ND)]
         if isinstance(rows_ND, Apart) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
-            yield slice(0, d), rows_ND.rows
-            return
+            return [(slice(0, d), rows_ND.rows)]
     step = max(1, COMPILED_COLUMNS // width) * width
-    for start in range(0, d, step):
-        span = slice(start, min(start + step, d))
-        yield span, rows_ND[:, span].float().contiguous()
+    spans = (slice(start, min(start + step, d)) for start in range(0, d, step))
+    return ((span, rows_ND[:, span].float().contiguous()) for span in spans)
 
 
 class Blocks:

@@ -74,7 +74,7 @@ os.register_at_fork(after_in_child=_pool.cache_clear)  # a child has the pool bu
 
 def _in_threads(count: int, least: int, call: Callable[[int, int], Any]) -> list[Any]:
     """Return call(start, stop) for consecutive shares of ``count``, one a thread of torch's."""
-    threads = min(torch.get_num_threads(), count // least)
+    threads = 1 if count < 2 * least else min(torch.get_num_threads(), count // least)
     if threads <= 1:
         return [call(0, count)]
     edges = [count * share // threads for share in range(threads + 1)]
@@ -85,10 +85,7 @@ class Rows:
     """Addresses of float32 rows that lie in memory; 0 stands for the zero vector."""
 
     def __init__(self, addresses: Sequence[int], keep: object) -> None:
-        self._addresses, self._keep = addresses, keep
-
-    def __len__(self) -> int:
-        return len(self._addresses)
+        self._addresses, self._keep, self.count = addresses, keep, len(addresses)
 
     @staticmethod
     def of(rows: Sequence[NDArray[Any]] | NDArray[Any]) -> Rows | None:
@@ -107,7 +104,8 @@ class Rows:
         else:
             places = [row_D.data_ptr() for row_D in rows_ND]
         places += [0] * zeros
-        places += map(Tensor.data_ptr, others)
+        if others:
+            places += map(Tensor.data_ptr, others)
         return Rows(places, (rows_ND, others))
 
     def at(self, column: int) -> bytes:
@@ -115,7 +113,7 @@ class Rows:
         places = self._addresses
         if column:
             places = [place and place + _BYTES * column for place in places]
-        return struct.pack(f"{len(places)}P", *places)
+        return struct.pack("P" * self.count, *places)
 
 
 def _addresses(rows: Sequence[NDArray[Any]] | NDArray[Any]) -> list[int] | None:
@@ -181,10 +179,10 @@ class Kernels:
         """
 
         def some(start: int, stop: int) -> Any:
-            room = scratch(_COLUMNS * _BYTES * (len(rows) + 2) + _ALIGNMENT)
+            room = scratch(_COLUMNS * _BYTES * (rows.count + 2) + _ALIGNMENT)
             sizes = (len(pairs), *kept, nearest, exact, guarded)
             return self._ranks(
-                *(self.level, rows.at(start), len(rows), stop - start, pairs.tobytes()),
+                *(self.level, rows.at(start), rows.count, stop - start, pairs.tobytes()),
                 *(*sizes, room, _of(out_D) + _BYTES * start),
             )
 
@@ -209,7 +207,7 @@ class Kernels:
         def some(start: int, stop: int) -> Any:
             at, to = rows.at(start), first + _BYTES * start
             return self._weighted(
-                self.level, at, weights, len(rows), stop - start, exact, guarded, to
+                self.level, at, weights, rows.count, stop - start, exact, guarded, to
             )
 
         return all(_in_threads(span.stop - span.start, _LEAST_SHARE, some))
@@ -237,7 +235,7 @@ class Kernels:
     def _mix(
         self, call: Any, rows: Rows, mixture: Mixture, more: tuple[Any, ...], out: int, d: int
     ) -> None:
-        n, m, width = len(rows), mixture.sums, mixture.width
+        n, m, width = rows.count, mixture.sums, mixture.width
         weights, absent = _doubles(mixture.weights), mixture.absent
         listed = None if absent is None else absent.tobytes()
 
@@ -255,7 +253,7 @@ class Kernels:
 
         border: zeros for two contributions that are no neighbours.
         """
-        size = len(rows)
+        size = rows.count
 
         def some(start: int, stop: int) -> Float64s:
             total_TT, room = np.zeros((size, size)), scratch(self._gram_scratch(size))
@@ -311,7 +309,7 @@ class Kernels:
         border: none of two contributions. Returns False, and leaves the total spoiled, if a value
         is too large for float32 or is none.
         """
-        size, threads = len(rows), torch.get_num_threads()
+        size, threads = rows.count, torch.get_num_threads()
 
         def add(start: int, stop: int, to: Float64s) -> bool:
             room, apart = scratch(self._gram_scratch(size)), to is not total_TT
@@ -396,9 +394,8 @@ def active() -> Kernels | None:
 
 def serving(rows_ND: Any) -> Kernels | None:
     """Return the kernels if they take these rows: on the CPU, and of float32 or less."""
-    kernels = active()
-    fits = kernels is not None and rows_ND.dtype != torch.float64 and rows_ND.device == _CPU
-    return kernels if fits else None
+    on_cpu = rows_ND.is_cpu if isinstance(rows_ND, Tensor) else rows_ND.device == _CPU
+    return active() if on_cpu and rows_ND.dtype != torch.float64 else None
 
 
 @contextmanager

@@ -61,9 +61,9 @@ TARGET static void *NAME(cleared)(void *tile, int64_t sides, int32_t border) {
 }
 
 /* Add the products of a point with its partners. The tile holds both references and the point
- * before, whose place this one takes. */
+ * before; this one takes one of their places. */
 TARGET CONTRACTED static void NAME(border_f)(const VU *row, const VF *centre, int64_t vectors,
-                                             VF *tile, VF *sums) {
+                                             VF *tile, int32_t place, VF *sums) {
     CONTRACT
     VF itself = {0}, before = {0}, first = {0}, second = {0};
     for (int64_t j = 0; j < vectors; j++, tile += SIDE) {
@@ -71,7 +71,7 @@ TARGET CONTRACTED static void NAME(border_f)(const VU *row, const VF *centre, in
         READ_AHEAD(row + j, TILE_BYTES / 4);
         itself += x * x, first += x * tile[FIRST], second += x * tile[SECOND];
         before += x * tile[BEFORE];
-        tile[BEFORE] = x;
+        tile[place] = x;
     }
     sums[ITSELF] += itself, sums[BEFORE] += before, sums[FIRST] += first, sums[SECOND] += second;
 }
@@ -79,7 +79,7 @@ TARGET CONTRACTED static void NAME(border_f)(const VU *row, const VF *centre, in
 TARGET static void NAME(gram_fast)(const float *const *rows, int32_t points, int32_t n, int64_t d,
                                    int32_t border, void *scratch, double *total) {
     enum { TILE = TILE_BYTES / 4 };
-    int32_t sides = (points + SIDE - 1) / SIDE, tiled = border ? n : 0;
+    int32_t sides = (points + SIDE - 1) / SIDE;
     VF *tile = (VF *)aligned(scratch), *sums = tile + sides * PANEL;
     VF *centre = NAME(cleared)(tile, sides, border);
     float *spare = (float *)centre + TILE;
@@ -93,17 +93,19 @@ TARGET static void NAME(gram_fast)(const float *const *rows, int32_t points, int
             VF low = MINIMUM(a[j], b[j]), high = MAXIMUM(a[j], b[j]), least = MINIMUM(high, c[j]);
             centre[j] = MAXIMUM(low, least);
         }
-        for (int32_t point = tiled; point < points; point++) {
+        for (int32_t point = 0; !border && point < points; point++) {
             const VU *row = (const VU *)NAME(padded)(rows[point], at, count, spare);
-            VF *to = tile + PLACE(point - tiled);
+            VF *to = tile + PLACE(point);
             for (int64_t j = 0; j < vectors; j++)
                 to[j * SIDE] = row[j] - centre[j];
         }
         if (!border)
             NAME(squares_f)(tile, sides, vectors, sums);
-        for (int32_t point = 0; border && point < points; point++)
+        for (int32_t turn = 0; border && turn < points; turn++) { /* second, first, rows */
+            int32_t point = turn < points - n ? points - 1 - turn : turn - (points - n);
             NAME(border_f)((const VU *)NAME(padded)(rows[point], at, count, spare), centre, vectors,
-                           tile, sums + point * PARTNERS);
+                           tile, point < n ? BEFORE : point - n, sums + point * PARTNERS);
+        }
         if ((at + TILE) % SPAN == 0 || at + TILE >= d)
             NAME(flush_f)(sums, points, n, border, total);
     }
@@ -165,6 +167,7 @@ TARGET CONTRACTED static void NAME(border_d)(const VU *row, const VF *centre, fl
     CONTRACT
     VD itself[2] = {{0}}, first[2] = {{0}}, second[2] = {{0}}, x[2];
     for (int64_t j = 0; j < vectors; j++) {
+        READ_AHEAD(row + j, TILE_BYTES / 8);
         NAME(quantised)(row[j] - centre[j], grid, x, x + 1);
         UNROLLED for (int32_t half = 0; half < 2; half++, tile += SIDE) {
             itself[half] += x[half] * x[half], first[half] += x[half] * tile[FIRST];

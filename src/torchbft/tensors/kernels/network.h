@@ -68,6 +68,32 @@ ROWS(SORTER)
 
 static void (*const NAME(sorters)[][2])(const float *const *, float *) = {ROWS(SORTERS)};
 
+/* Place the middle ranks of two sorted runs without merging them. The first run's rank i faces the
+ * second's half - 1 - i: the lesser of each pair lies in the lower half, the greater in the upper
+ * (Batcher's bitonic split). */
+TARGET static void NAME(middle_of_two)(float *tile, int32_t m) {
+    enum { ROW = COLUMNS / SINGLES };
+    int32_t half = (m + 1) / 2, paired = m - SORTED_ROWS;
+    for (VF *x = (VF *)tile; x < (VF *)tile + ROW; x += 4) {
+        VF lower[4], upper[4]; /* they begin with the nearest values that face none */
+        UNROLLED for (int32_t k = 0; k < 4; k++) {
+            lower[k] = (VF){0} - __builtin_inff(), upper[k] = -lower[k];
+            if (half > paired)
+                lower[k] = x[(half - paired - 1) * ROW + k];
+            if (half < SORTED_ROWS)
+                upper[k] = x[half * ROW + k];
+        }
+        for (int32_t i = 0; i < paired; i++)
+            UNROLLED for (int32_t k = 0; k < 4; k++) {
+                VF a = x[(half - 1 - i) * ROW + k], b = x[(SORTED_ROWS + i) * ROW + k];
+                VF least = MINIMUM(a, b), most = MAXIMUM(a, b);
+                lower[k] = MAXIMUM(lower[k], least), upper[k] = MINIMUM(upper[k], most);
+            }
+        UNROLLED for (int32_t k = 0; k < 4; k++)
+            x[(half - 1) * ROW + k] = lower[k], x[half * ROW + k] = upper[k];
+    }
+}
+
 /* Place ranks of count <= COLUMNS columns of m rows in the tile, zeros in the columns behind them:
  * those that the comparators want, or if m <= SORTED_ROWS all, or the middle ones only. */
 TARGET static void NAME(place)(const float *const *rows, int32_t m, int64_t at, int32_t count,
@@ -81,6 +107,8 @@ TARGET static void NAME(place)(const float *const *rows, int32_t m, int64_t at, 
             from[row] = NAME(padded)(rows[first + row], at, count, to + row * COLUMNS);
         NAME(sorters)[some - 1][middle && m <= SORTED_ROWS](from, to);
     }
-    if (m > SORTED_ROWS)
+    if (middle && m > SORTED_ROWS && m <= 2 * SORTED_ROWS)
+        NAME(middle_of_two)(tile, m);
+    else if (m > SORTED_ROWS)
         NAME(merge)(tile, pairs, comparators);
 }
