@@ -56,7 +56,7 @@ def test_the_python_blocks_run_one_after_another(
     monkeypatch.chdir(tmp_path)
     space: dict[str, Any] = {}
     blocks = [code for name, code in BLOCK.findall(PAGE.read_text()) if name == "robust"]
-    assert len(blocks) == PAGE.read_text().count("```python") == 5
+    assert len(blocks) == PAGE.read_text().count("```python") == 6
     for code in blocks:
         exec(compile(code, str(PAGE), "exec"), space)
 
