@@ -2,7 +2,7 @@
 
 One thread; contenders take turns in one process, and of each the least CPU time of some repetitions
 counts, so that a loaded machine changes all alike. ``passes`` is time over that of reading the
-matrix once; ``peak_matrices`` the memory used beside the input, in input matrices (Linux).
+matrix once; ``peak_matrices`` the memory used beside input and result, in input matrices (Linux).
 ``speedup_vs_best_library`` compares ``fast`` with the fastest library whose result is finite.
 
 A grid is a TOML file:
@@ -267,6 +267,8 @@ def line(result: dict[str, Any]) -> str:
     against = f"{speedup:6.2f}x {result['best_library']}" if speedup else "     – no library"
     if speedup:
         against += f", det {result['deterministic_speedup']:.2f}x"
+    if result["best_library"] in result["called_once"]:
+        against += " (called once)"
     if result.get("failed"):
         against += f" (failed: {', '.join(result['failed'])})"
     return (

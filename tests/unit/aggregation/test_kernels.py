@@ -251,15 +251,23 @@ def test_liars_who_move_the_quick_centre_do_not_blur_a_border(
         assert not torch.allclose(robust.CGE()(x_ND, 3, mode="fast"), expected_D, atol=1e-6)
 
 
-def test_a_subclass_that_selects_otherwise_gets_all_products(compiled: Kernels) -> None:
-    class Other(robust.CGE):
+def test_a_subclass_that_decides_otherwise_gets_no_shortcut(compiled: Kernels) -> None:
+    class Selecting:
         def select(self, gram_PP: np.ndarray, **given: Any) -> np.ndarray:
             assert gram_PP[1, 3] != 0.0
             return robust.Krum().select(gram_PP, **given).astype(np.float32)
 
+    class Other(Selecting, robust.CGE):
+        pass
+
+    class OfThree(robust.Median):
+        def plan(self, gram_TT: None, case: Any) -> robust.Plan:
+            return robust.Plan(np.eye(3, case.n + 1), 1)
+
     x_ND = torch.randn(9, 50)
     with kernels.using(compiled):
         assert torch.equal(Other()(x_ND, 2), robust.Krum()(x_ND, 2))
+        assert torch.equal(OfThree()(x_ND, 2), robust.Median()(x_ND[:3], 1))
 
 
 @pytest.mark.parametrize("n", [2, 5, 10, 33])

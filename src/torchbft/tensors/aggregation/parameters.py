@@ -68,7 +68,8 @@ def aggregate(
     tensors to write to, by name. non_finite: ``"refuse"`` raises MisuseError for NaN and infinity;
     ``"absent"`` leaves such a row out and counts it among the f, so that the rule runs on the rest
     with one liar less.
-    Entries come back in their own dtype and on their device. Those of whole numbers, as BatchNorm's
+    Entries stand in the order that most peers give them, so honest ones must agree on it. They come
+    back in the widest dtype that was sent, on their device. Those of whole numbers, as BatchNorm's
     counter, are part of no group and take the lower median.
     Raises PreconditionError (n and f), MisuseError (names, shapes, dtypes, state, out).
     """
@@ -194,7 +195,7 @@ def _lower_median(entries: list[Tensor]) -> Tensor:
 
 
 def _write(parameters: dict[str, Tensor], out: Mapping[str, Tensor]) -> None:
-    """Move all results to ``out``, or none."""
+    """Move the results to ``out``, once each is known to have a place there."""
     for name, values in parameters.items():
         to = out.get(name)
         if to is None or to.shape != values.shape or not torch.can_cast(values.dtype, to.dtype):
@@ -263,8 +264,8 @@ def stream(
         for block_NB in blocks() if callable(blocks) else blocks:
             if not is_dense(block_NB):
                 raise no_tensor("a block", block_NB)
-            if len(block_NB) != n:
-                raise MisuseError(f"a block of {len(block_NB)} rows, not {n}", where="stream")
+            if (rows := len(block_NB) if block_NB.ndim else 0) != n:
+                raise MisuseError(f"a block of {rows} rows, not {n}", where="stream")
             lengths[-1] += block_NB.numel() // n
             yield block_NB
         if lengths[-1] != lengths[0]:

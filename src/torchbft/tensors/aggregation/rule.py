@@ -118,11 +118,13 @@ class Stage(ABC):
     """The need, in words."""
     pairwise: ClassVar[bool] = True
     """False if it neither reads the inner product of two contributions nor mixes them for a later
-    step. A subclass with a ``select`` or ``plan`` of its own has to say so again."""
+    step; only then are shortcuts taken. A subclass that replaces ``select``, ``plan`` or
+    ``carry_out`` has to say so again."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        if "pairwise" not in vars(cls) and vars(cls).keys() & {"select", "plan"}:
+        deciding = {"pairwise", "select", "plan", "carry_out"}
+        if "pairwise" not in next(own for own in map(vars, cls.__mro__) if own.keys() & deciding):
             cls.pairwise = True
 
     def fits(self, n: int, f: int) -> bool:
@@ -375,7 +377,7 @@ class Rule(Stage):
         if self.reads_gram(work.stages):
             pairwise = self.pairwise or any(stage.pairwise for stage in work.stages)
             gram_TT = work.gram(border=not pairwise)
-        elif not (work.info or work.state) and self.in_one_pass(work):
+        elif not (work.info or work.state or self.pairwise) and self.in_one_pass(work):
             return NO_INFO
         else:
             work.check()

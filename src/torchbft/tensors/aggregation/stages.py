@@ -36,7 +36,7 @@ def pre_aggregate(
     ``mode``, ``out`` and errors are those of a rule's call. A composition is faster than this and
     a rule behind it, since it never writes the mixed rows.
     """
-    stage = get_stage(stage) if isinstance(stage, str) else stage
+    stage = stage if isinstance(stage, PreAggregation) else get_stage(str(stage))
     updates, exact = checked_call(updates_ND, mode, stage.name), mode == "deterministic"
     rows_ND = as_rows(updates) if isinstance(updates, Tensor) else updates
     n, d = rows_ND.shape
