@@ -366,6 +366,13 @@ def test_mixed_rows_have_the_bits_of_the_reference(
     assert same(*(mixed_MD.float().numpy() for mixed_MD in found))
 
 
+def test_a_quick_sum_that_overflows_is_taken_again(compiled: Kernels) -> None:
+    for n in range(2, 30):
+        x_ND = torch.full((n, 70), torch.finfo(torch.float32).max)
+        for found_D in by_both(compiled, robust.Mean(), x_ND, 0, mode="fast"):
+            assert torch.allclose(found_D, x_ND[0])
+
+
 def test_a_fused_multiply_add_would_change_those_bits() -> None:
     """Negative control: on such input one rounding less is another result."""
     x_N, weights_N = hostile(4, 2, 40_001).astype(np.longdouble), np.array([0.1, 0.7])

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from torchbft.tensors.exact.blocks import Blocks, RowSource, singles, working_dtype
-from torchbft.tensors.exact.scaling import Array, Float64s, magnitude, rounder, to_grid_
+from torchbft.tensors.exact.scaling import Array, Float64s, all_finite, magnitude, rounder, to_grid_
 from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.kernels import Mixture, Rows, serving
 from torchbft.tensors.workspace import workspace
@@ -99,20 +99,24 @@ def weighted_sum(
     """Return Σ_n w_n·x_n: float32 (D,), or float64 when the rows are float64.
 
     Each product and each sum is rounded in float64, rows in order; one last rounding gives the
-    result, on the CPU. Not exact: by products of the result's dtype, where the rows are. Rows of
-    weight 0 are not read. It is written to ``out_D`` if that is given.
+    result, on the CPU. Not exact: by products of the result's dtype, where the rows are, unless
+    those overflow. Rows of weight 0 are not read. It is written to ``out_D`` if that is given.
     """
     if out_D is None:
         out_D = torch.empty(rows_ND.shape[1], dtype=working_dtype(rows_ND.dtype))
     if (kernels := serving(rows_ND)) is not None:
         for span, block_NB in singles(rows_ND):
-            kernels.weighted(Rows.of_tensors(block_NB), weights_N, out_D, span, exact=exact)
+            given = (Rows.of_tensors(block_NB), weights_N, out_D, span)
+            if exact or not kernels.weighted(*given, exact=False, guarded=True):
+                kernels.weighted(*given, exact=True)
     elif exact:
         blocks, weights, filled_D = Blocks(rows_ND), weights_N.tolist(), out_D.numpy()
         for span in spans(len(out_D), WORK_COLUMNS):
             np.copyto(filled_D[span], _weighted(weights, blocks[span]), casting="same_kind")
     else:
         _add_plainly(weights_N, rows_ND, out_D)
+        if not all_finite(out_D):
+            out_D.copy_(weighted_sum(weights_N, rows_ND))
     return out_D
 
 
