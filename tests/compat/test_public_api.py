@@ -1,0 +1,76 @@
+"""Every name, signature, command and option of a release is still there.
+
+``data/surface-COMMIT.json`` maps ``module:name`` to its parameters as (name, kind, required), and
+each command to its options.
+"""
+
+import importlib
+import inspect
+import json
+from pathlib import Path
+
+import pytest
+import typer.main
+
+from torchbft.cli.main import build
+
+RELEASES = sorted((Path(__file__).parent / "data").glob("surface-*.json"))
+POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
+NAMED = ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")
+
+
+def incompatibility(key, released):
+    """Return why a call that a release accepted may fail now, or None."""
+    module, _, attributes = key.partition(":")
+    try:
+        value = importlib.import_module(module)
+        for attribute in attributes.split("."):
+            value = getattr(value, attribute)
+    except (ImportError, AttributeError) as error:
+        return str(error)
+    if released is None:
+        return None
+    signature = inspect.signature(value)
+    positional = [name for name, kind, _ in released if kind in POSITIONAL]
+    required = [(name, kind) for name, kind, needed in released if needed]
+    try:
+        signature.bind_partial(**{name: 0 for name, kind, _ in released if kind in NAMED})
+        signature.bind(
+            *(0 for _, kind in required if kind in POSITIONAL),
+            **{name: 0 for name, kind in required if kind not in POSITIONAL},
+        )
+        bound = signature.bind_partial(*positional).arguments
+    except TypeError as error:
+        return str(error)
+    moved = [name for name, given in bound.items() if isinstance(given, str) and given != name]
+    return f"positional parameters changed: {moved}" if moved else None
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_released_names_accept_their_released_calls(release):
+    api = json.loads(release.read_text())["api"]
+    assert len(api) > 100
+    broken = {key: reason for key, old in api.items() if (reason := incompatibility(key, old))}
+    assert broken == {}
+
+
+@pytest.mark.parametrize(
+    ("key", "released"),
+    [
+        ("torchbft:no_such_name", None),
+        ("torchbft.primitives.runspec:load_run", []),
+        ("torchbft.primitives.runspec:load_run", [["file", "POSITIONAL_OR_KEYWORD", True]]),
+    ],
+)
+def test_a_lost_name_or_changed_parameter_is_detected(key, released):
+    assert incompatibility(key, released)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_released_commands_keep_their_options(release):
+    for line, options in json.loads(release.read_text())["cli"].items():
+        command = typer.main.get_command(build())
+        for word in line.split()[1:]:
+            command = command.commands[word]
+        offered = {flag for p in command.params for flag in (*p.opts, *p.secondary_opts)}
+        assert set(options) <= offered, line
