@@ -29,6 +29,7 @@ from torchbft.node.transports.ports import is_loopback
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.runspec import (
+    LATEST_VERSION,
     Aggregation,
     Data,
     EngineName,
@@ -116,6 +117,7 @@ def init(
             name=title,
             seed=secrets.token_hex(32),
             members=(member,),
+            version=LATEST_VERSION,
             data=Data(mode="private") if private else Data(samples=samples),
             training=Training(rounds=rounds, inner_steps=inner_steps),
             aggregation=Aggregation(rule=rule, codec=codec),

@@ -28,6 +28,7 @@ from torchbft.node.transports.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
+    LATEST_VERSION,
     Aggregation,
     EngineName,
     Ledger,
@@ -154,6 +155,7 @@ def _run_of(plan: Plan, members: tuple[Any, ...]) -> RunSpec:
         name=f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}",
         seed=plan.seed.to_bytes(32, "big").hex(),
         members=members,
+        version=LATEST_VERSION,
         training=Training(
             inner_steps=plan.inner_steps,
             batch_size=plan.batch_size,

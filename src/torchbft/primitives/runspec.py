@@ -23,6 +23,9 @@ from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.toml import decode_toml
 
 RUN_FILE_VERSION = 1
+"""The version of a run file that names none. It is part of the run id, so it never changes."""
+LATEST_VERSION = 2
+"""The version of new run files. See ``docs/formats.md`` for what each version means."""
 MAX_MEMBERS = 64
 """An attestation of 64 members and a certificate of 64 signatures fit their bounds (ROUND.md)."""
 MAX_RUN_FILE_BYTES = 256 * 1024
@@ -228,8 +231,13 @@ class RunSpec(_Table, frozen=True):
         self._check_shares()
         if not self.contributors or not self.validators:
             raise _bad("a run needs a contributor and a validator")
-        if self.version != RUN_FILE_VERSION:
-            raise _bad(f"run file version {self.version}, this torchbft knows {RUN_FILE_VERSION}")
+        if not RUN_FILE_VERSION <= self.version <= LATEST_VERSION:
+            raise ConfigError(
+                f"run file version {self.version} is not supported;"
+                f" this torchbft reads versions {RUN_FILE_VERSION} to {LATEST_VERSION}",
+                where="run file",
+                hint="upgrade torchbft, or correct the version and let the members sign again",
+            )
         for member in self.members:
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)

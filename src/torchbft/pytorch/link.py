@@ -8,8 +8,8 @@ this process (``solo``). All calls block; they come from one thread, in the orde
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Literal, Protocol
+from dataclasses import dataclass, field
+from typing import Literal, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -22,23 +22,27 @@ from torchbft.tensors.update import Update
 @dataclass(frozen=True, eq=False)
 class RoundStart:
     """Train this round. ``positions``: the dataset indices assigned to this peer, in order of use;
-    None when each peer trains on data of its own."""
+    None when each peer trains on data of its own. ``seed``: 32 bytes derived from the member's
+    persisted secret and the round; empty if the link has no secret."""
 
     round: int
     positions: Sequence[int] | None
     state: AgreedState
     peers: tuple[PeerId, ...] = ()
+    seed: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, eq=False)
 class RoundOutcome:
-    """How a round ended for this peer. ``state`` is the agreed one after it; as before if void."""
+    """How a round ended for this peer. ``state`` is the agreed one after it; as before if void.
+    ``members``: those whose updates were accepted."""
 
     round: int
     accepted: bool
     void: bool
     reason: str
     state: AgreedState
+    members: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -90,6 +94,33 @@ class NodeLink(Protocol):
 
     def leave(self) -> None:
         """Take no further part. May be called more than once."""
+        ...
+
+
+@runtime_checkable
+class ControlLink(Protocol):
+    """Further calls that every link in torchbft offers. A user's own ``NodeLink`` may lack them."""
+
+    def abstain(self, round: int, reason: str) -> None:
+        """Contribute nothing in a round. Called in place of ``submit``; ``outcome`` follows."""
+        ...
+
+    def vote_stop(self) -> None:
+        """Vote to end the run early. Does not block; the vote stands until the run ends."""
+        ...
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """Return how the run ended if it has, waiting up to ``timeout`` seconds for that.
+
+        May be called at any time after ``start`` except between ``submit`` and ``outcome``.
+        """
+        ...
+
+    def announce_data(self, digest: bytes) -> None:
+        """Publish a 32-byte digest of the assigned dataset. Does not block.
+
+        Each member's trainer logs a warning that names the members whose digest differs.
+        """
         ...
 
 

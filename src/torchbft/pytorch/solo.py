@@ -7,6 +7,7 @@ them: ``torchbft.join(run, model, optimizer, link=SoloNode(run))``.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Collection
 from typing import Any
@@ -17,7 +18,9 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import RunSpec, new_member
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
+from torchbft.protocols.fingerprints import mismatch
+from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.link import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.advance import LedgerFields, advance
@@ -27,6 +30,8 @@ from torchbft.tensors.update import Update
 
 LONGEST_WAIT_S = 120.0
 """A trainer in a thread waits at most so long for the others: a test then fails, not hangs."""
+
+_log = logging.getLogger("torchbft")
 
 
 def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
@@ -38,7 +43,11 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         new_member(f"peer-{index:02d}", SigningKey.generate(), SigningKey.generate())
         for index in range(peers)
     )
-    fields = {"name": "local", "seed": sha256("local/seed", seed.to_bytes(8, "big")).hex()}
+    fields = {
+        "name": "local",
+        "seed": sha256("local/seed", seed.to_bytes(8, "big")).hex(),
+        "version": LATEST_VERSION,
+    }
     return msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
 
 
@@ -88,6 +97,10 @@ class LocalSwarm:
         self.roots: dict[tuple[int, PeerId], tuple[bytes, bytes]] = {}
         self.changed = threading.Condition()
         self.active = set(self.peers)
+        self.abstentions: dict[tuple[int, PeerId], str] = {}
+        self.stop_votes: set[PeerId] = set()
+        self._data_digests: dict[str, bytes] = {}
+        self._void_streak = 0
         self._recipe = Recipe.of(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
@@ -114,7 +127,7 @@ class LocalSwarm:
 
     def opened(self, peer: PeerId) -> RoundStart | RunOver:
         """See NodeLink.next_round."""
-        over = self._over(peer)
+        over = self.over(peer)
         if over is not None:
             return over
         if not self._starts:
@@ -125,12 +138,32 @@ class LocalSwarm:
         """See NodeLink.outcome; waits for the other members' contributions."""
 
         def is_over() -> bool:
-            if round == self._round and self.active <= self._offered(round).keys():
+            heard = {
+                name for number, name in (*self.payloads, *self.abstentions) if number == round
+            }
+            if round == self._round and self.active <= heard and not self._is_stopped():
                 self._close()
-            return round in self._outcomes
+            return round in self._outcomes or self._is_stopped()
 
         self._wait(is_over)
-        return self._outcomes[round][peer]
+        return self._outcomes[round][peer] if round in self._outcomes else self._finished()
+
+    def announced(self, peer: PeerId, digest: bytes) -> None:
+        """See ControlLink.announce_data; warns once every member has announced its digest."""
+        self._data_digests[peer] = digest
+        if self.active <= self._data_digests.keys():
+            for name in sorted(self.active):
+                if warning := mismatch("data", name, self._data_digests):
+                    _log.warning("%s", warning)
+
+    def _is_stopped(self) -> bool:
+        return len(self.stop_votes) >= self.run.contributor_faults.quorum
+
+    def _finished(self) -> RunOver:
+        state = self._agreed()
+        if not state.inner_step:
+            return RunOver("halted", "no round was completed, so nothing was trained", state)
+        return RunOver("finished", "stopped early by vote" if self._is_stopped() else "", state)
 
     def _wait(self, holds: Callable[[], bool]) -> None:
         self.changed.notify_all()
@@ -138,12 +171,16 @@ class LocalSwarm:
             raise HaltError("the other trainers of this process did not come", where="LocalSwarm")
         self.changed.notify_all()
 
-    def _over(self, peer: PeerId) -> RunOver | None:
-        state = self._agreed()
+    def over(self, peer: PeerId) -> RunOver | None:
+        """How the run ended for a member, or None while it goes on."""
+        state, training = self._agreed(), self.run.training
         if peer not in self.active:
             return RunOver("stopped", "this peer left", state)
-        if self._round >= self.run.training.rounds:
-            return RunOver("finished", "", state)
+        used = self._round if self.run.version == 1 else state.inner_step // training.inner_steps
+        if used >= training.rounds or self._is_stopped():
+            return self._finished()
+        if self.run.version > 1 and self._void_streak >= MAX_VOID_STREAK:
+            return RunOver("halted", f"{self._void_streak} rounds in a row are void", state)
         if len(self.active) < self.run.m_min:
             reason = f"{len(self.active)} of the {self.run.m_min} peers that a round needs"
             return RunOver("halted", reason, state)
@@ -154,9 +191,14 @@ class LocalSwarm:
         if self.run.data.mode == "assigned":
             positions = [*self._slices.take(len(self.peers))]
         self._starts = {
-            peer: RoundStart(self._round, mine, self._agreed(), self.peers)
+            peer: RoundStart(self._round, mine, self._agreed(), self.peers, self._seed(peer))
             for peer, mine in zip(self.peers, positions, strict=True)
         }
+
+    def _seed(self, peer: PeerId) -> bytes:
+        """Members of one process have no secrets; the run's seed keeps experiments repeatable."""
+        number = self._round.to_bytes(8, "big")
+        return sha256("local/round-seed", bytes.fromhex(self.run.seed), peer.encode(), number)
 
     def _offered(self, round: int) -> dict[PeerId, bytes]:
         return {peer: data for (number, peer), data in self.payloads.items() if number == round}
@@ -165,7 +207,10 @@ class LocalSwarm:
         """Decode what was offered, apply it, and tell everyone."""
         number, before = self._round, self._agreed()
         decoded: dict[PeerId, Update] = {}
-        reasons = {peer: "absent" for peer in self.peers}
+        reasons = {
+            peer: "abstained" if (number, peer) in self.abstentions else "absent"
+            for peer in self.peers
+        }
         for peer, payload in self._offered(number).items():
             if (number, peer) in self._refused:
                 reasons[peer] = "refused"
@@ -175,6 +220,7 @@ class LocalSwarm:
             except DecodeError as error:
                 reasons[peer] = f"malformed: {error}"
         void = number in self._void or len(decoded) < self.run.m_min
+        self._void_streak = self._void_streak + 1 if void else 0
         if not void:
             self._state = self._advanced(before, decoded)
         self._outcomes[number] = {
@@ -184,6 +230,7 @@ class LocalSwarm:
                 void,
                 "void" if void else reasons[peer] if peer not in decoded else "",
                 self._agreed(),
+                () if void else tuple(sorted(decoded)),
             )
             for peer in self.peers
         }
@@ -197,7 +244,7 @@ class LocalSwarm:
             f=self.run.contributor_faults.f,
             outer=self._recipe.outer,
             ledger=LedgerFields(
-                round=before.round + 1,
+                round=before.round + 1 if self.run.version == 1 else self._round + 1,
                 inner_step=before.inner_step + self.run.training.inner_steps,
                 pass_index=self._slices.passes,
                 cursor=self._slices.cursor,
@@ -214,7 +261,7 @@ class LocalSwarm:
 
 
 class LocalNode:
-    """One member's end of a ``LocalSwarm``: a NodeLink."""
+    """One member's end of a ``LocalSwarm``: a NodeLink and ControlLink."""
 
     def __init__(self, swarm: LocalSwarm, peer: PeerId) -> None:
         self._swarm, self.peer = swarm, peer
@@ -253,6 +300,23 @@ class LocalNode:
     ) -> None:
         with self._swarm.changed:
             self._swarm.reports.append((round, self.peer, loss, accuracy, train_loss))
+
+    def abstain(self, round: int, reason: str) -> None:
+        with self._swarm.changed:
+            self._swarm.abstentions[round, self.peer] = reason
+
+    def vote_stop(self) -> None:
+        with self._swarm.changed:
+            self._swarm.stop_votes.add(self.peer)
+            self._swarm.changed.notify_all()
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        with self._swarm.changed:
+            return self._swarm.changed.wait_for(lambda: self._swarm.over(self.peer), timeout)
+
+    def announce_data(self, digest: bytes) -> None:
+        with self._swarm.changed:
+            self._swarm.announced(self.peer, digest)
 
     def leave(self) -> None:
         with self._swarm.changed:

@@ -33,7 +33,7 @@ from torchbft.tensors.exact import all_finite
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.recipe import Recipe
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update, difference
+from torchbft.tensors.update import Update, check, difference
 
 HISTORY_ROUNDS = 16
 """Earlier aggregates kept for a test hook: enough for any attack at hand, bounded memory."""
@@ -46,6 +46,8 @@ class Contribution:
     payload: bytes
     trace_root: bytes
     local_root: bytes
+    fault: str = ""
+    """Why the member should abstain instead of submitting this; empty for a valid update."""
 
 
 @contextmanager
@@ -131,6 +133,11 @@ class RoundWork:
         self._inner.resume(state)
 
     @own_defaults()
+    def load(self, state: AgreedState) -> None:
+        """Put the agreed weights into the model, discarding local progress."""
+        state.load_into(self.model)
+
+    @own_defaults()
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state and put the inner optimizers where the round starts."""
         self._remember(start.state)
@@ -156,6 +163,8 @@ class RoundWork:
         update = self.update()
         if isinstance(update, bytes):
             return Contribution(update, bytes(32), bytes(32))
+        if self._hook is None and (fault := check(update, self.layout)):
+            return Contribution(b"", bytes(32), bytes(32), fault)
         payload, pending = self.codec.encode(update, self.residual)
         self._pending = pending
         return Contribution(payload, *self._roots(payload, pending))

@@ -39,6 +39,19 @@ class Trained:
 
 
 @dataclass(frozen=True, slots=True)
+class Abstained:
+    """This peer's trainer has no update for a round, for example because it was NaN."""
+
+    round: Round
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequested:
+    """This peer's user votes to end the run early."""
+
+
+@dataclass(frozen=True, slots=True)
 class PayloadStored:
     """A payload of this root is stored durably and passed the content checks."""
 
@@ -105,6 +118,8 @@ class KeyAdded:
 Input = (
     LedgerAdvanced
     | Trained
+    | Abstained
+    | StopRequested
     | PayloadStored
     | PayloadRefused
     | StateAdvanced
@@ -223,6 +238,8 @@ class Finished:
     """The last round is settled, and this peer holds the last agreed state."""
 
     rounds: int
+    reason: str = ""
+    """Why the run ended before its last round; empty if it did not."""
 
 
 @dataclass(frozen=True, slots=True)
