@@ -8,13 +8,16 @@ LIBRARIES ?= $(TOOLS)/libraries
 KERNELS := $(wildcard src/torchbft/tensors/kernels/*.[ch])
 COMETBFT_VERSION := v0.40.0
 
-.PHONY: demo test lint types format bench libraries minilm attacks cometbft proto clean
+.PHONY: demo test test-slow lint types format bench libraries minilm attacks cometbft proto clean
 
 demo: $(READY) ## seven processes, two liars, one model
 	$(BIN)/torchbft demo --out runs/demo --force
 
-test: $(READY) ## the whole test suite
-	$(BIN)/python -m pytest -n 2 --dist loadgroup
+test: $(READY) ## all tests but the slow ones
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m 'not slow'
+
+test-slow: $(READY) ## tests that download a pretrained model or take minutes
+	$(BIN)/python -m pytest -m slow
 
 lint: $(READY) ## style, types, import direction
 	$(BIN)/ruff check .
