@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,55 @@ def test_what_was_put_is_found_by_its_root_also_after_reopening(tmp_path: Path, 
     assert store.get(root) == store.path(root).read_bytes() == data
     assert (store.length(root), store.roots()) == (size, {root: 3})
     assert store.chunks(root) == chunk_digests(data) == store.chunks(root)
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_a_file_is_stored_under_the_root_of_its_bytes(tmp_path: Path, size: int) -> None:
+    source, data = tmp_path / "source", payload(size)
+    source.write_bytes(data)
+    store = PayloadStore(tmp_path / "store")
+    root = store.put_file(source, Round(3))
+    assert (root, store.chunks(root)) == (payload_root(data), chunk_digests(data))
+    assert store.put_file(source, Round(4)) == root
+    assert store.roots() == {root: 4}
+    assert list((store.folder / payloads.INCOMING).iterdir()) == []
+    assert PayloadStore(store.folder).get(root) == data
+
+
+def test_an_open_file_is_stored_whole_and_keeps_its_position(tmp_path: Path) -> None:
+    source, data = tmp_path / "source", payload(CHUNK_BYTES + 9)
+    source.write_bytes(data)
+    store = PayloadStore(tmp_path / "store")
+    with source.open("rb") as file:
+        source.unlink()
+        file.seek(5)
+        root = store.put_file(file, Round(1), passing=True)
+        assert file.read() == data[5:]
+    assert store.passing(root)
+    assert store.get(root) == data
+    with pytest.raises(StorageError) as failure:
+        store.put_file(source, Round(1))
+    assert failure.value.where == str(source)
+
+
+def test_files_and_memory_maps_are_stored_without_a_copy_in_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = 16 * payloads.READ_BYTES + 3
+    monkeypatch.setattr(payloads, "WRITE_BYTES", size // 2)
+    source = tmp_path / "source"
+    source.write_bytes(payload(size))
+    stores = [PayloadStore(tmp_path / name) for name in "ab"]
+    tracemalloc.start()
+    try:
+        root = stores[0].put_file(source, Round(1))
+        with source.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            assert stores[1].put(memoryview(mapped), Round(1)) == root
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < size / 4
+    assert stores[0].get(root) == stores[1].get(root) == payload(size)
 
 
 def test_each_flipped_byte_of_a_payload_is_found(tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ import threading
 from collections import OrderedDict
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 from torchbft.node.storage.durable import storage_error, sync_folder, write_all
 from torchbft.primitives.digests import (
@@ -45,6 +46,9 @@ DIGEST_LISTS = 64
 READ_BYTES = 1024 * 1024
 """Block in which a payload is read to be hashed or sent: whole chunks, and fits a core's cache."""
 
+WRITE_BYTES = 1024 * READ_BYTES
+"""Largest single write: macOS rejects writes of 2 GiB and more."""
+
 
 class IncomingPayload:
     """The file of a payload that is arriving: each byte written once, then finished or dropped.
@@ -54,7 +58,7 @@ class IncomingPayload:
     """
 
     def __init__(self, store: PayloadStore, root: bytes, length: int) -> None:
-        self._store, self._root, self._length = store, root, length
+        self._store, self.root, self._length = store, root, length
         self._written = 0
         self._fault: OSError | None = None
         self.path = store.folder / INCOMING / f"{root.hex()}-{next(store._serial)}"
@@ -92,10 +96,10 @@ class IncomingPayload:
                 raise self._fault
             self._close()
             with self._store._names:
-                self._store._adopt(self.path, self._root, self._length, round, passing)
+                self._store._adopt(self.path, self.root, self._length, round, passing)
         except OSError as error:
             raise storage_error(error, self.path, "storing a payload") from error
-        self._store._remember(self._root, chunks)
+        self._store._remember(self.root, chunks)
 
     def drop(self) -> None:
         """Give up: remove what has arrived."""
@@ -167,9 +171,13 @@ class PayloadStore:
                 self._chunks.popitem(last=False)
 
     def put(self, payload: Buffer, round: Round, *, passing: bool = False) -> bytes:
-        """Store a payload for a round, durably; returns its root. Again is cheap and harmless.
+        """Store a payload durably and return its root. Storing it again writes nothing.
 
-        passing: it is of use for a while only, and its file goes with its round.
+        Args:
+            payload: Any contiguous buffer, such as a view of a memory map. It is not copied in
+                memory, and must not change during the call.
+            round: The round that the payload belongs to.
+            passing: Delete the file when its round is released, as for a copy of the state.
         """
         view = memoryview(payload).cast("B")
         chunks = chunk_digests(view)
@@ -178,12 +186,47 @@ class PayloadStore:
             return root
         incoming = IncomingPayload(self, root, view.nbytes)
         try:
-            incoming.write(0, view)
+            for offset in range(0, view.nbytes, WRITE_BYTES):
+                incoming.write(offset, view[offset : offset + WRITE_BYTES])
             incoming.finish(round, chunks, passing=passing)
         except StorageError:
             incoming.drop()
             raise
         return root
+
+    def put_file(self, source: Path | BinaryIO, round: Round, *, passing: bool = False) -> bytes:
+        """Store a copy of a file as a payload, block by block, and return its root.
+
+        Args:
+            source: A path, or an open file. An open file is read from its first byte; it stays
+                open and keeps its position, so other threads may share it.
+            round: The round that the payload belongs to.
+            passing: As for ``put``.
+        """
+        try:
+            if isinstance(source, Path):
+                with source.open("rb") as file:
+                    return self._copy_in(file.fileno(), round, passing)
+            return self._copy_in(source.fileno(), round, passing)
+        except OSError as error:
+            path = source if isinstance(source, Path) else Path(str(source.name))
+            raise storage_error(error, path, "reading a file to store it") from error
+
+    def _copy_in(self, descriptor: int, round: Round, passing: bool) -> bytes:
+        """Hash the very bytes that are written, so the root is right even if the source changes."""
+        length, chunks = os.fstat(descriptor).st_size, list[bytes]()
+        incoming = IncomingPayload(self, b"", length)
+        try:
+            for offset in range(0, length, READ_BYTES):
+                block = os.pread(descriptor, min(READ_BYTES, length - offset), offset)
+                chunks += chunk_digests(block)
+                incoming.write(offset, block)
+            incoming.root = root_of_chunks(length, chunks)
+            if not self.keep(incoming.root, round):
+                incoming.finish(round, chunks, passing=passing)
+        finally:
+            incoming.drop()  # nothing is left to drop after ``finish``
+        return incoming.root
 
     def keep(self, root: bytes, round: Round, *, pushed: bool = False) -> bool:
         """Keep a held payload for a later round as well; False when it is not held. Never touches
