@@ -30,6 +30,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
+    NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
     Data,
     EngineName,
@@ -37,6 +38,7 @@ from torchbft.primitives.runspec import (
     RunSpec,
     Task,
     Training,
+    Transport,
     dump_run,
     load_run,
     new_member,
@@ -54,6 +56,7 @@ OF_A_NEW_RUN = (
     "samples",
     "rounds",
     "inner_steps",
+    "batch_size",
     "rule",
     "codec",
     "ledger",
@@ -90,6 +93,7 @@ def init(
         bool, typer.Option("--vote/--no-vote", help="Whether it votes, or contributes only.")
     ] = True,
     as_json: Json = False,
+    batch_size: Annotated[int, typer.Option(help="Samples in a batch.", min=1)] = 32,
 ) -> None:
     """Make this member's keys, and a run file if there is none.
 
@@ -119,9 +123,10 @@ def init(
             members=(member,),
             version=LATEST_VERSION,
             data=Data(mode="private") if private else Data(samples=samples),
-            training=Training(rounds=rounds, inner_steps=inner_steps),
+            training=Training(rounds=rounds, inner_steps=inner_steps, batch_size=batch_size),
             aggregation=Aggregation(rule=rule, codec=codec),
             ledger=Ledger(kind=kind),
+            transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
         )
         run = _with_code(bare, task).signed(name, keys.identity)
         write_whole(run_file, dump_run(run))

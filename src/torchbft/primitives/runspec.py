@@ -26,6 +26,9 @@ RUN_FILE_VERSION = 1
 """The version of a run file that names none. It is part of the run id, so it never changes."""
 LATEST_VERSION = 2
 """The version of new run files. See ``docs/formats.md`` for what each version means."""
+NEW_MAX_PAYLOAD_BYTES = 2**35
+"""``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
+of the run id, so it stays at 4 GiB."""
 MAX_MEMBERS = 64
 """An attestation of 64 members and a certificate of 64 signatures fit their bounds (ROUND.md)."""
 MAX_RUN_FILE_BYTES = 256 * 1024

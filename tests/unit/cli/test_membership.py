@@ -31,6 +31,18 @@ def test_init_makes_keys_and_a_runnable_run_of_one(torchbft: Torchbft, tmp_path:
     assert "nobody can replay" in ran.err
 
 
+def test_init_writes_the_batch_size_and_admits_a_7b_model(
+    torchbft: Torchbft, tmp_path: Path
+) -> None:
+    file = tmp_path / "run.toml"
+    assert torchbft("init", file, "--name", "a", "--batch-size", 4).code == 0
+    run = load_run(file)
+    assert run.training.batch_size == 4
+    assert run.transport.max_payload_bytes > 4 * 8 * 10**9
+    assert torchbft("init", file, "--name", "b", "--batch-size", 8).code == 2, "the run exists"
+    assert torchbft("init", tmp_path / "new.toml", "--name", "b", "--batch-size", 0).code == 2
+
+
 @pytest.mark.parametrize(
     ("options", "kind", "told"),
     [
