@@ -262,6 +262,10 @@ class Chronicle:
     def aggregated(self, round_: int, advanced: Advanced) -> None:
         self._account(round_).advanced = advanced
 
+    def accepted(self, round_: int) -> tuple[str, ...]:
+        """The members whose contributions counted in a round."""
+        return self._account(round_).accepted
+
     def outcome(self, round_: int, peer: str) -> tuple[bool, str]:
         """Whether a peer's contribution counted, and the reason code."""
         account = self._account(round_)

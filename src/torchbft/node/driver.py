@@ -23,12 +23,24 @@ from torchbft.node import wish
 from torchbft.node.chronicle import Chronicle
 from torchbft.node.copying import STATE, Copying
 from torchbft.node.ending import FINISHED, Ending
-from torchbft.node.link import Delivery, Endpoint, Evaluation, Hello, Leave, Submit
+from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
+from torchbft.node.link import (
+    Abstain,
+    DataDigest,
+    Delivery,
+    Endpoint,
+    Evaluation,
+    Hello,
+    Leave,
+    Stop,
+    Submit,
+)
 from torchbft.node.members import Members
 from torchbft.node.metrics import MetricsServer
-from torchbft.node.model import GONE, Applied, ModelKeeper
+from torchbft.node.model import Applied, ModelKeeper
 from torchbft.node.ordering.joining import Head
 from torchbft.node.ordering.orderer import ENGINE, Engine, Ordering, has_no_chain, orderer_of
+from torchbft.node.payload_service import PayloadService
 from torchbft.node.statecopy import StateCopies
 from torchbft.node.storage.checkpoints import Checkpoints
 from torchbft.node.storage.earlier import use_for
@@ -49,12 +61,14 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.fingerprints import Subject
 from torchbft.protocols.peer import BlockDone, KeySpent, Order, SaveApplication, Suspected, peer_of
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.application import Application
 from torchbft.protocols.round.assignment import Share, positions
 from torchbft.protocols.round.events import OpeningsClosed
-from torchbft.protocols.round.state import Accepted, Phase
+from torchbft.protocols.round.messages import secret_for
+from torchbft.protocols.round.state import Phase
 from torchbft.tensors.advance import LedgerFields
 from torchbft.tensors.recipe import Recipe
 from torchbft.tensors.state import AgreedState
@@ -66,9 +80,6 @@ APPLICATION = "application.state"
 """Under an engine outside: the ledger's state after its last block."""
 APPLICATION_HINT = "remove it: the ordering engine hands its blocks over again"
 ANOTHER_MODEL = "that is another run: change run.toml (its seed, say), torchbft admit, start again"
-MAX_INSPECTED = 512
-"""Verdicts on payloads kept: those of 64 members in the four rounds around the current one, twice.
-The payloads themselves are kept for the audit and dispute windows: until audits exist, always."""
 
 _T = TypeVar("_T")
 
@@ -129,7 +140,6 @@ class PeerHost:
         self._outgoing: list[Broadcast | Send] = []
         self._timer: asyncio.TimerHandle | None = None
         self._dirty: set[str] = set()
-        self._inspected: dict[bytes, str | None] = {}
         self._voids: dict[int, str] = {}
         self._pending_advance: rounds.Advance | None = None
 
@@ -216,6 +226,16 @@ class PeerHost:
             self._in_thread,
             self._after_copy,
         )
+        self._exchange = PayloadService(
+            self._me,
+            self._machine.application,
+            self._payloads,
+            self._keeper,
+            self._data,
+            self.feed,
+            self._in_thread,
+        )
+        self._fingerprints = Fingerprints(self._me, self._control.send)
         self._metrics = MetricsServer(self._chronicle.metrics)
         self._ending = Ending(
             self._me, self._machine.application, self._control, self._chronicle, self._end
@@ -234,7 +254,9 @@ class PeerHost:
     def _begin(self) -> None:
         peers = tuple(sorted(m.name for m in self._run.members))
         self._trainer = (
-            TrainerPort(self._link, self._loop, self._on_trainer, peers) if self._link else None
+            TrainerPort(self._link, self._loop, self._on_trainer, peers, self._warnings)
+            if self._link
+            else None
         )
         self._tell_start()
         resumed = self._keeper.resume()
@@ -407,6 +429,8 @@ class PeerHost:
             began = time.thread_time()
             self._orderer.received(sender, message[1:])
             self._control.charge(sender, time.thread_time() - began)
+        elif message[:1] == FINGERPRINT:
+            self._fingerprints.received(sender, message[1:])
         elif message == FINISHED:
             self._ending.finished(sender)
         else:
@@ -415,6 +439,7 @@ class PeerHost:
     def _on_peer(self, peer: PeerId, connected: bool) -> None:
         if connected:
             self._ending.connected(peer)
+            self._fingerprints.connected(peer)
         self._chronicle.show(connected=sorted(self._control.connected()))
 
     def _on_channel_fault(self, peer: PeerId, fault: Fault | None, reason: str) -> None:
@@ -425,7 +450,7 @@ class PeerHost:
         if self._done.done():
             return
         if not self._copying.stored(root):
-            self._inspect(root)
+            self._exchange.inspect(root)
 
     def _on_trainer(self, delivery: Delivery | None) -> None:
         port = self._trainer
@@ -445,12 +470,35 @@ class PeerHost:
             self._on_hello(delivery, port)
         elif isinstance(message, Submit):
             self._on_submit(message, delivery.take(), port)
+        elif isinstance(message, Abstain):
+            self._chronicle.notice(f"round {message.round}: abstaining: {message.reason}")
+            self._submitted(message.round, port)
+            self.feed(rounds.Abstained(Round(message.round), message.reason))
+        elif isinstance(message, Stop):
+            self.feed(rounds.StopRequested())
+        elif isinstance(message, DataDigest):
+            self._announce("data", message.digest)
         elif isinstance(message, Evaluation):
             self._chronicle.evaluated(
                 message.round, message.loss, message.accuracy, message.train_loss, message.seconds
             )
         elif isinstance(message, Leave) and self._ending.code is None:
             self._stop("stopped", "this peer left")
+
+    def _announce(self, subject: Subject, digest: bytes) -> None:
+        if self._run.version > 1:  # a node of the first release reports the message as malformed
+            self._fingerprints.announce(subject, digest)
+
+    def _warnings(self) -> list[str]:
+        """What the trainer has not been warned of yet."""
+        warnings = self._fingerprints.new_warnings()
+        for warning in warnings:
+            self._chronicle.notice(warning)
+        return warnings
+
+    def _submitted(self, round_: int, port: TrainerPort) -> None:
+        port.submitted(round_, self._ended, self._keeper.saved())
+        self._maybe_linger()
 
     def _on_hello(self, delivery: Delivery, port: TrainerPort) -> None:
         encoded = delivery.take()
@@ -479,66 +527,10 @@ class PeerHost:
         def stored(root: bytes) -> None:
             self._chronicle.mark(round_, "trained", self._loop.time())
             self._chronicle.contributed(round_, len(payload), message.seconds)
-            port.submitted(round_, self._ended, self._keeper.saved())
-            self._maybe_linger()
+            self._submitted(round_, port)
             self.feed(rounds.Trained(round_, len(payload), root, message.trace_root))
 
         self._in_thread(lambda: self._payloads.put(payload, round_), stored)
-
-    # --- payloads ---------------------------------------------------------------------------------
-
-    def _inspect(self, root: bytes) -> None:
-        if not self._keeper.ready or self._keeper.lacks:
-            return  # all are looked at once the model is there
-        if root in self._inspected and not self._payloads.passing(root):
-            self._tell_payload(root)
-            return
-
-        def inspected(reason: str | None) -> None:
-            if reason == GONE:
-                return
-            if len(self._inspected) >= MAX_INSPECTED:
-                self._inspected.pop(next(iter(self._inspected)))  # inspected anew, if needed
-            self._inspected[root] = reason
-            self._tell_payload(root)
-
-        self._in_thread(lambda: self._keeper.inspect(root), inspected)
-
-    def _tell_payload(self, root: bytes) -> None:
-        """Tell the machine of a payload for everyone who opened it, copies included."""
-        for number, item in self._opened():
-            if item.payload_root == root and self._payloads.keep(root, Round(number)):
-                self._tell_item(number, item, self._inspected[root])
-        self._try_advance()
-
-    def _tell_item(self, number: int, item: Accepted, reason: str | None) -> None:
-        author, root = PeerId(item.author), item.payload_root
-        if item.payload_length != self._payloads.length(root):
-            reason = "wrong-length"  # what an opening claims sets time-outs
-        if reason is None:
-            self.feed(rounds.PayloadStored(Round(number), author, root))
-        else:
-            self.feed(rounds.PayloadRefused(Round(number), author, root, reason))
-
-    def _opened(self) -> list[tuple[int, Accepted]]:
-        state = self._machine.application.state
-        known = [r for r in (state.previous, state.current) if r is not None]
-        return [(r.number, item) for r in known for item in r.opened]
-
-    def _offer(self, effect: rounds.OfferPayload) -> None:
-        others = [name for name in self._network.roster if name != self._me]
-        to = getattr(effect, "to", None) or others
-        self._data.push(effect.payload_root, to, (effect.round, self._me))
-
-    def _fetch(self, effect: rounds.FetchPayload) -> None:
-        root = effect.payload_root
-        if self._payloads.keep(root, effect.round):
-            self._inspect(root)
-        elif effect.length > self._data.max_payload:
-            self.feed(rounds.PayloadRefused(effect.round, effect.author, root, "oversized"))
-        else:
-            label = (effect.round, effect.author)
-            self._data.fetch(root, effect.length, effect.holders, label)
 
     # --- the agreed state -------------------------------------------------------------------------
 
@@ -586,9 +578,8 @@ class PeerHost:
             return
         self._data.limit(self._recipe.codec.max_bytes(state.layout))
         self.feed(rounds.StateAdvanced(Round(state.round - 1), state.root()))
-        for number, item in self._opened():
-            if self._payloads.keep(item.payload_root, Round(number)):
-                self._inspect(item.payload_root)
+        self._exchange.inspect_all()
+        self._try_advance()
 
     def _root_agreed(self, effect: rounds.RootAgreed) -> None:
         now = self._loop.time()
@@ -627,7 +618,8 @@ class PeerHost:
         self._chronicle.mark(effect.round, "start", now)
         self._chronicle.show(phase="train", round=effect.round, waiting_for=(), until=None)
         if self._trainer is not None:
-            assigned = Assigned(effect.round, self._positions(effect.assignment))
+            seed = secret_for(self._secret, "trainer-seed", self._run.run_id, effect.round)
+            assigned = Assigned(effect.round, self._positions(effect.assignment), seed)
             self._trainer.assign(assigned, self._ended, self._keeper.saved())
 
     def _positions(self, share: Share) -> Sequence[int] | None:
@@ -638,7 +630,8 @@ class PeerHost:
     def _ended(self, round_: int) -> Ended:
         accepted, reason = self._chronicle.outcome(round_, self._me)
         void = self._voids.get(round_, "")
-        return Ended(accepted and not void, bool(void), void or reason)
+        members = () if void else self._chronicle.accepted(round_)
+        return Ended(accepted and not void, bool(void), void or reason, members)
 
     def _block_done(self, done: BlockDone) -> None:
         now = self._loop.time()
@@ -663,12 +656,7 @@ class PeerHost:
         )
         for event in done.events:
             if isinstance(event, OpeningsClosed):
-                for item in event.opened:
-                    held = self._payloads.keep(item.payload_root, Round(event.round))
-                    if held and self._payloads.passing(item.payload_root):
-                        self._inspect(item.payload_root)  # so that its file stays
-                    elif held and item.payload_root in self._inspected:
-                        self._tell_item(event.round, item, self._inspected[item.payload_root])
+                self._exchange.revealed(event.round, event.opened)
 
     def _before_block(self) -> int:
         """The round to which a block belongs: the one that was current before it."""
@@ -711,7 +699,7 @@ class PeerHost:
 
     def _finish(self, effect: rounds.Finished) -> None:
         self._ending.finished(self._me)
-        self._over("finished", "", EXIT_FINISHED)
+        self._over("finished", effect.reason, EXIT_FINISHED)
 
     def _halt(self, effect: rounds.Halt) -> None:
         print(f"halted: {effect.reason}", flush=True)
@@ -772,8 +760,8 @@ class PeerHost:
 
 _HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     rounds.StartTraining: PeerHost._start_training,
-    rounds.OfferPayload: PeerHost._offer,
-    rounds.FetchPayload: PeerHost._fetch,
+    rounds.OfferPayload: lambda host, effect: host._exchange.offer(effect, host._network.roster),
+    rounds.FetchPayload: lambda host, effect: host._exchange.fetch(effect),
     rounds.Advance: PeerHost._advance,
     rounds.DropRound: PeerHost._drop_round,
     rounds.CatchUp: PeerHost._copy_state,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import select
 import socket
 import struct
 import tempfile
@@ -45,6 +46,29 @@ class Submit(wire.Wire, frozen=True, tag="submit"):
     seconds: float
 
 
+class Abstain(wire.Wire, frozen=True, tag="abstain"):
+    """Trainer to node, in place of ``Submit``: there is no update for this round."""
+
+    round: wire.Count
+    reason: Text
+
+
+class Stop(wire.Wire, frozen=True, tag="stop"):
+    """Trainer to node: vote to end the run early."""
+
+
+class DataDigest(wire.Wire, frozen=True, tag="data"):
+    """Trainer to node: the digest of the assigned dataset, to compare with the other members'."""
+
+    digest: wire.Bytes32
+
+
+class Notice(wire.Wire, frozen=True, tag="notice"):
+    """Node to trainer: a warning for the user."""
+
+    text: Text
+
+
 class Evaluation(wire.Wire, frozen=True, tag="evaluation"):
     """Trainer to node: measured on the agreed model."""
 
@@ -72,6 +96,7 @@ class Open(wire.Wire, frozen=True, tag="open"):
     round: wire.Count
     assigned: bool
     peers: tuple[wire.Name, ...]
+    seed: bytes = b""
 
 
 class Close(wire.Wire, frozen=True, tag="close"):
@@ -81,6 +106,7 @@ class Close(wire.Wire, frozen=True, tag="close"):
     accepted: bool
     void: bool
     reason: Text
+    members: tuple[wire.Name, ...] = ()
 
 
 class Over(wire.Wire, frozen=True, tag="over"):
@@ -91,7 +117,20 @@ class Over(wire.Wire, frozen=True, tag="over"):
     hint: Text
 
 
-Message = Hello | Submit | Evaluation | Leave | Begin | Open | Close | Over
+Message = (
+    Hello
+    | Submit
+    | Abstain
+    | Stop
+    | DataDigest
+    | Evaluation
+    | Leave
+    | Begin
+    | Open
+    | Close
+    | Notice
+    | Over
+)
 
 
 MAX_WORDS = 2000
@@ -207,6 +246,12 @@ class Endpoint:
             for blob in blobs if delivery is None else ():
                 blob.close()
         return delivery
+
+    def has_message(self, timeout: float) -> bool:
+        """Whether ``receive`` has something to return, waiting up to ``timeout`` seconds."""
+        poller = select.poll()
+        poller.register(self.socket, select.POLLIN)
+        return bool(poller.poll(1000 * max(timeout, 0.0)))
 
     def _delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> Delivery | None:
         head += self._exactly(_LENGTH.size - len(head))

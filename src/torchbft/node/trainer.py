@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import BufferedReader
 
 import numpy as np
@@ -22,6 +22,7 @@ from torchbft.node.link import (
     Delivery,
     Endpoint,
     Message,
+    Notice,
     Open,
     Over,
     refusal,
@@ -40,6 +41,7 @@ class Ended:
     accepted: bool
     void: bool
     reason: str
+    members: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +50,15 @@ class Assigned:
 
     round: int
     positions: Sequence[int] | None
+    seed: bytes = field(default=b"", repr=False)
 
 
 class TrainerPort:
-    """Reads the link on a thread of its own; everything else happens on the event loop."""
+    """Reads the link on a thread of its own; everything else happens on the event loop.
+
+    ``warnings`` is polled only when the trainer is about to read, so that a trainer that is busy
+    for hours cannot fill the socket and block the node.
+    """
 
     def __init__(
         self,
@@ -59,9 +66,10 @@ class TrainerPort:
         loop: asyncio.AbstractEventLoop,
         on_message: Callable[[Delivery | None], None],
         peers: tuple[str, ...],
+        warnings: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._endpoint, self._loop, self._on_message = endpoint, loop, on_message
-        self._peers = peers
+        self._peers, self._warnings = peers, warnings
         self._working: int | None = None
         self._submitted = False
         self._next: Assigned | None = None
@@ -115,10 +123,13 @@ class TrainerPort:
 
     def finish(self, status: str, reason: str, ended: Callable[[int], Ended], state: Saved) -> None:
         """No further round. A trainer is told at once, in the middle of a round as well, unless
-        the run finished without it: then it is answered for its own round first."""
+        the run finished without it: then it is answered for its own round first. A run that
+        finished with a reason was stopped early, which drops the round that was open."""
         self._over = Over(status, reason[:MAX_WORDS], "")
         self._next = None
-        if status != "finished" and not self._submitted:
+        early = status == "finished" and bool(reason)
+        dropped = early and self._working is not None and self._working >= state.state.round
+        if dropped or ((early or status != "finished") and not self._submitted):
             self._working = None
         self._go_on(ended, state)
 
@@ -131,24 +142,32 @@ class TrainerPort:
         held: bytes | BufferedReader = state.file
         if self._working is not None and self._submitted and self._is_past(self._working):
             end = ended(self._working)
-            closed = Close(self._working, end.accepted, end.void, end.reason[:MAX_WORDS])
+            closed = Close(
+                self._working, end.accepted, end.void, end.reason[:MAX_WORDS], end.members
+            )
+            self._warn()
             self._send(closed, held)
             self._working, self._submitted, held = None, False, SAME
         if self._working is not None:
             return
         if self._over is not None:
             self._told_over = True
+            self._warn()
             self._send(self._over, held)
         elif self._next is not None:
             self._open(self._next, held)
             self._next = None
+
+    def _warn(self) -> None:
+        for warning in self._warnings():
+            self._send(Notice(warning[:MAX_WORDS]))
 
     def _is_past(self, round_: int) -> bool:
         return self._over is not None or (self._next is not None and self._next.round > round_)
 
     def _open(self, assigned: Assigned, held: bytes | BufferedReader) -> None:
         positions = np.asarray(assigned.positions or (), dtype="<i8").tobytes()
-        opened = Open(assigned.round, assigned.positions is not None, self._peers)
+        opened = Open(assigned.round, assigned.positions is not None, self._peers, assigned.seed)
         self._working, self._submitted = assigned.round, False
         self._send(opened, held, positions)
 

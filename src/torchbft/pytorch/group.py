@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
-from torchbft.pytorch.link import NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.link import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -39,6 +39,7 @@ class _Heard(msgspec.Struct, frozen=True):
     void: bool = False
     reason: str = ""
     status: str = ""
+    seed: bytes = b""
 
 
 class GroupLink:
@@ -48,6 +49,7 @@ class GroupLink:
         if (link is not None) != is_first(group):
             raise MisuseError("the first rank alone holds the node's link", where="process_group")
         self._link, self._group, self._layout = link, group, layout
+        self._control = link if isinstance(link, ControlLink) else None
         self._source = dist.get_global_rank(group, 0)
         self._device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
         self.rank, self.ranks = dist.get_rank(group), dist.get_world_size(group)
@@ -84,6 +86,28 @@ class GroupLink:
         if self._link:
             self._link.report(round, loss, accuracy, train_loss, seconds)
 
+    def abstain(self, round: int, reason: str) -> None:
+        if self._control:
+            self._control.abstain(round, reason)
+
+    def vote_stop(self) -> None:
+        if self._control:
+            self._control.vote_stop()
+
+    def announce_data(self, digest: bytes) -> None:
+        if self._control:
+            self._control.announce_data(digest)
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """Without a timeout this returns None: a broadcast after every step would cost more than
+        learning of the end at the next exchange. With one, every rank must call it."""
+        if not timeout:
+            return None
+        over = self._control.poll(timeout) if self._control else None
+        if self._broadcast(b"1" if over else b"0") == b"0":
+            return None
+        return self._told(over)  # type: ignore[return-value]
+
     def leave(self) -> None:
         if self._link:
             self._link.leave()
@@ -94,9 +118,9 @@ class GroupLink:
         heard, state = self._shared(_heard(said), said.state if said else None)
         peers = tuple(PeerId(peer) for peer in heard.peers)
         if heard.kind == "round":
-            return RoundStart(heard.round, heard.positions, state, peers)
+            return RoundStart(heard.round, heard.positions, state, peers, heard.seed)
         if heard.kind == "outcome":
-            return RoundOutcome(heard.round, heard.accepted, heard.void, heard.reason, state)
+            return RoundOutcome(heard.round, heard.accepted, heard.void, heard.reason, state, peers)
         return RunOver(heard.status, heard.reason, state)  # type: ignore[arg-type]
 
     def _shared(self, heard: _Heard, state: AgreedState | None) -> tuple[_Heard, AgreedState]:
@@ -124,10 +148,15 @@ class GroupLink:
 def _heard(said: RoundStart | RoundOutcome | RunOver | None) -> _Heard:
     if isinstance(said, RoundStart):
         positions = None if said.positions is None else list(said.positions)
-        return _Heard("round", said.round, positions, [*said.peers])
+        return _Heard("round", said.round, positions, [*said.peers], seed=said.seed)
     if isinstance(said, RoundOutcome):
         return _Heard(
-            "outcome", said.round, accepted=said.accepted, void=said.void, reason=said.reason
+            "outcome",
+            said.round,
+            peers=[*said.members],
+            accepted=said.accepted,
+            void=said.void,
+            reason=said.reason,
         )
     if isinstance(said, RunOver):
         return _Heard("over", reason=said.reason, status=said.status)

@@ -3,20 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import time
+from collections import deque
 from typing import Literal, cast
 
 import numpy as np
 
 from torchbft.node.link import (
+    MAX_WORDS,
+    Abstain,
     Begin,
     Close,
+    DataDigest,
     Delivery,
     Endpoint,
     Evaluation,
     Hello,
     Leave,
+    Message,
+    Notice,
     Open,
     Over,
+    Stop,
     Submit,
 )
 from torchbft.primitives.errors import (
@@ -34,14 +43,19 @@ from torchbft.tensors.state import AgreedState
 NODE_ENDED = "the node of this peer has ended"
 _REFUSALS: dict[str, type[TorchbftError]] = {"refused": ConfigError, "storage": StorageError}
 
+_log = logging.getLogger("torchbft")
+
 
 class ProcessLink:
-    """``NodeLink`` over an ``Endpoint``. All calls block."""
+    """``NodeLink`` and ``ControlLink`` over an ``Endpoint``. All calls block."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._state: AgreedState | None = None
         self._left = False
+        self._unread: deque[Delivery | None] = deque()
+        """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
+        self._ended: RunOver | None = None
 
     def start(self, initial: AgreedState) -> AgreedState:
         with contextlib.suppress(HaltError):  # the node went first, and may have said why
@@ -69,7 +83,7 @@ class ProcessLink:
             np.frombuffer(delivery.take(1), dtype="<i8").tolist() if opened.assigned else None
         )
         peers = tuple(PeerId(name) for name in opened.peers)
-        return RoundStart(opened.round, positions, self._state, peers)
+        return RoundStart(opened.round, positions, self._state, peers, opened.seed)
 
     def submit(
         self,
@@ -90,7 +104,10 @@ class ProcessLink:
         if not isinstance(closed, Close) or closed.round != round:
             raise _unexpected(delivery)
         self._state = _state(delivery, self._known())
-        return RoundOutcome(round, closed.accepted, closed.void, closed.reason, self._state)
+        members = tuple(PeerId(name) for name in closed.members)
+        return RoundOutcome(
+            round, closed.accepted, closed.void, closed.reason, self._state, members
+        )
 
     def report(
         self,
@@ -100,18 +117,55 @@ class ProcessLink:
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        with contextlib.suppress(HaltError):
-            self._endpoint.send(Evaluation(round, loss, accuracy, train_loss, seconds))
+        self._send(Evaluation(round, loss, accuracy, train_loss, seconds))
+
+    def abstain(self, round: int, reason: str) -> None:
+        self._send(Abstain(round, reason[:MAX_WORDS]))
+
+    def vote_stop(self) -> None:
+        self._send(Stop())
+
+    def announce_data(self, digest: bytes) -> None:
+        self._send(DataDigest(digest))
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        deadline = time.monotonic() + timeout
+        while self._ended is None and not self._left:
+            if not self._endpoint.has_message(deadline - time.monotonic()):
+                break
+            self._read()
+            if self._unread and _is_last(self._unread[-1]):
+                while self._unread:  # the final state may have come with an earlier message
+                    delivery = self._unread.popleft()
+                    if delivery is None or _is_last(delivery):
+                        self._over(delivery)
+                    else:
+                        self._state = _state(delivery, self._known())
+        return self._ended
 
     def leave(self) -> None:
         if not self._left:
             self._left = True
-            with contextlib.suppress(HaltError):  # the node went first
-                self._endpoint.send(Leave())
+            self._send(Leave())
             self._endpoint.close()
 
     def _receive(self) -> Delivery | None:
-        return None if self._left else self._endpoint.receive()
+        if self._left or self._ended is not None:
+            return None
+        while not self._unread:
+            self._read()
+        return self._unread.popleft()
+
+    def _read(self) -> None:
+        delivery = self._endpoint.receive()
+        if delivery is not None and isinstance(delivery.message, Notice):
+            _log.warning("%s", delivery.message.text)
+        else:
+            self._unread.append(delivery)
+
+    def _send(self, message: Message) -> None:
+        with contextlib.suppress(HaltError):  # the node has exited; the next receive reports it
+            self._endpoint.send(message)
 
     def _known(self) -> AgreedState:
         if self._state is None:
@@ -120,12 +174,18 @@ class ProcessLink:
 
     def _over(self, delivery: Delivery | None) -> RunOver:
         if delivery is None:
-            return RunOver("stopped", NODE_ENDED, self._known())
+            self._ended = self._ended or RunOver("stopped", NODE_ENDED, self._known())
+            return self._ended
         message = cast(Over, delivery.message)
         if delivery.blobs:
             self._state = _state(delivery, self._known())
         status = cast(Literal["finished", "halted", "stopped"], message.status)
-        return RunOver(status, message.reason, self._known())
+        self._ended = RunOver(status, message.reason, self._known())
+        return self._ended
+
+
+def _is_last(delivery: Delivery | None) -> bool:
+    return delivery is None or isinstance(delivery.message, Over)
 
 
 def _state(delivery: Delivery, like: AgreedState) -> AgreedState:

@@ -26,7 +26,7 @@ from node_swarm import LIMIT, PATIENT, LocalSwarm, honest, initial_state, run_sw
 
 from torchbft.attacks.agents.liar import builder
 from torchbft.attacks.agents.ordering import DoubleVoter
-from torchbft.node import copying, driver, ending
+from torchbft.node import copying, driver, ending, payload_service
 from torchbft.node.copying import STATE
 from torchbft.node.driver import PeerHost
 from torchbft.node.storage.log import AppendLog, read_log
@@ -633,7 +633,7 @@ def test_a_defect_of_ours_ends_the_node_and_never_leaves_it_deaf(
         }[place]
         monkeypatch.setattr(*target, broken)
         if place == "work":
-            host._inspected.clear()
+            host._exchange.verdicts.clear()
             host._in_thread(lambda: host._keeper.inspect(bytes(32)), lambda _: None)
         assert await swarm.tasks.pop(A) == EXIT_FAILED
 
@@ -705,13 +705,13 @@ def test_who_was_never_connected_is_told_so_and_the_trace_has_the_model_s_size(
 
 
 def test_verdicts_on_payloads_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver, "MAX_INSPECTED", 3)
+    monkeypatch.setattr(payload_service, "MAX_VERDICTS", 3)
 
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
         await swarm.finished()
-        assert len(swarm.hosts[A]._inspected) <= 3
+        assert len(swarm.hosts[A]._exchange.verdicts) <= 3
 
     swarm = LocalSwarm(tmp_path, rounds=5)
     run_swarm(swarm, story)

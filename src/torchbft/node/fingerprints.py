@@ -1,0 +1,66 @@
+"""Exchanges digests of the initial model and the assigned dataset with the other members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import get_args
+
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.wire import Bytes32, Wire, decode, encode
+from torchbft.protocols.fingerprints import Subject, mismatch
+
+FINGERPRINT = b"\x06"
+"""First byte of a control message that carries a ``Fingerprint``."""
+
+
+class Fingerprint(Wire, frozen=True):
+    """A member's digest of one subject."""
+
+    subject: Subject
+    digest: Bytes32
+
+
+class Fingerprints:
+    """The latest digest of each member and subject.
+
+    Args:
+        me: This member.
+        send: Sends a control message to one member.
+    """
+
+    def __init__(self, me: PeerId, send: Callable[[PeerId, bytes], None]) -> None:
+        self._me, self._send = me, send
+        self._digests: dict[Subject, dict[str, bytes]] = {name: {} for name in get_args(Subject)}
+        self._peers: set[PeerId] = set()
+        self._reported: dict[Subject, str] = {}
+
+    def announce(self, subject: Subject, digest: bytes) -> None:
+        """Record this member's digest and send it to the others."""
+        self._digests[subject][self._me] = digest
+        for peer in self._peers:
+            self.connected(peer)
+
+    def connected(self, peer: PeerId) -> None:
+        """Send this member's digests to a peer that has connected or reconnected."""
+        self._peers.add(peer)
+        for subject, digests in self._digests.items():
+            if self._me in digests:
+                self._send(peer, FINGERPRINT + encode(Fingerprint(subject, digests[self._me])))
+
+    def received(self, sender: PeerId, message: bytes) -> None:
+        """Record another member's digest. A malformed message is ignored."""
+        with suppress(DecodeError):
+            found = decode(message, Fingerprint)
+            self._digests[found.subject][sender] = found.digest
+
+    def new_warnings(self) -> list[str]:
+        """Return the mismatches that have appeared or changed since the last call."""
+        warnings = []
+        for subject, digests in self._digests.items():
+            warning = mismatch(subject, self._me, digests)
+            if warning and warning != self._reported.get(subject):
+                self._reported[subject] = warning
+                warnings.append(warning)
+        return warnings
