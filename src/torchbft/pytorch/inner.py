@@ -5,7 +5,8 @@ Shape suffix: D parameter values.
 A round starts from the agreed state alone: what optimizers remember is put back to how they were
 when the run was joined (``inner_state = "reset"``), and schedulers stand where the agreed step
 says. A round that is void took no step, so schedulers go back; rounds that this peer missed, or
-that ran before it started, are caught up.
+that ran before it started, are caught up. Schedulers that step on a metric cannot be caught up, so
+they are restored from a file instead (``plateau``).
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ from typing import Any
 import msgspec
 import torch
 from torch import Tensor, nn
-from torch.optim import Adagrad, Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch import plateau
+from torchbft.pytorch.model_checks import unwrap_scheduler
+from torchbft.pytorch.optimizer_state import OptimizerState, hookable
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -42,7 +47,7 @@ class InnerState:
     ``steps`` is H: how often a scheduler is stepped in a round until one was watched. What was seen
     is written to the file ``habits``, for the next start; without it, a scheduler that is stepped
     once a round is wrong in the first one after a restart. One that was already stepped is left
-    where it is.
+    where it is. Schedulers that step on a metric are saved in the same directory.
     """
 
     def __init__(
@@ -54,13 +59,21 @@ class InnerState:
         reset: bool,
         habits: Path | None = None,
     ) -> None:
-        self.optimizers, self.schedulers = tuple(optimizers), tuple(schedulers)
+        self.optimizers = tuple(optimizers)
+        self.schedulers = tuple(map(unwrap_scheduler, schedulers))
         self._steps, self._reset, self._habits = steps, reset, habits
-        self._first = [_memory(optimizer) for optimizer in self.optimizers]
+        self._states = [OptimizerState(optimizer) for optimizer in self.optimizers]
+        self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
+        self._plateau_file = (
+            habits.with_name(plateau.PLATEAU_FILE) if habits and self._plateaus else None
+        )
+        self._unseen = 0
+        """Rounds whose metrics the plateau schedulers missed, and that were not yet reported."""
+        self._restarted = False
         self._agreed_step = 0
         self._start: list[_Position] = []
         self._per_round = _read(habits, len(self.schedulers)) or [
-            1 if isinstance(each, ReduceLROnPlateau) else steps for each in self.schedulers
+            1 if each in self._plateaus else steps for each in self.schedulers
         ]
         self._built: list[_Position] = []
         """Where new schedulers stood; until a round was watched."""
@@ -71,22 +84,30 @@ class InnerState:
 
     def resume(self, state: AgreedState) -> None:
         """Set schedulers that are new to where ``state`` is, whoever ran the rounds before."""
-        if any(self._counts()):
+        self._restarted = state.inner_step > 0
+        if any(count > 0 for count in self._counts()):
             self._agreed_step = state.inner_step
             return
         self._built = self._positions()
-        self._catch_up(state)
+        if self._restarted:
+            self._restore_plateaus(state.inner_step)
+        self._catch_up(state.inner_step)
 
     def begin(self, state: AgreedState) -> None:
         """Before the first inner step of a round that starts from ``state``."""
         if self._reset:
             self.reset()
+        else:
+            self._check_kept_state()
         if self._start:
             self._watch()
         elif self._placed != self._counts():
             self._built = []  # the loop set them itself, and knows better
-        self._catch_up(state)
+        self._catch_up(state.inner_step)
         self._start = self._positions()
+        self._report_unseen()
+        if self._plateau_file is not None:
+            plateau.save_plateaus(self._plateau_file, state.inner_step, self._plateaus)
 
     def end(self, *, void: bool) -> None:
         """After a round in which this peer trained. What the agreed state gained beyond that one
@@ -100,10 +121,43 @@ class InnerState:
 
     def reset(self) -> None:
         """Put every optimizer's memory back to what it was when the run was joined."""
-        for optimizer, first in zip(self.optimizers, self._first, strict=True):
-            optimizer.state.clear()
-            for parameter, memory in first.items():
-                optimizer.state[parameter] = copy.deepcopy(memory)
+        for state in self._states:
+            state.reset()
+
+    def _check_kept_state(self) -> None:
+        """Report optimizer state that a restart lost, and drop state that a bad batch poisoned."""
+        restarted, self._restarted = self._restarted, False
+        for state in self._states:
+            if restarted and state.is_missing():
+                _log.warning(
+                    'inner_state = "keep" does not cover restarts: %s starts with empty state. To'
+                    " keep it, save optimizer.state_dict() in swarm.on_round and load it before"
+                    " join",
+                    state.name,
+                )
+            if not state.is_finite():
+                _log.warning("the state of %s contains NaN or Inf and was reset", state.name)
+                state.reset()
+
+    def _restore_plateaus(self, inner_step: int) -> None:
+        file = self._plateau_file
+        if file is None or (saved := plateau.load_plateaus(file, self._plateaus)) is None:
+            return
+        # The saved learning rates include the other schedulers' steps up to that round.
+        self._catch_up(min(saved.inner_step, inner_step))
+        plateau.restore_plateaus(saved, self._plateaus)
+        self._unseen, self._built = 0, []
+
+    def _report_unseen(self) -> None:
+        rounds, self._unseen = self._unseen, 0
+        if rounds > 0 and self._plateaus:
+            _log.warning(
+                "%s missed the metrics of %d round(s), so this member's learning rate (%.3g) may"
+                " differ from the other members'. A schedule that depends only on the step is"
+                " caught up exactly",
+                type(self._plateaus[0]).__name__, rounds,
+                float(self._plateaus[0].optimizer.param_groups[0]["lr"]),
+            )  # fmt: skip
 
     def _counts(self) -> list[int]:
         return [_count(scheduler) for scheduler in self.schedulers]
@@ -123,7 +177,8 @@ class InnerState:
             self._write()
             if built and self._missed:
                 for scheduler, position in zip(self.schedulers, built, strict=True):
-                    position.restore(scheduler)
+                    if scheduler not in self._plateaus:
+                        position.restore(scheduler)
                 self._follow(self._missed + 1)
         self._per_round = taken
 
@@ -132,12 +187,13 @@ class InnerState:
             with suppress(OSError):  # a full disk: the next start guesses again
                 self._habits.write_bytes(msgspec.json.encode(self._per_round))
 
-    def _catch_up(self, state: AgreedState) -> None:
-        rounds = (state.inner_step - self._agreed_step) // self._steps
-        self._agreed_step = state.inner_step
+    def _catch_up(self, inner_step: int) -> None:
+        rounds = (inner_step - self._agreed_step) // self._steps
+        self._agreed_step = inner_step
         if rounds:
             self._follow(rounds)
             self._missed += rounds
+            self._unseen += rounds
         self._placed = self._counts()
 
     def _follow(self, rounds: int) -> None:
@@ -146,7 +202,7 @@ class InnerState:
             # PyTorch warns of scheduler steps without optimizer steps; these took place elsewhere.
             warnings.simplefilter("ignore", UserWarning)
             for index, scheduler in enumerate(self.schedulers):
-                if isinstance(scheduler, ReduceLROnPlateau):  # steps on a loss not known here
+                if scheduler in self._plateaus:
                     continue
                 before = _Position.of(scheduler)
                 try:
@@ -206,22 +262,6 @@ def _step(scheduler: LRScheduler, times: int) -> None:
         scheduler.step()
 
 
-def _memory(optimizer: Optimizer) -> dict[Tensor, Any]:
-    """What an optimizer is born with, as Adagrad is, and needs. What steps left there before the
-    run, or a checkpoint's did, belongs to no round."""
-    first = {}
-    for parameter, memory in optimizer.state.items():
-        if isinstance(optimizer, Adagrad):
-            start = optimizer.defaults["initial_accumulator_value"]
-            memory = {
-                "step": torch.zeros_like(memory["step"]),
-                "sum": torch.full_like(memory["sum"], start),
-            }
-        if "momentum_buffer" not in memory and float(memory.get("step", 0)) == 0:
-            first[parameter] = copy.deepcopy(memory)
-    return first
-
-
 class GradientWatch:
     """The gradients with which optimizers step, for contributions that are gradients (H = 1).
 
@@ -236,8 +276,14 @@ class GradientWatch:
         self._layout, self._model = layout, model
         self._gradient_D = torch.zeros(layout.parameter_count)
         for optimizer in optimizers:
-            optimizer.register_step_pre_hook(self._before_step)
-            optimizer.register_step_post_hook(self._after_step)
+            if (target := hookable(optimizer)) is None:
+                raise ConfigError(
+                    f"{type(optimizer).__name__} has no step hooks to read gradients with",
+                    where="join",
+                    hint='use a torch.optim.Optimizer, or contribution = "pseudo_gradient"',
+                )
+            target.register_step_pre_hook(self._before_step)
+            target.register_step_post_hook(self._after_step)
 
     def take(self) -> Tensor:
         """The gradient since the last call (float32 D); zero where no step was taken."""

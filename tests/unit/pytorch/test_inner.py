@@ -39,10 +39,15 @@ SCHEDULERS: dict[str, Build] = {
 
 
 def session(
-    model: nn.Module, build: Build, *, resume_after: int = 0, void: set[int] | None = None
+    model: nn.Module,
+    build: Build,
+    *,
+    resume_after: int = 0,
+    void: set[int] | None = None,
+    rounds: int = 4,
 ) -> tuple[Swarm, torch.optim.Optimizer, lr_scheduler.LRScheduler]:
     """A session with a scheduler, going on after some rounds that another process ran."""
-    training = {"rounds": 4, "inner_steps": STEPS, "batch_size": 8}
+    training = {"rounds": rounds, "inner_steps": STEPS, "batch_size": 8}
     run = local_run(1, training=training, data={"samples": 96})
     first = initial_state(model, run)
     resume = _after(first, resume_after) if resume_after else None
@@ -100,11 +105,11 @@ def test_a_void_round_takes_its_scheduler_steps_back(
 ) -> None:
     whole = rates(*_looped(session(model, SCHEDULERS[kind]), model, points))
     voided = rates(*_looped(session(model, SCHEDULERS[kind], void={1}), model, points))
-    assert voided == pytest.approx([*whole[: 2 * STEPS], *whole[STEPS : 3 * STEPS]])
+    assert voided == pytest.approx([*whole[: 2 * STEPS], *whole[STEPS:]])
 
 
 def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: nn.Module) -> None:
-    swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"])
+    swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=12)
     real = swarm._link.outcome
 
     def late(round: int) -> object:
@@ -203,10 +208,10 @@ def test_rounds_that_were_missed_count_before_the_first_one_was_watched(
     points: TensorDataset, model: nn.Module
 ) -> None:
     """A member that is voted in begins at the start state, with the swarm far ahead."""
-    swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"])
+    swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=24)
     swarm._link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
     used = once_a_round(swarm, optimizer, scheduler, points)
-    assert used[1:] == pytest.approx([0.1 / (1 + n) for n in range(21, 21 + len(used) - 1)])
+    assert used[1:] == pytest.approx([0.1 / (1 + n) for n in range(21, 24)])
 
 
 def test_a_step_that_a_scaler_skips_is_no_other_habit(

@@ -1,0 +1,192 @@
+"""Reset an inner optimizer between rounds, including state that it keeps in unusual places."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import SGD, Adagrad, Optimizer
+
+_ABSENT = object()
+
+_log = logging.getLogger("torchbft")
+
+
+def optimizer_chain(optimizer: Optimizer) -> list[Optimizer]:
+    """Return ``optimizer`` and the optimizers that it wraps, outermost first."""
+    chain = [optimizer]
+    for outer in chain:
+        inner = [value for value in vars(outer).values() if isinstance(value, Optimizer)]
+        chain += [each for each in dict.fromkeys(inner) if each not in chain]
+    return chain
+
+
+def hookable(optimizer: Optimizer) -> Optimizer | None:
+    """Return the outermost optimizer in the chain that supports step hooks, if there is one.
+
+    Wrappers such as Accelerate's subclass ``Optimizer`` without initialising it.
+    """
+    chain = optimizer_chain(optimizer)
+    return next((each for each in chain if "_optimizer_step_pre_hooks" in vars(each)), None)
+
+
+def max_abs(tensor: Tensor) -> float:
+    """Return the largest magnitude in a dense real tensor, or NaN, without copying the tensor."""
+    if tensor.numel() == 0:
+        return 0.0
+    low, high = torch.aminmax(tensor.detach())
+    return float(torch.maximum(low.abs(), high.abs()))
+
+
+class OptimizerState:
+    """Everything that an optimizer accumulates while it steps.
+
+    That is ``optimizer.state``, the state of the optimizers that it wraps, and the entries of
+    ``param_groups`` that ``step()`` itself changes, such as the step count of Apex's FusedAdam.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.name = type(optimizer_chain(optimizer)[-1]).__name__
+        # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
+        owners = {id(each.state): each for each in optimizer_chain(optimizer)}
+        self._initial = [(owner, _initial_state(owner)) for owner in owners.values()]
+        self._optimizer = optimizer
+        self._before_step: list[dict[str, tuple[Any, int, Any]]] = []
+        self._group_state: dict[tuple[int, str], Any] = {}
+        """Initial values of the entries that ``step()`` changes, by group index and key."""
+        self._warned = False
+        if (target := hookable(optimizer)) is not None:
+            target.register_step_pre_hook(self._on_step)
+            target.register_step_post_hook(self._compare_groups)
+
+    def reset(self) -> None:
+        """Put the optimizer into the state that it had before its first step."""
+        for owner, initial in self._initial:
+            current = {key: owner.state[key] for key in initial if key in owner.state}
+            owner.state.clear()
+            owner.state.update(_restored(initial, current))
+        for (index, key), value in self._group_state.items():
+            for group in self._optimizer.param_groups[index : index + 1]:
+                if value is _ABSENT:
+                    group.pop(key, None)
+                else:
+                    group[key] = copy.deepcopy(value)
+        if self._group_state and not self._warned:
+            self._warned = True
+            _log.warning(
+                "%s keeps state in its param groups (%s), which is reset every round like its other"
+                ' state. If it must adapt over the whole run, set inner_state = "keep" in the run'
+                " file",
+                self.name, ", ".join(sorted({key for _, key in self._group_state})),
+            )  # fmt: skip
+
+    def is_finite(self) -> bool:
+        """Whether the per-parameter state is free of NaN and Inf."""
+        return all(
+            math.isfinite(max_abs(value._values() if value.is_sparse else value))
+            for owner, _ in self._initial
+            for state in owner.state.values()
+            if isinstance(state, dict)
+            for value in state.values()
+            if isinstance(value, Tensor) and value.dtype.itemsize > 1 and value.is_floating_point()
+        )
+
+    def is_missing(self) -> bool:
+        """Whether the optimizer accumulates state, but has neither stepped nor loaded any."""
+        owner = self._initial[-1][0]
+        if type(owner) is SGD and not any(group["momentum"] for group in owner.param_groups):
+            return False
+        return not any(map(_has_stepped, owner.state.values()))
+
+    def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """A closure is the user's code, so what it changes in a group is not optimizer state."""
+        self._snapshot_groups()
+        if callable(kwargs.get("closure")):
+            kwargs = {**kwargs, "closure": self._excluding(kwargs["closure"])}
+        elif len(args) == 2 and callable(args[1]):
+            args = (args[0], self._excluding(args[1]))
+        return args, kwargs
+
+    def _excluding(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
+            self._compare_groups()
+            loss = closure(*args, **kwargs)
+            self._snapshot_groups()
+            return loss
+
+        return wrapped
+
+    def _snapshot_groups(self) -> None:
+        self._before_step = [
+            {
+                key: (value, _version(value), value.clone() if isinstance(value, Tensor) else value)
+                for key, value in _options(group)
+            }
+            for group in self._optimizer.param_groups
+        ]
+
+    def _compare_groups(self, *_: Any) -> None:
+        groups = zip(self._optimizer.param_groups, self._before_step, strict=False)
+        for index, (group, before) in enumerate(groups):
+            for key, value in _options(group):
+                old, version, saved = before.get(key, (_ABSENT, 0, _ABSENT))
+                is_equal = isinstance(value, int | float) and value == old
+                if not is_equal and (value is not old or _version(value) != version):
+                    self._group_state.setdefault((index, key), saved)
+
+
+def _options(group: dict[str, Any]) -> list[tuple[str, Any]]:
+    """The entries of a param group that may be state. The learning rate belongs to schedulers."""
+    return [(key, value) for key, value in group.items() if key not in ("params", "lr")]
+
+
+def _version(value: object) -> int:
+    return value._version if isinstance(value, Tensor) else 0
+
+
+def _has_stepped(state: object) -> bool:
+    if not isinstance(state, dict):
+        return False
+    return "momentum_buffer" in state or float(state.get("step", 0)) != 0
+
+
+def _initial_state(optimizer: Optimizer) -> dict[Any, Any]:
+    """The state that the constructor created, as Adagrad's does. Earlier steps are left out."""
+    if isinstance(optimizer, Adagrad):
+        start = optimizer.defaults["initial_accumulator_value"]
+        return {
+            parameter: {"step": _filled(state["step"], 0), "sum": _filled(state["sum"], start)}
+            for parameter, state in optimizer.state.items()
+            if state
+        }
+    return {key: _saved(state) for key, state in optimizer.state.items() if not _has_stepped(state)}
+
+
+def _filled(like: Tensor, value: float) -> Tensor:
+    """A constant tensor that occupies the memory of one element."""
+    return like.new_full((), value).expand(like.shape)
+
+
+def _saved(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _saved(each) for key, each in value.items()}
+    if type(value) is Tensor and value.layout == torch.strided and not value.any():
+        return _filled(value, 0)
+    return copy.deepcopy(value)
+
+
+def _restored(saved: Any, current: Any) -> Any:
+    """A value equal to ``saved``, which reuses the memory of ``current`` where it can."""
+    if isinstance(saved, dict):
+        old = current if isinstance(current, dict) else {}
+        return {key: _restored(each, old.get(key)) for key, each in saved.items()}
+    if not isinstance(saved, Tensor):
+        return copy.deepcopy(saved)
+    if isinstance(current, Tensor) and current.shape == saved.shape:
+        return current.detach().copy_(saved)
+    return saved.clone()

@@ -1,0 +1,103 @@
+"""Save and restore schedulers that step on a metric, such as ``ReduceLROnPlateau``.
+
+Other schedulers are replayed from the agreed step after a restart. These cannot be, because the
+metrics of earlier rounds are gone, so their state is written to a JSON file before each round.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchbft.node.storage.durable import replace_file
+from torchbft.primitives.errors import StorageError
+
+PLATEAU_FILE = "plateau.json"
+
+_log = logging.getLogger("torchbft")
+
+
+class SavedScheduler(msgspec.Struct, frozen=True):
+    """One scheduler's class name and state, and the learning rates of its optimizer."""
+
+    kind: str
+    state: dict[str, Any]
+    learning_rates: list[float]
+
+
+class SavedPlateaus(msgspec.Struct, frozen=True):
+    """The schedulers at the start of the round that began at the agreed step ``inner_step``."""
+
+    inner_step: int
+    schedulers: list[SavedScheduler]
+
+
+def needs_metric(scheduler: LRScheduler) -> bool:
+    """Whether ``scheduler.step`` has a required argument."""
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def save_plateaus(path: Path, inner_step: int, schedulers: Sequence[LRScheduler]) -> None:
+    """Replace the file atomically. A failure is logged, since training can go on without it."""
+    saved = [
+        SavedScheduler(
+            type(scheduler).__name__,
+            _json_entries(scheduler.state_dict()),
+            [float(group["lr"]) for group in scheduler.optimizer.param_groups],
+        )
+        for scheduler in schedulers
+    ]
+    # Unlike msgspec, json preserves the infinity that a plateau's best metric starts at.
+    text = json.dumps(msgspec.to_builtins(SavedPlateaus(inner_step, saved)))
+
+    def fill(draft: Path) -> None:
+        draft.write_text(text)
+
+    try:
+        replace_file(path, fill)
+    except (OSError, StorageError) as error:
+        _log.warning("the learning-rate scheduler will not survive a restart: %s", error)
+
+
+def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateaus | None:
+    """Read the file. Returns None if it is missing, damaged or written for other schedulers."""
+    try:
+        saved = msgspec.convert(json.loads(path.read_bytes()), SavedPlateaus)
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        return None
+    kinds = [type(scheduler).__name__ for scheduler in schedulers]
+    return saved if kinds == [each.kind for each in saved.schedulers] else None
+
+
+def restore_plateaus(saved: SavedPlateaus, schedulers: Sequence[LRScheduler]) -> None:
+    """Load the saved state into the schedulers, and the learning rates into their optimizers."""
+    for scheduler, each in zip(schedulers, saved.schedulers, strict=True):
+        groups, state = scheduler.optimizer.param_groups, scheduler.state_dict()
+        stored = each.state
+        if len(groups) != len(each.learning_rates):  # per-group lists no longer line up
+            stored = {key: value for key, value in stored.items() if not isinstance(value, list)}
+        scheduler.load_state_dict({**state, **stored})
+        for group, rate in zip(groups, each.learning_rates, strict=False):
+            group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
+
+
+def _json_entries(state: dict[str, Any]) -> dict[str, Any]:
+    """The entries that JSON can hold, with scalar tensors as floats. Callables are left out."""
+    entries = {}
+    for key, value in state.items():
+        with suppress(TypeError, ValueError, RuntimeError):
+            entries[key] = json.loads(json.dumps(value, default=float))
+    return entries
