@@ -56,14 +56,19 @@ class Feed:
 
     def batches(self, positions: Sequence[int]) -> Iterator[Batch]:
         """Batches of ``batch_size`` in order; the last one may be smaller."""
+        for indices in self.index_batches(positions):
+            yield self._batch(indices)
+
+    def index_batches(self, positions: Sequence[int]) -> list[list[int]]:
+        """Split ``positions`` into batches. Raises ConfigError if one is out of range."""
         if positions and not 0 <= min(positions) <= max(positions) < self.samples:
             raise ConfigError(
                 f"assigned a sample beyond the {self.samples} of this train set",
                 where="train_set",
                 hint="every peer must hold the data set that the run file names",
             )
-        for start in range(0, len(positions), self.batch_size):
-            yield self._batch(list(positions[start : start + self.batch_size]))
+        starts = range(0, len(positions), self.batch_size)
+        return [list(positions[start : start + self.batch_size]) for start in starts]
 
     def _batch(self, indices: list[int]) -> Batch:
         if type(self._set) is TensorDataset and self._collate is None:  # others may change samples

@@ -1,35 +1,39 @@
-"""``join``: a plain training loop becomes a peer of a run, with three lines changed.
+"""``join``: a plain training loop becomes a member of a run. See ``docs/training.md``.
+
+A loop takes its batches from the swarm, and the exchange runs inside the iterator:
 
     swarm = torchbft.join("run.toml", model, optimizer, scheduler=scheduler)
-    for x, y in swarm.batches(train_set, batch_size=32):
+    for x, y in swarm.batches(train_set):
         ...                                    # the loop's body stays as it is
 
-A round is H × ``accumulate`` batches. The exchange runs inside the iterator when they are used
-up, never in an optimizer hook: mixed precision (a skipped step counts), accumulation, several
-optimizers and ``torch.compile`` work unchanged. Such a loop is arbitrary code, so an audit cannot
-replay it; a ``Task`` can be.
+Or it keeps its own DataLoader, and calls ``swarm.step()`` after each optimizer step.
+
+A round is H × ``accumulate`` batches. The exchange never runs in an optimizer hook, so mixed
+precision (a skipped step counts), accumulation, several optimizers and ``torch.compile`` work
+unchanged. Such a loop is arbitrary code, so an audit cannot replay it; a ``Task`` can be.
 """
 
 from __future__ import annotations
 
 import atexit
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.primitives.patience import told_after
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.pytorch import connection, group
+from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import (
     Batch,
     Feed,
@@ -40,15 +44,17 @@ from torchbft.pytorch.data import (
     private_seed,
     round_samples,
 )
-from torchbft.pytorch.link import NodeLink, RoundStart, RunOver, TrainerHook
+from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.notices import Notices
+from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
+from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
+from torchbft.pytorch.sampling import RoundBatchSampler
 from torchbft.pytorch.work import RoundWork, initial_state
-
-Measured = float | tuple[float, float | None] | None
-"""What a function of ``on_round`` may return: nothing, a loss, or (loss, accuracy)."""
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
 
 WAIT_SECONDS = 10.0
-"""A plain loop that waits longer for its peers says so: it has no other display, and would look as
-if it hung. Then it waits twice as long in silence."""
+"""A plain loop that waits longer for the other members logs a warning, or it would seem to hang."""
 
 HABITS = "schedulers.json"
 """In the peer's folder: how often each scheduler is stepped in a round."""
@@ -57,16 +63,28 @@ _log = logging.getLogger("torchbft")
 
 
 class Swarm:
-    """A peer's session in a run. Made by ``join``; also a context manager that leaves at its end.
+    """A member's session in a run. Made by ``join``; as a context manager it leaves on exit.
 
-    ``state`` is the agreed state, ``round`` the round in progress, ``over`` how the run ended.
-    ``folder`` is the peer's, if nobody but this loop tells its user how the run goes.
+    Args:
+        run: The run.
+        link: The node, or a function that connects to it once the model has been validated.
+        model: The model, or its DDP wrapper.
+        optimizers: The inner optimizers.
+        schedulers: Their learning-rate schedulers.
+        private: Whether the member trains on its own data.
+        peer: The member's name.
+        hook: A demonstration's attack.
+        share: (rank, world size) of this process within the member.
+        folder: The member's directory, if this loop is the only display of how the run goes.
+        progress: See ``join``.
+        metrics: See ``join``.
+        replayable: The loop runs a ``Task``: commit to a trace and leave seeding to the task.
     """
 
     def __init__(
         self,
         run: RunSpec,
-        link: NodeLink,
+        link: NodeLink | Callable[[StateLayout], NodeLink],
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         schedulers: Sequence[LRScheduler] = (),
@@ -76,31 +94,80 @@ class Swarm:
         hook: TrainerHook | None = None,
         share: tuple[int, int] = (0, 1),
         folder: Path | None = None,
+        progress: bool | None = False,
+        metrics: Metrics | None = None,
+        replayable: bool = False,
     ) -> None:
-        _check_mode(run, private)
-        self.run, self.model, self.peer, self.private = run, model, peer, private
-        self._link, self._hook, self._share, self._left = link, hook, share, False
-        self._folder, self._silence, self._waited = folder, WAIT_SECONDS, False
+        self.run, self.peer, self.private = run, peer, private
+        self.model = model.module if isinstance(model, DistributedDataParallel) else model
+        self._hook, self._share = hook, share
+        self._loop: Literal["", "batches", "step"] = ""
         self._looping = False
-        initial = initial_state(model, run)
-        # Ranks that share a peer's work guess alike, for they must take equal steps.
-        habits = folder / HABITS if folder is not None and share == (0, 1) else None
-        with ExitStack() as refused:
-            refused.callback(link.leave)
+        self._sampler: RoundBatchSampler | None = None
+        first = share[0] == 0
+        self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not first)
+        with ExitStack() as failed:
+            if not callable(link):
+                failed.callback(link.leave)
+            _check_mode(run, private)
+            _check_ranks(run, share[1])
+            initial = initial_state(self.model, run)
+            # Before RoundWork: the round must open before its optimizer hooks read gradients.
+            self._opener = _FirstStep(self._open, self.model)
+            self._hooks = ActivityHooks(model, optimizers, self._opener)
+            failed.callback(self._hooks.remove)
             self._work = RoundWork(
-                model, optimizers, schedulers, run, start=initial, hook=hook, habits=habits
+                self.model,
+                optimizers,
+                schedulers,
+                run,
+                start=initial,
+                hook=hook,
+                traced=replayable,
+                # Ranks must take equal scheduler steps, so none may know more than the others.
+                habits=folder / HABITS if folder is not None and share == (0, 1) else None,
             )
-            refused.pop_all()
-        self._callbacks: list[Callable[[int], Measured]] = []
-        self._losses: list[Tensor | float] = []
-        self.over: RunOver | None = None
+            sink = MetricsSink(metrics if first else None)
+            failed.callback(sink.close)
+            if callable(link):
+                link = link(initial.layout)
+                failed.callback(link.leave)
+            self._link = link
+            with self._notices.waiting():
+                state = link.start(initial)
+            del initial
+            bar = ProgressBar(run.training.rounds, progress if first else False)
+            reporters = Reporters(self._notices, bar, sink)
+            self._cycle = self._opener.cycle = RoundCycle(
+                run, link, self._work, state, reporters, rank=share[0], seeded=not replayable
+            )
+            failed.pop_all()
         atexit.register(self.leave)
-        with self._waiting():
-            self.state = link.start(initial)
-        self._work.resume(self.state)
-        self.round = self.state.round
-        if folder is not None and self.round:
-            self._say_resumed()
+
+    @property
+    def state(self) -> AgreedState:
+        """The latest agreed state."""
+        return self._cycle.state
+
+    @property
+    def round(self) -> int:
+        """The round in progress, from 0. A version 2 run repeats a void round under its number."""
+        return self._cycle.round
+
+    @property
+    def ledger_round(self) -> int:
+        """The ledger's number of the round in progress, which counts void rounds too."""
+        return self._cycle.ledger_round
+
+    @property
+    def over(self) -> RunOver | None:
+        """How the run ended, or None while it goes on."""
+        return self._cycle.over
+
+    @property
+    def batch_index(self) -> int:
+        """Batches of this round that the loop has finished."""
+        return self._work.batches
 
     def batches(
         self,
@@ -109,45 +176,143 @@ class Swarm:
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
     ) -> Iterator[Batch]:
-        """Batches of all rounds to come, exchanging between rounds, until the run is over.
-
-        ``batch_size`` is the run file's; another one is refused. ``collate_fn``: as of a
-        DataLoader. Raises ConfigError for an empty data set or one that is not the run's.
-        One loop runs through all rounds: what belongs to an epoch goes into ``on_round``. Leaving
-        the loop (``break``, an error, KeyboardInterrupt) leaves the run, and another one raises
-        MisuseError then.
-        """
-        try:
-            feed = self._feed(train_set, batch_size, collate_fn)
-        except ConfigError:
-            self.leave()
-            raise
+        """Yield the batches of all remaining rounds, exchanging between rounds."""
+        self._choose("batches")
+        with self._leaving_on_error():
+            feed = self._feed(train_set, batch_size, collate_fn, "swarm.batches")
         return self._rounds(feed)
 
-    def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
-        """Call ``function(round)`` after each round with the agreed model loaded.
+    def begin(self) -> bool:
+        """Open a round for a ``step`` loop, unless one is open.
 
-        Evaluate and save there; a loss, or (loss, accuracy), that it returns goes to the report.
-        Not called for void rounds, which change nothing. Usable as a decorator.
+        Waits for the round, loads its agreed weights, resets the optimizers and seeds the random
+        generators. ``batch_sampler`` and the first forward pass with gradients do this implicitly;
+        call it before the first batch so that its loading and augmentation are seeded too.
+
+        Returns:
+            False if the run is over.
+
+        Raises:
+            MisuseError: The session uses ``batches``, or has left the run.
         """
-        self._callbacks.append(function)
+        self._choose("step")
+        self._hooks.remove()
+        self._cycle.randomness.resume()
+        return self._open()
+
+    def step(self, loss: Tensor | float | None = None) -> bool:
+        """Count one optimizer step. Call it after ``optimizer.step()`` and ``scheduler.step()``.
+
+        Every ``training.inner_steps``-th call exchanges updates with the other members, loads the
+        agreed model, runs the ``on_round`` callbacks and opens the next round. Call it also for a
+        step that a ``GradScaler`` skipped.
+
+        Args:
+            loss: The step's training loss, as for ``record``.
+
+        Returns:
+            False once the run is over. The model then holds the agreed weights, and every further
+            call restores them.
+
+        Raises:
+            MisuseError: The session uses ``batches``, or has left the run.
+
+        Example:
+            >>> while not swarm.over:
+            ...     for x, y in loader:
+            ...         loss = train_step(x, y)
+            ...         if not swarm.step(loss):
+            ...             break
+        """
+        cycle = self._cycle
+        unopened = cycle.start is None
+        if not self.begin():
+            self._work.load(self.state)
+            self._notices.once(
+                "the run is over, so this step was undone and the model holds the agreed weights;"
+                " end the loop when swarm.step() returns False"
+            )
+            return False
+        if unopened:
+            self._notices.once(
+                "the first step ran before its round was open and was undone; call swarm.begin()"
+                " before the first batch"
+            )
+        if not self.private and (not self._sampler or self._sampler.served != cycle.ledger_round):
+            self._notices.once(
+                "this run assigns samples to members, but the loop does not train on them, so"
+                " members may train on the same batches; pass swarm.batch_sampler(dataset) to the"
+                " DataLoader as batch_sampler, or create the run with torchbft init --private"
+            )
+        if loss is not None:
+            self.record(loss)
+        with self._leaving_on_error():
+            cycle.advance(self.run.training.accumulate)
+        return self._open()
+
+    def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
+        """Return a ``batch_sampler`` for a DataLoader in a ``step`` loop. One pass is one round.
+
+        It yields the indices that ``batches`` would read, so both loops reach the same model.
+
+        Args:
+            dataset: The map-style dataset that the DataLoader reads.
+
+        Raises:
+            ConfigError: The dataset is empty or is not the run's.
+            MisuseError: The dataset is not map-style, or the session uses ``batches``.
+
+        Example:
+            >>> loader = DataLoader(data, batch_sampler=swarm.batch_sampler(data), num_workers=2)
+        """
+        self._choose("step")
+        with self._leaving_on_error():
+            feed = self._feed(dataset, None, None, "swarm.batch_sampler")
+        self._sampler = RoundBatchSampler(
+            self._cycle,
+            feed.batch_size,
+            begin=self.begin,
+            indices=lambda: feed.index_batches(self._positions(feed.samples)),
+            trained=lambda: self.batch_index,
+        )
+        return self._sampler
+
+    def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
+        """Call ``function(round)`` after each round that counted, with the agreed model loaded.
+
+        Evaluate and save there; a loss, or (loss, accuracy), that it returns goes to the report
+        and the metrics. It draws the same random numbers at every member. Usable as a decorator.
+        """
+        self._cycle.callbacks.append(function)
+        return function
+
+    def on_finish(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
+        """Like ``on_round``, but called once, with the final model of a finished run."""
+        self._cycle.final_callbacks.append(function)
         return function
 
     def record(self, loss: Tensor | float) -> None:
         """Note one batch's training loss; the mean over the round goes to the report."""
-        self._losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
+        self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
-    @property
-    def batch_index(self) -> int:
-        """Batches of this round that the loop is through with."""
-        return self._work.batches
+    def stop(self) -> None:
+        """Vote to end the run early; it ends once n - f members have voted. Does not block.
+
+        Keep looping: every member's loop then ends with the final model. A member that leaves
+        after voting first waits up to a minute for the other votes. Under DDP, call it on all
+        ranks.
+
+        Raises:
+            MisuseError: The run file has version 1, or this member has left.
+        """
+        self._cycle.vote_stop()
 
     def leave(self) -> None:
-        """Take no further part in the run. May be called more than once."""
-        if not self._left:
-            self._left = True
+        """Load the agreed weights and take no further part. May be called more than once."""
+        if get_worker_info() is None:  # a forked worker must not close its parent's link
             atexit.unregister(self.leave)
-            self._link.leave()
+            self._hooks.remove()
+            self._cycle.leave()
 
     def __enter__(self) -> Swarm:
         return self
@@ -160,12 +325,46 @@ class Swarm:
     ) -> None:
         self.leave()
 
-    def _feed(self, train_set: MapStyle, batch_size: int | None, collate: Any) -> Feed:
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        with ExitStack() as failed:
+            failed.callback(self.leave)
+            yield
+            failed.pop_all()
+
+    def _choose(self, loop: Literal["batches", "step"]) -> None:
+        if self._loop not in ("", loop):
+            raise MisuseError(
+                "swarm.batches() cannot be mixed with swarm.step(), begin() or batch_sampler()",
+                where=f"swarm.{loop}",
+                hint="batches() exchanges by itself: remove swarm.step(), or keep it and loop over"
+                " your own DataLoader",
+            )
+        self._loop = loop
+
+    def _open(self) -> bool:
+        """Make sure that a round is open; leaves and returns False once the run is over."""
+        if self._cycle.start is not None:
+            return True
+        if self._cycle.left and self.over is None:
+            raise MisuseError(
+                "this member has left the run",
+                where="swarm.step",
+                hint="to go on, call torchbft.join again",
+            )
+        with self._leaving_on_error():
+            if self._cycle.open() is not None:
+                return True
+        if self._loop:
+            self.leave()
+        return False
+
+    def _feed(self, train_set: MapStyle, batch_size: int | None, collate: Any, where: str) -> Feed:
         agreed, data = self.run.training.batch_size, self.run.data
         if batch_size not in (None, agreed):
             raise ConfigError(
                 f"batch_size {batch_size}, but the run's is {agreed}",
-                where="swarm.batches",
+                where=where,
                 hint="slices are assigned by the ledger: leave it out or use the run file's",
             )
         feed = Feed(train_set, agreed // self._share[1], collate, peer=self.peer)
@@ -175,24 +374,29 @@ class Swarm:
 
     def _rounds(self, feed: Feed) -> Iterator[Batch]:
         self._check_only_loop()
+        cycle = self._cycle
         try:
-            while (start := self._begin()) is not None:
-                began = time.perf_counter()
-                for batch in feed.batches(self._positions(start, feed)):
+            self._hooks.remove()
+            cycle.rewind(optimizers=self._opener.stepped)
+            while self._open():
+                for batch in feed.batches(self._positions(feed.samples)):
                     yield self._seen(batch)
-                    self._work.batch_done()
-                self._exchange(start.round, time.perf_counter() - began)
+                    cycle.advance(1)
+                    if cycle.start is None:
+                        break
+                else:
+                    cycle.exchange()
         finally:
             self.leave()
 
     def _check_only_loop(self) -> None:
         """Two loops would wait for each other's batches."""
-        if self.over is not None:
+        if self.over is not None and self._looping:
             _log.warning(
                 "the run is over: one loop over batches() runs through all rounds; evaluate, and"
                 " step schedulers by the epoch, in swarm.on_round"
             )
-        elif self._looping or self._left:
+        elif self.over is None and (self._looping or self._cycle.left):
             self.leave()
             raise MisuseError(
                 "an earlier loop over batches() was not finished, which left the run",
@@ -201,109 +405,54 @@ class Swarm:
             )
         self._looping = True
 
-    def _begin(self) -> RoundStart | None:
-        with self._waiting():
-            step = self.over or self._link.next_round()
-        self.state = step.state
-        if isinstance(step, RunOver):
-            self._end(step)
-            return None
-        self.round = step.round
-        if self._waited:
-            self._waited = False
-            _log.warning(
-                "%s goes on: round %d of %d", self.peer, step.round + 1, self.run.training.rounds
-            )
-        self._losses.clear()
-        self._work.begin(step)
-        return step
-
-    def _positions(self, start: RoundStart, feed: Feed) -> Sequence[int]:
+    def _positions(self, samples: int) -> Sequence[int]:
+        """This process's sample indices in the open round."""
+        start = self._cycle.start
+        assert start is not None
         positions = start.positions
         if positions is None or self.private:
             seed = private_seed(self.run, self.peer)
-            positions = own_positions(feed.samples, start.round, round_samples(self.run), seed)
-        rank, ranks = self._share
-        return part_of(positions, self.run.training.batch_size, rank, ranks)
+            positions = own_positions(samples, start.round, round_samples(self.run), seed)
+        return part_of(positions, self.run.training.batch_size, *self._share)
 
     def _seen(self, batch: Batch) -> Batch:
         if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
             return self._hook.batch(*batch)
         return batch
 
-    def _exchange(self, round: int, seconds: float) -> None:
-        if self._work.batches:
-            made = self._work.finish()
-            self._link.submit(round, made.payload, made.trace_root, made.local_root, seconds)
-        with self._waiting():
-            outcome = self._link.outcome(round)
-        if isinstance(outcome, RunOver):
-            self._end(outcome)
-            return
-        self.state = outcome.state
-        self._work.settle(outcome)
-        if not outcome.void:
-            self._measure(round)
 
-    def _end(self, over: RunOver) -> None:
-        self.over, self.state = over, over.state
-        over.state.load_into(self.model)
-        if self._folder is not None and over.status != "finished":
-            done, rounds = over.state.round, self.run.training.rounds
-            why = f" ({over.reason})" if over.reason else ""
-            again = ", and start again to go on" if over.status == "stopped" else ""
-            _log.warning(
-                "the run is not finished, but %s%s: the model is that after %d of %d rounds;"
-                " see %s%s",
-                over.status, why, done, rounds, self._folder / "node.log", again,
-            )  # fmt: skip
+class _FirstStep(TrainingObserver):
+    """Opens the first round when a loop starts to train without ``Swarm.begin``.
 
-    def _say_resumed(self) -> None:
-        """Whoever edited the script since would take the model for that of the new one."""
-        if self.round < self.run.training.rounds:
-            _log.warning(
-                "%s goes on after round %d of %d", self.peer, self.round, self.run.training.rounds
-            )
-        else:
-            _log.warning(
-                "%s has finished this run: the model is its result, and nothing is trained. For"
-                " a new run change the run file (its seed, say) and sign it: torchbft admit",
-                self.peer,
-            )  # fmt: skip
+    A forward pass alone may be a shape check before ``random_split``, so the round's generators
+    stay in place only once a backward pass follows.
+    """
 
-    def _waiting(self) -> AbstractContextManager[None]:
-        """Say so if the others let a plain loop wait."""
-        if (folder := self._folder) is None:
-            return nullcontext()
-        return told_after(self._silence, lambda: self._say_waiting(folder))
+    cycle: RoundCycle
 
-    def _say_waiting(self, folder: Path) -> None:
-        self._silence *= 2
-        self._waited = True
-        if self.peer in {member.name for member in self.run.members}:
-            _log.warning(
-                "%s waits for other members; who is missing: torchbft status %s",
-                self.peer, folder.parent.parent,
-            )  # fmt: skip
-        else:
-            _log.warning(
-                "%s is not in the run file, and waits until the members vote it in. If the run has "
-                "not begun: stop this, and have it admitted (torchbft admit)", self.peer,
-            )  # fmt: skip
+    def __init__(self, open_round: Callable[[], bool], model: nn.Module) -> None:
+        self._open, self._model = open_round, model
+        self._training = self.stepped = False
 
-    def _measure(self, round: int) -> None:
-        modes = [(module, module.training) for module in self.model.modules()]
-        train_loss = sum(map(float, self._losses)) / len(self._losses) if self._losses else None
-        for function in self._callbacks:
-            began = time.perf_counter()
-            measured = function(round)
-            seconds = time.perf_counter() - began
-            if measured is not None:
-                loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
-                share = None if accuracy is None else float(accuracy)
-                self._link.report(round, float(loss), share, train_loss, seconds)
-        for module, training in modes:
-            module.training = training
+    def before_forward(self, inputs: object) -> None:
+        self._open()
+        self.cycle.randomness.resume()
+
+    def after_forward(self) -> None:
+        if not self._training:
+            self.cycle.randomness.pause()
+
+    def on_backward(self) -> None:
+        self._training = True
+        self.cycle.randomness.resume()
+
+    def before_step(self) -> None:
+        self._training = self.stepped = True
+        known = self.cycle.state.inner_step
+        self._open()
+        self.cycle.randomness.resume()
+        if self.cycle.state.inner_step != known:
+            self._model.zero_grad()  # they belong to the weights that were just replaced
 
 
 def join(
@@ -317,17 +466,37 @@ def join(
     link: NodeLink | None = None,
     folder: str | Path | None = None,
     name: str | None = None,
+    progress: bool | None = None,
+    metrics: Metrics | None = None,
 ) -> Swarm:
-    """Join a run with a model and its inner optimizer(s); loads the agreed model into it.
+    """Join a run, start this member's node and load the agreed weights into ``model``.
 
-    ``run``: path of the run file (with ``link``, also a RunSpec). The peer's node is started from
-    its folder, by default the one in ``peers`` beside the run file, and resumes what it finds
-    there; schedulers are set from the agreed step. ``private``: train on this peer's own shard,
-    where the run allows it. ``process_group``: a DDP job is one peer; every rank calls ``join``.
-    ``link``: a node that is already there. Raises ConfigError when anything does not fit.
+    The node resumes from what it finds in the member's directory. If joining fails, no node is
+    left running.
+
+    Args:
+        run: Path of the run file. With ``link``, also a RunSpec.
+        model: The model, or its ``DistributedDataParallel`` wrapper.
+        optimizer: The inner optimizer, or several.
+        scheduler: Learning-rate schedulers; they are set from the agreed step.
+        private: Train on this member's own data. Must match the run file's data mode.
+        process_group: Makes a DDP job one member. Every rank calls ``join``.
+        link: A node that is already running.
+        folder: The member's directory; by default the one in ``peers`` beside the run file.
+        name: The member's name, if ``peers`` holds several.
+        progress: Show a progress bar on stderr. By default only on a terminal.
+        metrics: Receives each round's metrics: a TensorBoard ``SummaryWriter``, a log directory,
+            or a callable that takes a dict.
+
+    Raises:
+        ConfigError: The run file, keys, port, model or optimizer do not fit.
+        StorageError: Another node uses the member's directory.
+
+    Example:
+        >>> swarm = torchbft.join("run.toml", model, optimizer)
+        >>> for x, y in swarm.batches(train_set):
+        ...     train_step(x, y)
     """
-    from torchbft.pytorch import connection, group
-
     if not isinstance(model, nn.Module):
         raise MisuseError(
             f"the model is a {type(model).__name__}, not an nn.Module",
@@ -335,29 +504,36 @@ def join(
             hint="put several modules into one nn.ModuleDict",
         )
     spec = run if isinstance(run, RunSpec) else load_run(Path(run))
-    inside = model.module if isinstance(model, DistributedDataParallel) else model
-    peer = name or ""
-    own: Path | None = None
-    if link is None and group.is_first(process_group):
-        own = connection.peer_folder(run, folder, name)
-        peer, link = own.name, connection.connect(run, own)
+    spawns = link is None and group.is_first(process_group)
+    own = connection.peer_folder(run, folder, name) if spawns else None
     share = (0, 1)
     if process_group is not None:
-        joint = group.GroupLink(link, process_group, initial_state(inside, spec).layout)
-        link, share = joint, (joint.rank, joint.ranks)
-    if link is None:
-        raise MisuseError("no node to join through", where="join")
+        share = (process_group.rank(), process_group.size())
+
+    def connect(layout: StateLayout) -> NodeLink:
+        node = link if own is None else connection.connect(run, own)
+        if process_group is not None:
+            return group.GroupLink(node, process_group, layout)
+        assert node is not None
+        return node
+
     return Swarm(
         spec,
-        link,
-        inside,
+        link if link is not None and process_group is None else connect,
+        model,
         _several(optimizer),
         _several(scheduler),
         private=private,
-        peer=peer,
+        peer=own.name if own is not None else name or "",
         share=share,
         folder=own,
+        progress=progress,
+        metrics=metrics,
     )
+
+
+def _check_ranks(run: RunSpec, ranks: int) -> None:
+    part_of((), run.training.batch_size, 0, ranks)
 
 
 def _several(one: Any) -> tuple[Any, ...]:

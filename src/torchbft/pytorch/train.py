@@ -69,19 +69,27 @@ def train_with(
     model = build_model(task, run)
     optimizer = task.build_optimizer(model)
     private = run.data.mode == "private"
-    with Swarm(run, link, model, [optimizer], private=private, peer=peer, hook=adversary) as swarm:
+    with Swarm(
+        run, link, model, [optimizer], private=private, peer=peer, hook=adversary, replayable=True
+    ) as swarm:
+        evaluated_step = swarm.state.inner_step
 
         def measure(round: int) -> tuple[float, float | None] | None:
-            last = round == run.training.rounds - 1
-            if evaluate_every == 0 or not (last or (round + 1) % evaluate_every == 0):
+            nonlocal evaluated_step
+            if evaluate_every == 0 or swarm.state.inner_step == evaluated_step:
                 return None
+            last = swarm.over is not None or round == run.training.rounds - 1
+            if not last and (round + 1) % evaluate_every:
+                return None
+            evaluated_step = swarm.state.inner_step
             return evaluate(task, model)
 
         swarm.on_round(measure)
+        swarm.on_finish(measure)
         step = TaskStep(task, model, optimizer, run, peer)
         for batch in swarm.batches(task.train_set if train_set is None else train_set):
             base, index = swarm.state.inner_step, swarm.batch_index
-            swarm.record(step(batch, round=swarm.round, index=index, base=base))
+            swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))
     if swarm.over is None:
         raise ConfigError("the run did not end", where="train")
     return swarm.over

@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 import torchbft
+from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import own_positions, part_of
 from torchbft.pytorch.inner import InnerState
 from torchbft.pytorch.partition import dirichlet_shards, fraction_shards
@@ -156,11 +157,14 @@ def test_peers_agree_whatever_rounds_are_void_refused_or_left(
 ) -> None:
     sessions, swarm = _play(void, refused, leaves)
     staying = sessions[:3]
-    assert {session.over.status for session in staying if session.over} == {"finished"}
     assert len({session.state.root() for session in staying}) == 1
-    counted = 0
-    for round in range(4):
+    counts = []
+    for round in range(1 + max(number for number, _ in swarm.payloads)):
         offered = {peer for number, peer in swarm.payloads if number == round}
         refusals = {peer for number, peer in refused if number == round}
-        counted += round not in void and len(offered - refusals) >= swarm.run.m_min
-    assert staying[0].state.round == counted
+        counts.append(round not in void and len(offered - refusals) >= swarm.run.m_min)
+    halted = len(counts) >= MAX_VOID_STREAK and not any(counts[-MAX_VOID_STREAK:])
+    statuses = [session.over and session.over.status for session in staying]
+    assert statuses == ["halted" if halted else "finished"] * 3
+    assert staying[0].state.inner_step == 2 * sum(counts)
+    assert halted or sum(counts) == 4

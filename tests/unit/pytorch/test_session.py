@@ -285,7 +285,7 @@ def test_a_script_that_starts_again_is_told_where_the_run_is(
     rounds: int,
 ) -> None:  # fmt: skip
     run = solo().swarm.run
-    resume = dataclasses.replace(initial_state(model, run), round=rounds)
+    resume = dataclasses.replace(initial_state(model, run), round=rounds, inner_step=rounds * STEPS)
     Swarm(run, SoloNode(run, resume=resume), model, [sgd(model)], peer="me", folder=tmp_path)
     told = "nothing is trained" if rounds == ROUNDS else f"goes on after round 1 of {ROUNDS}"
     assert told in caplog.text
@@ -340,8 +340,8 @@ def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
 
     loop(swarm, model, optimizer, points, each=note)
     assert torch.equal(at_start[0], start)
-    assert rounds == [1]
-    assert swarm.state.round == 1
+    assert rounds == [0, 1]
+    assert swarm.state.inner_step == 2 * STEPS
     codec, layout = swarm._work.codec, swarm.state.layout
     first, second = (codec.decode(node.swarm.payloads[r, node.peer], layout) for r in (0, 1))
     assert 0.5 < float(second.parameters_D.norm()) / float(first.parameters_D.norm()) < 1.5

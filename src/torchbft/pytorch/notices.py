@@ -1,0 +1,156 @@
+"""Warnings for the user of a training loop: waiting, resuming, lost updates and the run's end."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+from torchbft.primitives.patience import told_after
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.link import RoundOutcome, RunOver
+
+_LATE = (
+    "it arrived too late, because this member is slower than the others. Use faster hardware, do"
+    " less in on_round, or agree on longer timeouts in the run file"
+)
+_UNDELIVERED = (
+    "it did not reach enough members in time. Check this member's upload bandwidth and that the"
+    " others can reach its port, or agree on a smaller codec"
+)
+_TWICE = "this member's key signed two different messages. Run only one node with these keys"
+_INVALID = (
+    "the others could not decode or verify it. Check that all members use the same model and the"
+    " same version of torchbft"
+)
+_REASONS = {
+    **dict.fromkeys(("", "absent", "no-commitment", "late-commitment"), _LATE),
+    **dict.fromkeys(("no-opening", "late-opening", "payload-not-held"), _UNDELIVERED),
+    **dict.fromkeys(("two-commitments", "two-openings", "two-attestations"), _TWICE),
+    **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),
+}
+"""Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""
+
+_log = logging.getLogger("torchbft")
+
+
+class Notices:
+    """Logs one member's warnings. Rounds are passed in from 0 and shown from 1.
+
+    Args:
+        run: The run.
+        peer: The member's name.
+        folder: The member's directory. None if another display reports waits and the run's end.
+        patience: Seconds before a wait is reported; doubles after each report.
+        quiet: Log nothing about rounds, as on every DDP rank but the first.
+    """
+
+    def __init__(
+        self, run: RunSpec, peer: str, folder: Path | None, patience: float, *, quiet: bool
+    ) -> None:
+        self._run, self._peer, self._folder = run, peer or "this member", folder
+        self._patience, self._quiet, self._waited = patience, quiet, False
+        self._counts: Counter[str] = Counter()
+
+    def once(self, message: str) -> None:
+        """Log a message unless it was logged before."""
+        self._counts[message] += 1
+        if self._counts[message] == 1 and not self._quiet:
+            _log.warning("%s", message)
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Report a block that waits long for the other members."""
+        if (folder := self._folder) is None:
+            return nullcontext()
+        return told_after(self._patience, lambda: self._report_wait(folder))
+
+    def opened(self, round: int) -> None:
+        """Report the end of a wait that was reported."""
+        if self._waited:
+            self._waited = False
+            _log.warning(
+                "%s goes on: round %d of %d", self._peer, round + 1, self._run.training.rounds
+            )
+
+    def resumed(self, done: int) -> None:
+        """Warn of a resumed run, so its model is not mistaken for that of an edited script."""
+        if self._folder is None or not done:
+            return
+        rounds = self._run.training.rounds
+        if done < rounds:
+            _log.warning("%s goes on after round %d of %d", self._peer, done, rounds)
+        else:
+            _log.warning(
+                "%s has finished this run: the model is its result, and nothing is trained. For"
+                " a new run change the run file (its seed, say) and sign it: torchbft admit",
+                self._peer,
+            )  # fmt: skip
+
+    def abstained(self, round: int, fault: str) -> None:
+        """Warn that this member's own update is invalid."""
+        self._repeated(
+            "abstained",
+            f"{self._peer} abstains from round {round + 1}: its update is invalid ({fault}). It"
+            " continues from the agreed model. If NaN or Inf recurs, check the data, lower the"
+            " learning rate or clip gradients",
+        )
+
+    def settled(self, round: int, outcome: RoundOutcome, *, abstained: bool) -> None:
+        """Explain a void round, or an update that did not count."""
+        if outcome.void:
+            why = f" ({outcome.reason})" if outcome.reason not in ("", "void") else ""
+            then = "is repeated" if self._run.version > 1 else "is lost"
+            self._repeated(
+                "void",
+                f"round {round + 1} was void{why}: the model is unchanged and the round {then}."
+                f" A round needs valid updates from {self._run.m_min} members in time;"
+                " torchbft status shows who is missing",
+            )
+        elif not outcome.accepted and not abstained:
+            other = f"it was rejected ({outcome.reason}). See torchbft status and node.log"
+            why = _REASONS.get(outcome.reason.partition(":")[0], other)
+            self._repeated(
+                why, f"the update of {self._peer} did not count in round {round + 1}: {why}"
+            )
+
+    def ended(self, over: RunOver, done: int) -> None:
+        """Warn of a run that ended without finishing."""
+        if self._folder is not None and over.status != "finished":
+            why = f" ({over.reason})" if over.reason else ""
+            again = ", and start again to go on" if over.status == "stopped" else ""
+            _log.warning(
+                "the run is not finished, but %s%s: the model is that after %d of %d rounds;"
+                " see %s%s",
+                over.status, why, done, self._run.training.rounds, self._folder / "node.log", again,
+            )  # fmt: skip
+
+    def left(self, done: int) -> None:
+        """Warn that the loop left a run that goes on."""
+        if self._folder is not None:
+            _log.warning(
+                "%s left the run after %d of %d rounds; the model holds the agreed weights. To end"
+                " the run for all members, call swarm.stop() first",
+                self._peer, done, self._run.training.rounds,
+            )  # fmt: skip
+
+    def _repeated(self, kind: str, message: str) -> None:
+        """Log the 1st, 4th, 16th ... occurrence of a kind."""
+        self._counts[kind] += 1
+        count = self._counts[kind]
+        if count.bit_count() == 1 and count.bit_length() % 2 and not self._quiet:
+            _log.warning("%s%s", message, f" ({count} times so far)" if count > 1 else "")
+
+    def _report_wait(self, folder: Path) -> None:
+        self._patience *= 2
+        self._waited = True
+        if self._peer in {member.name for member in self._run.members}:
+            _log.warning(
+                "%s waits for other members; who is missing: torchbft status %s",
+                self._peer, folder.parent.parent,
+            )  # fmt: skip
+        else:
+            _log.warning(
+                "%s is not in the run file, and waits until the members vote it in. If the run has "
+                "not begun: stop this, and have it admitted (torchbft admit)", self._peer,
+            )  # fmt: skip

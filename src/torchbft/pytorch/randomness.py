@@ -1,0 +1,106 @@
+"""Seed the global random generators for a round, and restore the script's own state afterwards."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from torchbft.primitives.digests import sha256
+
+_MT_WORDS, _MT_OFFSET = 624, 24
+"""Size and byte offset of the Mersenne Twister's words in ``torch.get_rng_state()``."""
+
+Snapshot = dict[str, Callable[[], Any]]
+"""For each generator, a function that restores its saved state."""
+
+
+class RoundRandomness:
+    """Switches torch, NumPy and ``random`` between the script's stream and a seeded one.
+
+    Covers the CPU generator and those of the accelerators that hold the model.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._script: Snapshot = {}
+        self._paused: Snapshot = {}
+
+    def seed(self, key: bytes, purpose: str, number: int) -> None:
+        """Seed every generator from the arguments. An empty ``key`` changes nothing."""
+        if not key:
+            return
+        self._script, self._paused = {**self._snapshot(), **self._script}, {}
+
+        def derive(name: str) -> bytes:
+            parts = (key, purpose.encode(), name.encode(), number.to_bytes(8, "big"))
+            return sha256("trainer/random", *parts)
+
+        random.seed(derive("python"))
+        np.random.seed(np.frombuffer(derive("numpy"), dtype="<u4"))
+        _seed_cpu(derive("cpu"))
+        for device, backend in self._accelerators().items():
+            seed = getattr(backend, "manual_seed_all", backend.manual_seed)
+            seed(int.from_bytes(derive(device.type)[:8], "big") >> 1)
+
+    def pause(self) -> None:
+        """Switch to the script's stream until ``resume``."""
+        if self._script:
+            paused = self._snapshot()
+            self.restore()
+            self._paused = paused
+
+    def resume(self) -> None:
+        """Continue the seeded stream where ``pause`` left it; does nothing if it is not paused."""
+        if self._paused:
+            self._script = self._snapshot()
+            _apply(self._paused)
+            self._paused = {}
+
+    def restore(self) -> None:
+        """Return to the script's stream, as it was before the first ``seed``."""
+        _apply(self._script)
+        self._script, self._paused = {}, {}
+
+    def _snapshot(self) -> Snapshot:
+        saved: Snapshot = {
+            "python": partial(random.setstate, random.getstate()),
+            "numpy": partial(np.random.set_state, np.random.get_state()),
+            "cpu": partial(torch.set_rng_state, torch.get_rng_state()),
+        }
+        for device, backend in self._accelerators().items():
+            if hasattr(backend, "get_rng_state"):
+                saved[str(device)] = partial(
+                    backend.set_rng_state, backend.get_rng_state(device), device
+                )
+        return saved
+
+    def _accelerators(self) -> dict[torch.device, ModuleType]:
+        devices = {parameter.device for parameter in self._model.parameters()}
+        backends: dict[torch.device, Any] = {
+            device: getattr(torch, device.type, None) for device in devices if device.type != "cpu"
+        }
+        return {device: each for device, each in backends.items() if hasattr(each, "manual_seed")}
+
+
+def _apply(snapshot: Snapshot) -> None:
+    for restore in snapshot.values():
+        restore()
+
+
+def _seed_cpu(key: bytes) -> None:
+    """Fill the whole generator state: ``manual_seed`` keeps 32 bits, few enough to search."""
+    generator = torch.default_generator
+    generator.manual_seed(int.from_bytes(sha256("trainer/initial-seed", key)[:8], "big") >> 1)
+    state = generator.get_state()
+    words = np.random.SeedSequence(int.from_bytes(key, "big"), pool_size=8).generate_state(
+        _MT_WORDS
+    )
+    state.numpy()[_MT_OFFSET : _MT_OFFSET + 8 * _MT_WORDS].view(np.uint64)[:] = words
+    generator.set_state(state)

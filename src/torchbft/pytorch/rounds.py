@@ -1,0 +1,284 @@
+"""The trainer's round cycle: open a round, count its batches, exchange, and end or leave.
+
+Both kinds of training loop in ``session.py`` drive this one cycle. It knows nothing about data.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+
+from torch import Tensor
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.patience import told_after
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.link import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.notices import Notices
+from torchbft.pytorch.progress import MetricsSink, ProgressBar
+from torchbft.pytorch.randomness import RoundRandomness
+from torchbft.pytorch.work import RoundWork
+from torchbft.tensors.state import AgreedState
+
+Measured = float | tuple[float, float | None] | None
+"""What a function of ``on_round`` may return: nothing, a loss, or (loss, accuracy)."""
+
+Callback = Callable[[int], Measured]
+
+STOP_SECONDS = 60.0
+"""How long a member that voted to stop waits for the other votes before it leaves."""
+
+STOP_NOTICE_SECONDS = 2.0
+"""That wait is reported once it lasts this long."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Reporters:
+    """Where a session's warnings, progress and metrics go."""
+
+    notices: Notices
+    bar: ProgressBar
+    metrics: MetricsSink
+
+
+class RoundCycle:
+    """One member's rounds, from the agreed state that its node started with.
+
+    Args:
+        run: The run.
+        link: The node, already started.
+        work: The model's side of a round.
+        state: What ``link.start`` returned.
+        reporters: Outputs for the user.
+        rank: This process's rank in a DDP job; ranks draw different random numbers.
+        seeded: Seed the global generators in each round. False for a Task, which seeds itself.
+
+    Attributes:
+        start: The open round, or None between rounds.
+        round: The round in progress as users count it: version 2 runs leave out void rounds.
+        ledger_round: The same round as the ledger numbers it.
+    """
+
+    def __init__(
+        self,
+        run: RunSpec,
+        link: NodeLink,
+        work: RoundWork,
+        state: AgreedState,
+        reporters: Reporters,
+        *,
+        rank: int,
+        seeded: bool,
+    ) -> None:
+        self._run, self._link, self._work, self.state = run, link, work, state
+        self._reporters, self._notices = reporters, reporters.notices
+        self._rank, self._seeded = rank, seeded
+        self.control = link if isinstance(link, ControlLink) else None
+        self.randomness = RoundRandomness(work.model)
+        self.round_batches = run.training.inner_steps * run.training.accumulate
+        self.start: RoundStart | None = None
+        self.over: RunOver | None = None
+        self.left = False
+        self.round, self.ledger_round = self._done(), state.round
+        self.callbacks: list[Callback] = []
+        self.final_callbacks: list[Callback] = []
+        self.losses: list[Tensor | float] = []
+        self._began = 0.0
+        self._voted = self._submitted = self._trained = False
+        self._reported_step = state.inner_step
+        work.resume(state)
+        self._notices.resumed(self.round)
+
+    def open(self) -> RoundStart | None:
+        """Return the open round, waiting for the next if there is none; None once it is over."""
+        if self.start is not None or self.over is not None:
+            return self.start
+        with self._notices.waiting():
+            start = self._link.next_round()
+        if isinstance(start, RunOver):
+            self._end(start)
+            return None
+        self.start, self.state, self.ledger_round = start, start.state, start.round
+        self.round = self._done() if self._run.version > 1 else start.round
+        self._notices.opened(self.round)
+        self._begin(start)
+        return start
+
+    def rewind(self, *, optimizers: bool) -> None:
+        """Discard what the script did in the open round, optionally in its optimizers too."""
+        if self.start is not None and optimizers:
+            self._work.settle(RoundOutcome(self.start.round, False, True, "", self.state))
+            self._begin(self.start)
+        elif self.start is not None:
+            self._work.load(self.state)
+            self.seed("train")
+
+    def seed(self, purpose: str) -> None:
+        """Seed the global generators from the open round's secret."""
+        if self._seeded and self.start is not None:
+            self.randomness.seed(self.start.seed, purpose, self._rank)
+
+    def advance(self, batches: int) -> None:
+        """Count trained batches. Exchanges after the round's last, and notices an ended run."""
+        for _ in range(batches):
+            self._work.batch_done()
+        done = self._work.batches
+        loss = self.losses[-1] if self.losses else None
+        self._reporters.bar.advance(self.round, done / self.round_batches, loss)
+        if done >= self.round_batches:
+            self.exchange()
+        elif self.control is not None and (over := self.control.poll()) is not None:
+            self._end(over)
+
+    def exchange(self) -> None:
+        """Submit the open round's update, wait for the outcome and load the agreed model."""
+        seconds = time.perf_counter() - self._began
+        abstained = self._submit(seconds)
+        self.start = None
+        with self._notices.waiting():
+            outcome = self._link.outcome(self.ledger_round)
+        self._submitted = False
+        if isinstance(outcome, RunOver):
+            self._end(outcome)
+            return
+        self.state = outcome.state
+        self._work.settle(outcome)
+        self._trained = False
+        self._notices.settled(self.round, outcome, abstained=abstained)
+        if not outcome.void:
+            values = {"accepted": float(outcome.accepted), "train_seconds": seconds}
+            if outcome.members:
+                values["accepted_members"] = len(outcome.members)
+            self._report_round(values)
+
+    def vote_stop(self) -> None:
+        """Vote to end the run. Raises MisuseError where the run or the link cannot."""
+        if self._run.version == 1 or self.control is None:
+            old = self._run.version == 1
+            raise MisuseError(
+                "a version 1 run cannot be stopped by vote"
+                if old
+                else f"{type(self._link).__name__} does not implement ControlLink",
+                where="swarm.stop",
+                hint="leave the loop with break at every member; "
+                + ("new run files from torchbft init support it" if old else "or add vote_stop"),
+            )
+        if self.over is None and self.left:
+            raise MisuseError(
+                "this member has left the run and cannot vote",
+                where="swarm.stop",
+                hint="call swarm.stop() before break or leave()",
+            )
+        if self.over is None and not self._voted:
+            self._voted = True
+            self.control.vote_stop()
+
+    def leave(self) -> None:
+        """Load the agreed weights, restore the generators and close the link. Idempotent."""
+        if self.left:
+            return
+        self.left = True
+        with ExitStack() as cleanup:
+            cleanup.callback(self._link.leave)
+            cleanup.callback(self._reporters.metrics.close)
+            cleanup.callback(self._reporters.bar.close)
+            cleanup.callback(self.randomness.restore)
+            self.start = None
+            if self._trained:
+                self._work.load(self.state)
+            if self._voted and self.over is None and not self._submitted:
+                self._await_stop()
+            elif self._trained:
+                self._notices.left(self._done())
+
+    def _done(self) -> int:
+        """Rounds that have changed the agreed model."""
+        if self._run.version == 1:
+            return self.state.round
+        return self.state.inner_step // self._run.training.inner_steps
+
+    def _begin(self, start: RoundStart) -> None:
+        self.losses.clear()
+        self._trained = True
+        self._work.begin(start)
+        self.seed("train")
+        self._began = time.perf_counter()
+
+    def _submit(self, seconds: float) -> bool:
+        """Hand the round's contribution to the node; returns whether the member abstained."""
+        made = self._work.finish()
+        self._submitted = True
+        if made.fault:
+            self._notices.abstained(self.round, made.fault)
+        if made.fault and self.control is not None:
+            self.control.abstain(self.ledger_round, made.fault)
+        else:  # without ``abstain``, a faulty update goes out as an empty payload
+            roots = (made.trace_root, made.local_root)
+            self._link.submit(self.ledger_round, made.payload, *roots, seconds)
+        return bool(made.fault)
+
+    def _await_stop(self) -> None:
+        """Stay until the run ends: a node that left at once could lose its vote."""
+        assert self.control is not None
+        needed = self._run.contributor_faults.quorum
+        waiting = f"waiting up to {STOP_SECONDS:.0f} s for {needed} members to vote to stop"
+        with told_after(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
+            over = self.control.poll(STOP_SECONDS)
+        if over is not None:
+            self._end(over)
+            return
+        self._notices.once(
+            f"fewer than {needed} members voted to stop, so the run goes on without this member;"
+            f" the model holds the agreed weights after {self._done()} rounds"
+        )
+
+    def _end(self, over: RunOver) -> None:
+        self.start, self.over, self.state = None, over, over.state
+        self._work.load(over.state)
+        self._trained = False
+        if over.status == "finished" and over.state.inner_step:
+            if self._run.version > 1:
+                self.ledger_round = over.state.round - 1
+            if over.state.inner_step > self._reported_step:  # the run ended ahead of this member
+                self._report_round({"accepted": 0.0})
+            self._evaluate(self.final_callbacks, self._done() - 1, None)
+        self._notices.ended(over, self._done())
+
+    def _report_round(self, values: dict[str, float]) -> None:
+        """Run the callbacks on a new agreed model, then update the metrics and the bar."""
+        round = self._done() - 1 if self._run.version > 1 else self.ledger_round
+        self._reported_step = self.state.inner_step
+        train_loss = sum(map(float, self.losses)) / len(self.losses) if self.losses else None
+        values = {"round": round, **values, **self._evaluate(self.callbacks, round, train_loss)}
+        if train_loss is not None:
+            values["train_loss"] = train_loss
+        count = values.get("accepted_members")
+        accepted = f"{count}/{max(count, len(self._run.contributors))}" if count else ""
+        self._reporters.bar.finish_round(
+            round, values.get("train_loss", values.get("loss")), accepted
+        )
+        self._reporters.metrics.write(values)
+
+    def _evaluate(
+        self, callbacks: Sequence[Callback], round: int, train_loss: float | None
+    ) -> dict[str, float]:
+        """Call ``callbacks`` with the same random numbers at every member; report the results."""
+        values: dict[str, float] = {}
+        modes = [(module, module.training) for module in self._work.model.modules()]
+        if callbacks and self._seeded:
+            self.randomness.seed(bytes.fromhex(self._run.seed), "evaluate", round)
+        for function in callbacks:
+            began = time.perf_counter()
+            measured = function(round)
+            seconds = time.perf_counter() - began
+            if measured is not None:
+                loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
+                share = None if accuracy is None else float(accuracy)
+                self._link.report(self.ledger_round, float(loss), share, train_loss, seconds)
+                values |= {"loss": float(loss)} | ({} if share is None else {"accuracy": share})
+        for module, training in modes:
+            module.training = training
+        self.randomness.restore()
+        return values

@@ -1,0 +1,228 @@
+"""Loops that keep their own DataLoader and call ``swarm.step()``."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import pickle
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+import torchbft
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.link import RoundStart, RunOver
+from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.solo import SoloNode, local_run
+
+ROUNDS, STEPS, BATCH = 3, 4, 8
+
+
+class Member:
+    """A model with dropout, buffers, momentum and a scheduler, joined to a run of one."""
+
+    def __init__(self, *, private: bool = False, node: Any = SoloNode, **training: Any) -> None:
+        fields = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH, **training}
+        data = {"mode": "private"} if private else {"samples": 96}
+        run = local_run(1, training=fields, data=data)
+        torch.manual_seed(0)
+        layers = (nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 3))
+        self.model, self.node = nn.Sequential(*layers), node(run)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
+        self.swarm: Swarm = torchbft.join(
+            run, self.model, self.optimizer, self.scheduler, link=self.node, private=private
+        )
+        self.seen = 0
+
+    def train(self, x: Tensor, y: Tensor) -> bool:
+        """Train on one batch; returns whether the optimizer stepped."""
+        functional.cross_entropy(self.model(x), y).backward()
+        self.seen += 1
+        if self.seen % self.swarm.run.training.accumulate:
+            return False
+        self.optimizer.step()
+        self.scheduler.step()
+        self.optimizer.zero_grad()
+        return True
+
+    def run_steps(self, loader: Iterable[Any]) -> bytes:
+        while not self.swarm.over:
+            for x, y in loader:
+                if self.train(x, y) and not self.swarm.step():
+                    break
+        return self.swarm.state.root()
+
+    def run_batches(self, data: Any) -> bytes:
+        for x, y in self.swarm.batches(data):
+            self.train(x, y)
+        return self.swarm.state.root()
+
+    def holds_agreed_model(self) -> bool:
+        agreed = copy.deepcopy(self.model)
+        self.swarm.state.load_into(agreed)
+        pairs = zip(agreed.state_dict().values(), self.model.state_dict().values(), strict=True)
+        return all(torch.equal(*pair) for pair in pairs)
+
+
+def fixed_batches(points: TensorDataset) -> list[Any]:
+    return list(DataLoader(points, BATCH))
+
+
+@pytest.mark.parametrize(
+    ("workers", "options"),
+    [
+        (0, {}),
+        (2, {}),
+        (0, {"accumulate": 2}),
+        (0, {"private": True}),
+        (0, {"inner_steps": 1, "contribution": "gradient"}),
+    ],
+)
+def test_step_with_the_sampler_reaches_the_model_of_batches(
+    points: TensorDataset, workers: int, options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    expected = Member(**options).run_batches(points)
+    member = Member(**options)
+    sampler = member.swarm.batch_sampler(points)
+    loader = DataLoader(points, batch_sampler=sampler, num_workers=workers)
+    assert member.run_steps(loader) == expected
+    assert member.seen == len(loader) * ROUNDS
+    assert member.holds_agreed_model()
+    assert not member.node.swarm.active
+    assert not caplog.messages
+
+
+class Ahead(SoloNode):
+    """Opens the first round with a later state than ``start`` returned."""
+
+    def next_round(self) -> RoundStart | RunOver:
+        state = self.swarm._agreed()
+        if not state.inner_step:
+            self.swarm._state = dataclasses.replace(
+                state, round=1, inner_step=STEPS, parameters_D=state.parameters_D * 0.5
+            )
+        return super().next_round()
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"node": Ahead}, {"inner_steps": 1, "contribution": "gradient"}]
+)
+def test_the_first_step_counts_without_begin(
+    points: TensorDataset, options: dict[str, Any]
+) -> None:
+    batches, explicit = fixed_batches(points), Member(private=True, **options)
+    assert explicit.swarm.begin()
+    expected = explicit.run_steps(batches)
+    implicit = Member(private=True, **options)
+    assert implicit.run_steps(batches) == expected
+    assert implicit.seen == explicit.seen
+
+
+def test_a_first_step_that_calls_no_module_counts() -> None:
+    member = Member(private=True)
+    weight = member.model[0].weight
+    before = weight.detach().clone()
+    weight.sum().backward()
+    member.optimizer.step()
+    assert member.swarm.step()
+    torch.testing.assert_close(weight.detach(), before - 0.1)
+
+
+def test_a_warm_up_step_before_batches_changes_nothing(points: TensorDataset) -> None:
+    expected = Member().run_batches(points)
+    member = Member()
+    member.train(*points[:BATCH])
+    assert member.run_batches(points) == expected
+
+
+def test_a_copy_of_the_model_does_not_open_a_round(points: TensorDataset) -> None:
+    member = Member()
+    for clone in (copy.deepcopy(member.model), pickle.loads(pickle.dumps(member.model))):
+        clone(points.tensors[0])
+    assert not member.node.swarm._starts
+
+
+def test_every_hth_step_exchanges_and_the_last_returns_false(points: TensorDataset) -> None:
+    member, exchanged, results = Member(private=True), [], []
+    member.swarm.on_round(lambda round: exchanged.append((round, member.seen)))
+    for x, y in fixed_batches(points):
+        member.train(x, y)
+        results.append(member.swarm.step())
+    assert exchanged == [(round, (round + 1) * STEPS) for round in range(ROUNDS)]
+    assert results == [True] * (ROUNDS * STEPS - 1) + [False]
+
+
+def test_steps_after_the_end_are_undone_with_one_warning(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture
+) -> None:
+    member = Member(private=True)
+    member.run_steps(fixed_batches(points))
+    for _ in range(2):
+        member.train(*points[:BATCH])
+        assert not member.holds_agreed_model()
+        assert not member.swarm.step()
+        assert member.holds_agreed_model()
+    assert len(caplog.messages) == 1
+
+
+def test_leaving_mid_round_restores_the_agreed_model(points: TensorDataset) -> None:
+    member = Member(private=True)
+    with member.swarm:
+        for x, y in fixed_batches(points)[: STEPS + 1]:
+            member.train(x, y)
+            member.swarm.step()
+        assert not member.holds_agreed_model()
+    assert member.holds_agreed_model()
+    with pytest.raises(MisuseError):
+        member.swarm.step()
+
+
+def test_ignoring_assigned_samples_warns_once(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture
+) -> None:
+    Member().run_steps(fixed_batches(points))
+    assert ["batch_sampler" in message for message in caplog.messages] == [True]
+
+
+def test_step_and_batches_cannot_be_mixed(points: TensorDataset) -> None:
+    swarm = Member().swarm
+    batches = swarm.batches(points)
+    next(batches)
+    with pytest.raises(MisuseError) as caught:
+        swarm.step()
+    assert caught.value.hint
+    swarm = Member().swarm
+    swarm.begin()
+    with pytest.raises(MisuseError):
+        swarm.batches(points)
+
+
+def test_a_batch_skipped_without_step_still_ends_its_round(points: TensorDataset) -> None:
+    member = Member()
+    loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
+    while not member.swarm.over:
+        for index, (x, y) in enumerate(loader):
+            if index != 1:
+                member.train(x, y)
+                member.swarm.step()
+    assert member.seen == ROUNDS * (STEPS - 1)
+    assert member.holds_agreed_model()
+
+
+def test_a_loop_that_never_steps_is_an_error(points: TensorDataset) -> None:
+    sampler = Member().swarm.batch_sampler(points)
+    with pytest.raises(MisuseError):
+        [list(sampler) for _ in range(10)]
+
+
+def test_a_step_per_accumulated_batch_is_an_error(points: TensorDataset) -> None:
+    member = Member(accumulate=2)
+    loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
+    with pytest.raises(MisuseError):
+        [(member.train(x, y), member.swarm.step()) for x, y in loader]
