@@ -23,6 +23,7 @@ from torchbft.cli.options import (
     engine_named,
 )
 from torchbft.cli.output import Json, emit, patience, say
+from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.user_code import told_with_line
 from torchbft.node.launch import KEY_FILES, Keys
 from torchbft.node.transports.ports import is_loopback
@@ -36,6 +37,7 @@ from torchbft.primitives.runspec import (
     EngineName,
     Ledger,
     RunSpec,
+    Storage,
     Task,
     Training,
     Transport,
@@ -60,6 +62,8 @@ OF_A_NEW_RUN = (
     "rule",
     "codec",
     "ledger",
+    "disk_budget",
+    "archive",
 )
 """Options that describe a run, not a member."""
 
@@ -94,6 +98,17 @@ def init(
     ] = True,
     as_json: Json = False,
     batch_size: Annotated[int, typer.Option(help="Samples in a batch.", min=1)] = 32,
+    disk_budget: Annotated[
+        str,
+        typer.Option(
+            metavar="SIZE",
+            help="Disk for each member's payloads, such as 20GB; older rounds are pruned."
+            " Default: 4GiB.",
+        ),
+    ] = "",
+    archive: Annotated[
+        bool, typer.Option("--archive", help="Keep every payload, so verify replays every round.")
+    ] = False,
 ) -> None:
     """Make this member's keys, and a run file if there is none.
 
@@ -107,6 +122,7 @@ def init(
     parse_peer_id(name)
     check_names(rule, codec)
     kind = engine_for(host, ledger)
+    storage = _storage_of(disk_budget, archive)
     created = not run_file.exists()
     run = load_run(run_file) if not created else None
     if run is not None:
@@ -127,6 +143,7 @@ def init(
             aggregation=Aggregation(rule=rule, codec=codec),
             ledger=Ledger(kind=kind),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
+            storage=storage,
         )
         run = _with_code(bare, task).signed(name, keys.identity)
         write_whole(run_file, dump_run(run))
@@ -154,6 +171,17 @@ def engine_for(host: str, asked: str) -> EngineName:
     if asked:
         return engine_named(asked)
     return "embedded" if is_loopback(host) else "cometbft"
+
+
+def _storage_of(disk_budget: str, archive: bool) -> Storage:
+    if not disk_budget:
+        return Storage(archive=archive)
+    if archive:
+        raise ConfigError(
+            f"--archive keeps every payload, so --disk-budget {disk_budget} would have no effect",
+            hint="give only one of the two options",
+        )
+    return Storage(payload_budget_bytes=parse_bytes(disk_budget, "--disk-budget"))
 
 
 def check_names(rule: str, codec: str) -> None:

@@ -17,8 +17,9 @@ def verify(
     Signatures of the run file, every byte of every log, the chain of blocks and their
     certificates, every statement; then the rounds are read and aggregated again, and each root
     must be the one that a quorum signed. Ends with 1 and the place if anything is off. Rounds
-    that cannot be aggregated again because the members at hand were away are listed. Anybody can
-    make up a whole run: compare the id that is printed with the one that you have from a member.
+    that cannot be aggregated again because the members at hand were away are listed, and so are
+    rounds pruned under the disk budget, which the signed roots cover. Anybody can make up a whole
+    run: compare the id that is printed with the one that you have from a member.
 
     Example: torchbft verify ./run --json
     """
@@ -38,6 +39,7 @@ def verify(
     data["run_id"] = verdict.run_id
     data["head"] = verdict.head if verdict.ok else ""
     data |= {"problems": verdict.problems, "not_replayed": verdict.not_replayed}
+    data["pruned"] = verdict.pruned
     emit(data, as_json=as_json, text=text)
     if not verdict.ok:
         raise stop(ExitCode.CHECK_FAILED)

@@ -193,7 +193,7 @@ class PeerHost:
         keys = self._members.keys(self._voting)
         self._machine = self._build(self._run, self._me, keys, self._secret, records)
         self._block_round = self._current_round()
-        self._payloads = PayloadStore(self._folder / "payloads")
+        self._payloads = PayloadStore(self._folder / "payloads", budget=self._run.payload_budget)
         self._keeper = ModelKeeper(
             self._run,
             self._recipe,

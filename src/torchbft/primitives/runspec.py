@@ -29,6 +29,9 @@ LATEST_VERSION = 2
 NEW_MAX_PAYLOAD_BYTES = 2**35
 """``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
 of the run id, so it stays at 4 GiB."""
+DEFAULT_PAYLOAD_BUDGET = 4 * 2**30
+"""Bytes of payloads that each member of a version 2 run keeps unless the run file says otherwise.
+The verifier judges stored runs by it, so it never changes."""
 MAX_MEMBERS = 64
 """An attestation of 64 members and a certificate of 64 signatures fit their bounds (ROUND.md)."""
 MAX_RUN_FILE_BYTES = 256 * 1024
@@ -134,6 +137,14 @@ class Transport(_Table, frozen=True):
     max_payload_bytes: Positive = 2**32
 
 
+class Storage(_Table, frozen=True):
+    """Which payloads each member keeps on disk, from version 2 on. See ``docs/storage.md``."""
+
+    archive: bool = False
+    """Keep every payload, whatever the budget."""
+    payload_budget_bytes: Annotated[int, msgspec.Meta(ge=1, le=2**62)] = DEFAULT_PAYLOAD_BUDGET
+
+
 class Member(_Table, frozen=True):
     """``voting`` is certified by ``identity`` (``voting_certificate``) for the first epoch."""
 
@@ -181,6 +192,8 @@ class RunSpec(_Table, frozen=True):
     timing: Timing = Timing()
     transport: Transport = Transport()
     signatures: tuple[Countersignature, ...] = ()
+    storage: Storage | msgspec.UnsetType = msgspec.UNSET
+    """Left out of the run id when absent, so run files without it keep their ids."""
 
     @property
     def run_id(self) -> bytes:
@@ -207,6 +220,13 @@ class RunSpec(_Table, frozen=True):
     @property
     def m_min(self) -> int:
         return self.aggregation.m_min or self.contributor_faults.quorum
+
+    @property
+    def payload_budget(self) -> int | None:
+        """Bytes of payloads above which a member prunes old rounds, or None to keep all."""
+        storage = Storage() if self.storage is msgspec.UNSET else self.storage
+        keeps_all = self.version == RUN_FILE_VERSION or storage.archive
+        return None if keeps_all else storage.payload_budget_bytes
 
     def member(self, name: str) -> Member:
         """The member of this name. Raises ConfigError if the roster has none."""
@@ -241,6 +261,8 @@ class RunSpec(_Table, frozen=True):
                 where="run file",
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
+        if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
+            raise _bad("[storage] needs version = 2; a version 1 run keeps every payload")
         for member in self.members:
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)

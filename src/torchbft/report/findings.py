@@ -58,6 +58,9 @@ class Verdict:
     run_id: str = ""
     """In hexadecimal digits; empty without a sound run file. Anybody can make up a whole run, so
     this is what to compare with the id that its members tell."""
+    pruned: tuple[int, ...] = ()
+    """The rounds of ``not_replayed`` whose payloads were deleted under the run's disk budget. The
+    quorum's signatures on their roots cover them."""
 
     @property
     def ok(self) -> bool:
@@ -69,6 +72,15 @@ class Verdict:
         """What was not replayed, why, and how it could be, in words; empty if everything was."""
         if not self.not_replayed:
             return ""
+        if self.pruned:
+            others = sorted({*self.not_replayed} - {*self.pruned})
+            also = f" Also {_rounds(others)}, which cannot be replayed without the state before."
+            return (
+                f"{_rounds(self.pruned)} pruned under the disk budget and covered by signatures:"
+                " blocks, accepted sets and signed roots were checked, the aggregation was not"
+                f" repeated.{also if others else ''} A run made with torchbft init --archive keeps"
+                " every round replayable"
+            )
         return (
             f"{_rounds(self.not_replayed)} not aggregated again: the folders at hand lack payloads,"
             " or the state before. Checked there: blocks, accepted sets, signed roots. To replay"
@@ -95,6 +107,7 @@ class Findings:
     checked: Counter[str] = field(default_factory=Counter)
     problems: list[Problem] = field(default_factory=list)
     not_replayed: list[int] = field(default_factory=list)
+    pruned: list[int] = field(default_factory=list)
     _told: Counter[str] = field(default_factory=Counter)
 
     def count(self, what: str, number: int = 1) -> None:

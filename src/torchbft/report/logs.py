@@ -1,7 +1,9 @@
-"""Reads what peers left on disk, distrusting every byte: logs record by record, payloads whole."""
+"""Reads what peers left on disk, distrusting every byte: logs by record, payloads by block."""
 
 from __future__ import annotations
 
+import os
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -133,13 +135,15 @@ def check_payloads(folder: Path, findings: Findings, most: int) -> dict[bytes, P
     for path in sorted(folder.glob("*/*")):
         if path.parent.name in (INCOMING, PASSING):
             continue
-        if not path.is_file() or path.stat().st_size > most:
-            findings.problem(str(path), f"is no file of at most {most:,} bytes")
-            continue
         try:
+            status = path.stat()
+            if not stat.S_ISREG(status.st_mode) or status.st_size > most:
+                findings.problem(str(path), f"is no file of at most {most:,} bytes")
+                continue
             root = root_of_chunks(*digests_of(path))
         except OSError as error:
-            findings.problem(str(path), f"cannot be read ({error.strerror})")
+            if os.path.lexists(path):  # else a running node just pruned it
+                findings.problem(str(path), f"cannot be read ({error.strerror})")
             continue
         if root.hex() != path.name:
             findings.problem(str(path), f"its bytes have the root {root.hex()[:16]}…, not its name")

@@ -50,6 +50,7 @@ from torchbft.protocols.round.outcomes import (
 from torchbft.protocols.round.state import Accepted, RoundState, equivocators
 from torchbft.report.findings import Findings, MemberResult, VerifiedRound
 from torchbft.report.logs import LogRecord, wrong_transaction
+from torchbft.report.pruning import PayloadListing, max_round_bytes
 from torchbft.report.sets import Sets
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.layout import StateLayout
@@ -181,6 +182,18 @@ class Chain:
         self.sets.follow(self.blocks[height].block)
 
 
+@dataclass(frozen=True, slots=True)
+class _Missing:
+    """An accepted payload that some of its ``holders`` are ``lacking``; ``lost`` if no directory
+    has an intact copy."""
+
+    round: int
+    author: str
+    holders: Sequence[Path]
+    lacking: Sequence[Path]
+    lost: bool
+
+
 @dataclass(slots=True)
 class Models:
     """The agreed states, aggregated again from the start."""
@@ -196,8 +209,11 @@ class Models:
     unchecked: set[Path] = field(default_factory=set)
     """Saved states that nothing on the ledger has been compared with yet."""
     layout: StateLayout | None = field(init=False, default=None)
+    _listings: dict[Path, PayloadListing] = field(init=False)
+    _missing: list[_Missing] = field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
+        self._listings = {folder: PayloadListing(folder / "payloads") for folder in self.folders}
         if self.state is not None:
             self.layout = self.state.layout
 
@@ -225,22 +241,49 @@ class Models:
         self.layout = self.state.layout
 
     def check_held(self, ended: RoundState, accepted: Sequence[Accepted]) -> None:
-        """Whoever said on the ledger that it holds an accepted payload must have its file, and so
-        must the author. Who was away said nothing, and owes none."""
+        """Note the accepted payloads that a member signed to hold, or wrote, and does not have.
+
+        A member that was away signed nothing and owes none. ``check_missing`` reports the rest.
+        """
         for item in accepted:
             owing = set(holders(ended, item.author)) - equivocators(ended)
             at_hand = [folder for folder in self.folders if folder.name in owing]
-            for folder in at_hand:
-                if not _has_file(folder / "payloads", ended.number, item.payload_root):
+            lacking = [f for f in at_hand if item.payload_root not in self._listings[f].roots]
+            lost = bool(at_hand) and item.payload_root not in self.payloads
+            if lacking or lost:
+                self._missing.append(_Missing(ended.number, item.author, at_hand, lacking, lost))
+
+    def check_missing(self, current: int, members: int) -> None:
+        """Report each missing payload as pruned if the disk budget explains it, else as a problem.
+
+        Args:
+            current: The last round that the logs opened.
+            members: How many members the run has had.
+        """
+        most = self.recipe.codec.max_bytes(self.layout) if self.layout is not None else 0
+        budget, round_bytes = self.run.payload_budget, max_round_bytes(members, most)
+        required = {
+            folder: listing.first_required(budget, current, round_bytes)
+            for folder, listing in self._listings.items()
+        }
+        why = "" if budget is None else f"; a budget of {budget:,} bytes does not explain that"
+        pruned = set()
+        for missing in self._missing:
+            number, author = missing.round, missing.author
+            for folder in missing.lacking:
+                if number >= required[folder]:
                     self.findings.problem(
                         str(folder / "payloads"),
-                        f"lacks the payload of {item.author} in round {ended.number}, which"
-                        f" {folder.name} signed to hold",
+                        f"lacks the payload of {author} in round {number}, which"
+                        f" {folder.name} signed to hold{why}",
                     )
-            if at_hand and item.payload_root not in self.payloads:
-                self.findings.problem(
-                    f"round {ended.number}", f"nobody kept the payload of {item.author}"
-                )
+            if missing.lost and any(number < required[folder] for folder in missing.holders):
+                pruned.add(number)
+            elif missing.lost:
+                self.findings.problem(f"round {number}", f"nobody kept the payload of {author}")
+        self.findings.pruned = sorted(pruned.intersection(self.findings.not_replayed))
+        if self.findings.pruned:
+            self.findings.count("pruned rounds covered by signatures", len(self.findings.pruned))
 
     def redo(self, ended: RoundState, accepted: Sequence[Accepted], signed: bytes) -> None:
         """Aggregate a round again; its root must be the signed one. Where that cannot be done from
@@ -260,12 +303,15 @@ class Models:
 
     def _outcome(self, ended: RoundState, accepted: Sequence[Accepted]) -> AgreedState | None:
         """What a round makes of the state before it; None if the folders at hand do not tell."""
+        if self.state is None or any(item.payload_root not in self.payloads for item in accepted):
+            return None
         try:
-            if self.state is not None and all(i.payload_root in self.payloads for i in accepted):
-                return self._advanced(self.state, ended, accepted)
-        except TorchbftError as error:
-            what = f"cannot be aggregated again: {error}"
-            self.findings.problem(f"round {ended.number}", what)
+            return self._advanced(self.state, ended, accepted)
+        except (TorchbftError, OSError) as error:
+            present = all(self.payloads[item.payload_root].exists() for item in accepted)
+            if present or self.run.payload_budget is None:  # else a running node just pruned it
+                what = f"cannot be aggregated again: {error}"
+                self.findings.problem(f"round {ended.number}", what)
         return None
 
     def finish(self, unsigned: Iterable[tuple[RoundState, Sequence[Accepted]]]) -> None:
@@ -355,15 +401,6 @@ class Models:
         return None
 
 
-def _has_file(payloads: Path, number: int, root: bytes) -> bool:
-    """Whether a member's store has a file of this name, whatever is in it (``check_payloads``);
-    what came again in a later round stays where it was put first."""
-    name = root.hex()
-    return (payloads / str(number) / name).exists() or any(
-        path.parent.name.isdigit() for path in payloads.glob(f"*/{name}")
-    )
-
-
 def fields_after(run: RunSpec, before: AgreedState, ended: RoundState) -> LedgerFields:
     """The ledger's part of the agreed state after a fixed round."""
     agreed = ended.agreed
@@ -401,6 +438,8 @@ class Replay:
         """All blocks from the first on, as far as they go without a gap."""
         chain.begin(self.application)
         self._blocks(chain)
+        state = self.application.state
+        self.models.check_missing(state.current.number, len(state.members))
         self.models.finish(self.fixed.values())
 
     def _blocks(self, chain: Ordered) -> None:

@@ -12,7 +12,8 @@
    must be the one that n − f validators signed, and each saved state one of these, or what comes
    out of a last round that waits for its root. A member must have each accepted payload that it
    signed to hold. Who was away in a round has none of it: such rounds are listed as not replayed,
-   and what comes after them goes on from a saved state with a signed root.
+   and what comes after them goes on from a saved state with a signed root. The same holds for
+   rounds that were pruned, if the run's disk budget explains their absence (``pruning.py``).
 
 What it cannot show: that a log that ends cleanly was not cut off at its end, if no other log is
 longer; that the root of a round that was not replayed follows from its payloads, for which only the
@@ -122,4 +123,5 @@ def _verdict(
         head,
         tuple(findings.not_replayed),
         replay.run.run_id.hex() if replay else "",
+        tuple(findings.pruned),
     )

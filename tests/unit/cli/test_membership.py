@@ -9,7 +9,7 @@ import pytest
 
 from torchbft.node import entries
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import load_run
+from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, load_run
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]
@@ -29,6 +29,38 @@ def test_init_makes_keys_and_a_runnable_run_of_one(torchbft: Torchbft, tmp_path:
     assert ran.data["run_id"] == run.run_id.hex()
     assert ran.data["created_run"] is True
     assert "nobody can replay" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("options", "budget"),
+    [
+        ((), DEFAULT_PAYLOAD_BUDGET),
+        (("--archive",), None),
+        (("--disk-budget", "20GB"), 20 * 10**9),
+        (("--disk-budget", "1.5 mib"), 3 * 2**19),
+        (("--disk-budget", "4096"), 4096),
+    ],
+)
+def test_init_writes_the_storage_table(
+    torchbft: Torchbft, tmp_path: Path, options: tuple[str, ...], budget: int | None
+) -> None:
+    file = tmp_path / "run.toml"
+    assert torchbft("init", file, "--name", "a", *options).code == 0
+    assert "[storage]" in file.read_text()
+    assert load_run(file).payload_budget == budget
+
+
+@pytest.mark.parametrize(
+    "options", [("0",), ("-1",), ("big",), ("7M",), ("9999999999TB",), ("1GB", "--archive")]
+)
+def test_init_rejects_a_bad_disk_budget_before_writing_anything(
+    torchbft: Torchbft, tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    ran = torchbft("init", tmp_path / "run.toml", "--name", "a", "--disk-budget", *options)
+    assert ran.code == 2
+    assert "--disk-budget" in ran.err
+    assert options[0] in ran.err
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_init_writes_the_batch_size_and_admits_a_7b_model(

@@ -8,9 +8,11 @@ import pytest
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
+    DEFAULT_PAYLOAD_BUDGET,
     Data,
     Ledger,
     RunSpec,
+    Storage,
     Training,
     connection_id,
     connection_key,
@@ -31,6 +33,35 @@ def run(signers: int = 3, **fields: object) -> RunSpec:
     for i in range(signers):
         spec = spec.signed(f"peer-{i}", KEYS[i][0])
     return spec
+
+
+@pytest.mark.parametrize(
+    ("fields", "budget"),
+    [
+        ({"version": 1}, None),
+        ({"version": 2}, DEFAULT_PAYLOAD_BUDGET),
+        ({"version": 2, "storage": Storage(payload_budget_bytes=5)}, 5),
+        ({"version": 2, "storage": Storage(archive=True, payload_budget_bytes=5)}, None),
+    ],
+)
+def test_only_version_2_runs_without_archive_have_a_budget(
+    fields: dict[str, object], budget: int | None
+) -> None:
+    text = dump_run(run(**fields))
+    assert ("[storage]" in text) == ("storage" in fields)
+    assert parse_run(text).payload_budget == budget
+
+
+def test_the_storage_table_is_signed() -> None:
+    text = dump_run(run(version=2, storage=Storage(archive=True)))
+    parse_run(text).check_signed()
+    with pytest.raises(ConfigError):
+        parse_run(text.replace("archive = true", "archive = false")).check_signed()
+
+
+def test_a_version_1_run_cannot_have_a_storage_table() -> None:
+    with pytest.raises(ConfigError, match="version = 2"):
+        parse_run(dump_run(run(storage=Storage())))
 
 
 def test_the_file_gives_the_run_back() -> None:

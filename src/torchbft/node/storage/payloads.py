@@ -9,26 +9,30 @@ What is passing or incoming is removed when the store is opened.
 A payload becomes visible under its root only by a rename after its bytes are durable, so ``has``
 means: held, whole, and still there after a crash. That is what an attestation claims.
 
-``release`` lets go of old rounds: they are neither found nor served any more, and cost no memory.
-The *files* of contributions stay as long as the run folder, for a verifier aggregates every round
-again from them, perhaps years later, and needs one peer that kept them; when audit windows exist
-they may end with those. Copies of the state prove nothing, since checkpoints are kept, and go. So
-does what a member pushed and the ledger never named, or liars would fill the disk; only what a
-process finds when it begins stays.
+``release`` evicts old rounds from memory: they are no longer found or served. The files of
+contributions stay, because the verifier aggregates every round again from them. State copies are
+deleted, and so is what a member pushed and the ledger never named, or a Byzantine member could fill
+the disk. Files that the store finds when it opens count as contributions.
+
+With a budget, ``prune`` also deletes contributions, oldest round first. It keeps no record: each
+step is one unlink, so after a crash the directory itself shows where to continue.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
+import re
 import shutil
 import threading
-from collections import OrderedDict
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from torchbft.node.storage.durable import storage_error, sync_folder, write_all
+from torchbft.node.storage.durable import replace_file, storage_error, sync_folder, write_all
 from torchbft.primitives.digests import (
     DIGEST_BYTES,
     Buffer,
@@ -40,6 +44,12 @@ from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
 
 INCOMING, PASSING = "incoming", "passing"
+_STORED = re.compile(rf"(0|[1-9][0-9]*)/[0-9a-f]{{{2 * DIGEST_BYTES}}}")
+
+ROUNDS_NEEDED = 2
+"""The current and the previous round are never pruned. The ledger asks for no older payloads, and
+every older round is signed or void: a round's commit window waits for the previous root."""
+
 DIGEST_LISTS = 64
 """Chunk digest lists kept in memory: one round of a large run. 32 bytes per 64 KiB of payload."""
 
@@ -97,9 +107,10 @@ class IncomingPayload:
             self._close()
             with self._store._names:
                 self._store._adopt(self.path, self.root, self._length, round, passing)
+                self._store._remember(self.root, chunks)
+                self._store._fit_budget()
         except OSError as error:
             raise storage_error(error, self.path, "storing a payload") from error
-        self._store._remember(self.root, chunks)
 
     def drop(self) -> None:
         """Give up: remove what has arrived."""
@@ -126,10 +137,18 @@ class PayloadStore:
 
     All methods raise StorageError on disk faults; those that take
     a root raise it too when no such payload is held.
+
+    Args:
+        folder: The directory, created if it is missing.
+        budget: Bytes of contributions above which old rounds are pruned. None keeps all.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, budget: int | None = None) -> None:
+        self.folder, self.budget = folder, budget
+        self._round_bytes: Counter[int] = Counter()
+        """Bytes in each round's directory, evicted payloads included. Guarded by ``_names``."""
+        self._needed_from = 0
+        """First round that must not be pruned."""
         self._held: dict[bytes, _Held] = {}
         self._chunks: OrderedDict[bytes, list[bytes]] = OrderedDict()
         self._named: dict[bytes, Round] = {}
@@ -148,21 +167,25 @@ class PayloadStore:
             raise storage_error(error, folder, "opening the payload store") from error
 
     def _index(self) -> None:
-        for path in self.folder.glob("*/*"):
-            if path.parent.name.isdigit() and len(path.name) == 2 * DIGEST_BYTES:
-                held = _Held(path, path.stat().st_size, Round(int(path.parent.name)))
-                self._held[bytes.fromhex(path.name)] = held
-                self._named[bytes.fromhex(path.name)] = held.round
+        for round, root, length in sorted(stored_files(self.folder)):
+            self._held[root] = _Held(self.folder / str(round) / root.hex(), length, round)
+            self._named[root] = round
+            self._round_bytes[round] += length
 
     def _adopt(self, path: Path, root: bytes, length: int, round: Round, passing: bool) -> None:
         folder = self.folder / (PASSING if passing else str(round))
         if not folder.exists():
             folder.mkdir(exist_ok=True)
             sync_folder(self.folder)
-        os.replace(path, folder / root.hex())
+        target = folder / root.hex()
+        is_new = not passing and not target.exists()
+        os.replace(path, target)
+        if is_new:
+            self._round_bytes[round] += length
         sync_folder(folder)
         with self._lock:
-            self._held[root] = _Held(folder / root.hex(), length, round)
+            known = self._held.get(root)
+            self._held[root] = _Held(target, length, max(round, known.round) if known else round)
 
     def _remember(self, root: bytes, chunks: list[bytes]) -> None:
         with self._lock:
@@ -316,25 +339,122 @@ class PayloadStore:
         return chunks
 
     def release(self, before: Round) -> None:
-        """Let go of payloads whose last round is earlier; the module says which files stay."""
+        """Evict payloads whose last round is earlier. See the module for which files stay."""
         with self._names:
+            self._evict(lambda root, held: held.round < before)
             with self._lock:
-                old = {root: held for root, held in self._held.items() if held.round < before}
-                for root in old:
-                    del self._held[root]
-                    self._chunks.pop(root, None)
-                gone = [
-                    held.path
-                    for root, held in old.items()
-                    if held.path.parent.name == PASSING or root not in self._named
-                ]
                 self._named = {
                     root: last
                     for root, last in self._named.items()
                     if last >= before or root in self._held
                 }
-            for path in gone:
-                _remove(path)
+
+    def _is_contribution(self, root: bytes, held: _Held) -> bool:
+        return root in self._named and held.path.parent.name != PASSING
+
+    def _evict(self, chosen: Callable[[bytes, _Held], bool]) -> None:
+        """Forget the chosen payloads, and delete those that are not contributions."""
+        with self._lock:
+            old = {root: held for root, held in self._held.items() if chosen(root, held)}
+            for root in old:
+                self._forget(root)
+            gone = [held for root, held in old.items() if not self._is_contribution(root, held)]
+        for held in gone:
+            _remove(held.path)
+            if held.path.parent.name != PASSING:
+                self._round_bytes[int(held.path.parent.name)] -= held.length
+
+    def _forget(self, root: bytes) -> None:
+        del self._held[root]
+        self._chunks.pop(root, None)
+
+    def prune(self, current: Round) -> None:
+        """Delete the oldest rounds until the contributions fit the budget, if there is one.
+
+        The last ``ROUNDS_NEEDED`` rounds and later ones stay, whatever their size. Older state
+        copies and unrevealed pushes are deleted at once. From now on, each new payload also
+        triggers pruning, so the budget holds during a round.
+
+        Args:
+            current: The round that the ledger opened last.
+        """
+        if self.budget is None:
+            return
+        with self._names:
+            before = self._needed_from = max(self._needed_from, current - ROUNDS_NEEDED + 1)
+            self._evict(lambda r, held: held.round < before and not self._is_contribution(r, held))
+            self._fit_budget()
+            for root, held in list(self._held.items()):
+                if self._is_contribution(root, held) and held.round > int(held.path.parent.name):
+                    self._link_to_last_round(root, held)
+
+    def _fit_budget(self) -> None:
+        if not self._over_budget():
+            return
+        for round in sorted(old for old in self._round_bytes if old < self._needed_from):
+            self._delete_round(round)
+            if not self._over_budget():
+                return
+
+    def _over_budget(self) -> bool:
+        """Unrevealed pushes do not count: a Byzantine member could displace history with them."""
+        if self.budget is None:
+            return False
+        with self._lock:
+            unnamed = sum(
+                held.length
+                for root, held in self._held.items()
+                if root not in self._named and held.path.parent.name != PASSING
+            )
+        return self._round_bytes.total() - unnamed > self.budget
+
+    def _delete_round(self, round: int) -> None:
+        """Delete a round's files, except the only copy of a payload that a later round uses too."""
+        directory, left = self.folder / str(round), 0
+        for _, root, length in list(stored_files(self.folder, str(round))):
+            path = directory / root.hex()
+            with self._lock:
+                held = self._held.get(root)
+                if held is not None and held.path == path:
+                    if held.round > round:
+                        left += length
+                        continue
+                    self._forget(root)
+            _remove(path)
+        if left:
+            self._round_bytes[round] = left
+            return
+        del self._round_bytes[round]
+        with contextlib.suppress(OSError):  # files that are not ours keep the directory
+            directory.rmdir()
+
+    def _link_to_last_round(self, root: bytes, held: _Held) -> None:
+        """Give a repeated payload a second name, under which it outlives its first round.
+
+        A rename would break readers that hold the old path.
+        """
+        link = self.folder / INCOMING / f"{root.hex()}-{next(self._serial)}"
+        try:
+            try:
+                os.link(held.path, link)
+            except OSError:  # a file system without hard links
+                replace_file(link, lambda copy: _copy(held.path, copy))
+            self._adopt(link, root, held.length, held.round, False)
+        except OSError as error:
+            raise storage_error(error, held.path, "keeping a payload") from error
+
+
+def stored_files(folder: Path, rounds: str = "*") -> Iterator[tuple[Round, bytes, int]]:
+    """Yield round, root and length of a store's files, in the rounds that match a glob pattern."""
+    for path in folder.glob(f"{rounds}/*"):
+        if _STORED.fullmatch(f"{path.parent.name}/{path.name}") and path.is_file():
+            with contextlib.suppress(FileNotFoundError):  # a running node pruned it
+                length = path.stat().st_size
+                yield Round(int(path.parent.name)), bytes.fromhex(path.name), length
+
+
+def _copy(source: Path, target: Path) -> None:
+    shutil.copyfile(source, target)
 
 
 def digests_of(path: Path) -> tuple[int, list[bytes]]:

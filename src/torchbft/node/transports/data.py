@@ -69,7 +69,8 @@ ROUNDS_BEHIND, ROUNDS_AHEAD = 2, 2
 
 ROUNDS_SERVED = 8
 """Rounds behind our own whose payloads are still found and served: who is further behind takes a
-copy of the agreed state instead. The ledger itself asks for those of the last two."""
+copy of the agreed state instead. The ledger itself asks for those of the last two. A store with a
+budget may prune the others earlier."""
 
 PUSHES_UNPLACED = 4
 """Pushes taken from one peer while we do not know our own round yet, as after a restart."""
@@ -150,7 +151,7 @@ class DataPlane:
         if self._round is None or round > self._round:
             self._round = round
             self._cancel(lambda label: label.round < round - ROUNDS_BEHIND)
-            self._spawn(self._release(Round(round - ROUNDS_SERVED)))
+            self._spawn(self._release(round))
 
     def limit(self, nbytes: int) -> None:
         """No payload of an update has more bytes than this: the codec's bound, once the model is
@@ -284,11 +285,14 @@ class DataPlane:
                 self._drop(arrival)
             arrival.labels = kept
 
-    async def _release(self, before: Round) -> None:
-        try:
-            await self._on_disk(self._store.release, before)
-        except StorageError as error:
-            self._on_disk_error(error)
+    async def _release(self, current: Round) -> None:
+        """Prune to the store's budget, then evict the rounds that are no longer served."""
+        steps = ((self._store.prune, current), (self._store.release, current - ROUNDS_SERVED))
+        for step, round in steps:
+            try:
+                await self._on_disk(step, round)
+            except StorageError as error:
+                self._on_disk_error(error)
         self._served = Counter({k: v for k, v in self._served.items() if self._store.has(k[1])})
         self._delivered = {k: v for k, v in self._delivered.items() if self._store.has(k)}
 
