@@ -28,8 +28,8 @@ from torchbft.primitives.ids import PeerId
 SHARED_MEMORY = Path("/dev/shm")
 PREFIX = "torchbft-oracle-"
 PATIENCE_S = 5.0
-"""A liar waits at most so long for honest updates: one honest peer may be down, and a liar that
-waits longer than the swarm's own time-outs would only be late."""
+"""An attacker waits this long for honest updates, or as long as its own round took if that is
+longer. The wait is bounded because an honest peer may be down."""
 POLL_S = 0.002
 """Between two looks into the folder: far below a round's time, and a look costs microseconds."""
 ROUNDS_KEPT = 2
@@ -51,6 +51,7 @@ class Oracle:
         self.folder = folder
         self.honest = tuple(sorted(honest))
         self._patience, self._clock, self._sleep = patience, clock, sleep
+        self._round_began = clock()
 
     def publish(self, round: int, peer: PeerId, update_D: Tensor) -> None:
         """Make an honest update (float32 D) visible to the liars. Never disturbs its peer: a full
@@ -68,11 +69,13 @@ class Oracle:
         Returns once all are there, or after the patience with those that are; None if none is.
         size: D; a file of another length is left out.
         """
-        until = self._clock() + self._patience
+        now = self._clock()
+        until = now + max(self._patience, now - self._round_began)
         while any(not self._place(round, peer).exists() for peer in self.honest):
             if self._clock() >= until:
                 break
             self._sleep(POLL_S)
+        self._round_began = self._clock()
         rows = [
             row_D for peer in self.honest if (row_D := self._read(round, peer, size)) is not None
         ]

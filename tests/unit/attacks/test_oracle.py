@@ -183,3 +183,15 @@ def test_two_omniscient_liars_agree_and_two_noisy_ones_do_not(oracle: Oracle) ->
     assert sent("ipm", b"1") == sent("ipm", b"2")
     assert sent("gaussian", b"1") == sent("gaussian", b"1")
     assert sent("gaussian", b"1") != sent("gaussian", b"2")
+
+
+def test_an_attacker_waits_as_long_as_its_own_slow_round_took(oracle: Oracle, clock: Clock) -> None:
+    clock.sleep(30.0)
+    oracle.publish(0, A, torch.ones(2))
+    clock.at[50.0] = lambda: oracle.publish(0, B, torch.zeros(2))
+    rows_ND = oracle.wait(0, 2)
+    assert rows_ND is not None
+    assert len(rows_ND) == 2
+    clock.sleep(10.0)
+    assert oracle.wait(1, 2) is None
+    assert clock.now == pytest.approx(70.0, abs=0.01)
