@@ -5,15 +5,23 @@ from __future__ import annotations
 import copy
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 import typer
 
 from torchbft import attacks
+from torchbft.cli.finetuning import (
+    LORA_DEFAULTS,
+    finetuning_results,
+    finetuning_summary,
+    finite_loss,
+    measure_baseline,
+)
 from torchbft.cli.local import (
     Local,
     Plan,
@@ -27,10 +35,8 @@ from torchbft.cli.options import (
     DEFAULT_CODEC,
     DEFAULT_RULE,
     CodecName,
-    InnerSteps,
     LocalLedger,
     Peers,
-    Rounds,
     RuleName,
     Seed,
     engine_here,
@@ -39,6 +45,7 @@ from torchbft.cli.output import ExitCode, Json, emit, say, stop
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
+from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 
 if TYPE_CHECKING:
     from torchbft.attacks.oracle import Oracle
@@ -46,21 +53,33 @@ if TYPE_CHECKING:
     from torchbft.report.gather import RunView
 
 DEMO_SECONDS = 600.0
-"""A demo that takes longer is stopped and says so."""
+"""A demo that takes longer is stopped. A pretrained model adds its estimated training time."""
 NO_ATTACK = ("none", "")
 POINTS = 100.0
 """Accuracies are reported in percent; gaps in points."""
 FORK = "both certified"
 """How the verifier says that two blocks of one height have certificates (``report.replay``)."""
 
+_T = TypeVar("_T")
+
 
 @dataclass(frozen=True)
 class References:
-    """Accuracies (percent) without a protocol: trusted mean, honest peers alone, no defence."""
+    """Held-out accuracy (percent) and loss of three runs without a protocol: a trusted mean with
+    no attacker, the honest peers alone, and a plain mean that includes the attackers."""
 
     reference_accuracy: float
     honest_only_accuracy: float
     undefended_accuracy: float | None
+    reference_loss: float | None = None
+    honest_only_loss: float | None = None
+    undefended_loss: float | None = None
+
+
+def _size_option(what: str, field: str) -> Any:
+    """An option whose default depends on the task."""
+    defaults = f"default {getattr(Plan, field)}, or {LORA_DEFAULTS[field]} with --data lora"
+    return typer.Option(help=f"{what}; {defaults}.", min=1)
 
 
 def demo(
@@ -70,8 +89,8 @@ def demo(
     ] = "sign_flip",
     byzantine: Annotated[int, typer.Option(help="How many peers lie.", min=0)] = 2,
     peers: Peers = 7,
-    rounds: Rounds = 40,
-    inner_steps: InnerSteps = 20,
+    rounds: Annotated[int | None, _size_option("Rounds of the run", "rounds")] = None,
+    inner_steps: Annotated[int | None, _size_option("Steps per round", "inner_steps")] = None,
     seed: Seed = 0,
     strength: Annotated[float | None, typer.Option(help="Of the attack; its own default.")] = None,
     rule: RuleName = DEFAULT_RULE,
@@ -91,6 +110,18 @@ def demo(
         bool, typer.Option("--force", help="Replace the folder of an old demo.")
     ] = False,
     as_json: Json = False,
+    batch_size: Annotated[int | None, _size_option("Samples per batch", "batch_size")] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            help="With --data lora: hub name or directory of a causal language model;"
+            f" default {DEFAULT_LANGUAGE_MODEL}."
+        ),
+    ] = None,
+    text: Annotated[
+        Path | None,
+        typer.Option(help="With --data lora: text file to train on; default the Book of Genesis."),
+    ] = None,
 ) -> None:
     """Train one model with peers of which some lie, in processes of their own on this machine.
 
@@ -100,23 +131,35 @@ def demo(
     page tells the run. Exit code 3 if the run halted or came to nothing, 1 if a check failed.
 
     Example: torchbft demo --attack alie --byzantine 2 --json
+
+    To fine-tune a pretrained language model: torchbft demo --data lora --peers 4 --byzantine 1
     """
     engine = engine_here(ledger)  # what is missing is told before a folder is touched
     if attack not in NO_ATTACK:
         attacks.get(attack)  # a name that is not known is told before a folder is touched
+    if data != "lora" and (model is not None or text is not None):
+        raise ConfigError(
+            f"applies only to --data lora, got --data {data}",
+            where="--model" if model is not None else "--text",
+            hint="add --data lora",
+        )
+    given = {"rounds": rounds, "inner_steps": inner_steps, "batch_size": batch_size}
+    sizes: dict[str, Any] = dict(LORA_DEFAULTS) if data == "lora" else {}
+    sizes |= {field: value for field, value in given.items() if value is not None}
     plan = Plan(
         out=fresh_folder(out, "demo"),
         task=data,
         peers=peers,
         seed=seed,
-        rounds=rounds,
-        inner_steps=inner_steps,
         rule=rule,
         codec=codec,
         encrypt=encrypt,
         kind=engine,
         alpha=alpha,
         replace=force,
+        model=model,
+        text=text,
+        **sizes,
     )
     result = run_demo(plan, attack, byzantine, strength=strength, references=references)
     emit(result, as_json=as_json, text=summary(result))
@@ -154,6 +197,9 @@ def run_demo(
 
     ``known``: references of the same plan, if they have been trained already.
     """
+    import torch
+
+    from torchbft.pytorch.tasks.lora import LoraFineTuning
     from torchbft.report.gather import gather
     from torchbft.report.html import render
     from torchbft.report.verify import verify
@@ -163,23 +209,31 @@ def run_demo(
     liars = draw_liars(plan.names, byzantine, plan.seed) if lying else ()
     if lying:
         attacks.get(attack)
+    threads = torch.get_num_threads()  # create() lowers it to one, for forking
     local = create(plan)
+    lora = local.task if isinstance(local.task, LoraFineTuning) else None
+    before = measure_baseline(local, lora) if lora else None
+    local.evaluation_seconds = before.evaluation_seconds if before else 0.0
+    limit = DEMO_SECONDS + (before.run_seconds if before else 0.0)
     oracle = arm(local, attack, liars, strength) if lying else None
     facts = _facts(plan, local, attack if liars else "none", liars, oracle is not None)
     (plan.out / "demo.json").write_bytes(msgspec.json.encode(facts))
     try:
         honest = [name for name in local.names if name not in liars]
-        status, seconds = run_swarm(local, honest, seconds=DEMO_SECONDS, quiet=quiet)
+        status, seconds = run_swarm(local, honest, seconds=limit, quiet=quiet)
     finally:
         if oracle is not None:
             oracle.close()
     if status == "stopped":
         raise KeyboardInterrupt  # there is nothing to compare
+    if lora:
+        torch.set_num_threads(threads)  # nothing is forked from here on
     if references and known is None:
-        say("training the references without a protocol, to compare…")
         known = train_references(local, attack if liars else "none", liars, strength)
     verdict = verify(plan.out)
     result = judge(local, facts, liars, status, known, verdict)
+    if lora and before:
+        result |= finetuning_results(local, lora, before)
     if attack == "backdoor" and liars:
         result["attack_success_rate"] = opened(local, liars, strength)
     result |= {"swarm_seconds": round(seconds, 1), "seconds": round(time.monotonic() - began, 1)}
@@ -202,6 +256,7 @@ def _facts(
         "codec": local.run.aggregation.codec,
         "rounds": plan.rounds,
         "inner_steps": plan.inner_steps,
+        "batch_size": plan.batch_size,
         "liars": list(liars),
         "oracle": oracle,
         "folder": str(plan.out),
@@ -259,24 +314,31 @@ def known_rule(local: Local) -> Any:
 def train_references(
     local: Local, attack: str, liars: Sequence[PeerId], strength: float | None
 ) -> References:
-    """The three accuracies to compare with, each trained in this process with the same data."""
+    """Train the three runs to compare with, in this process and on the same data."""
     from torchbft.pytorch.cohort import simulate
 
-    def percent(**options: Any) -> float:
-        options = {"shards": local.shards, "evaluate_every": 0, **options}
-        return POINTS * (simulate(local.task, local.run, **options).accuracy or 0.0)
+    def train(label: str, **options: Any) -> tuple[float, float]:
+        say(f"training a reference without a protocol: {label}…")
+        found = simulate(local.task, local.run, shards=local.shards, evaluate_every=0, **options)
+        return POINTS * (found.accuracy or 0.0), finite_loss(found.losses[-1])
 
     honest = [name for name in local.names if name not in liars]
-    reference = percent()
-    alone = percent(peers=honest) if liars else reference
-    return References(reference, alone, undefended(local, attack, liars, strength, percent))
+    trusted = train("trusted mean")
+    alone = train("honest peers alone", peers=honest) if liars else trusted
+    attacked = undefended(local, attack, liars, strength, partial(train, "without defence"))
+    accuracy, loss = attacked or (None, None)
+    return References(trusted[0], alone[0], accuracy, trusted[1], alone[1], loss)
 
 
 def undefended(
-    local: Local, attack: str, liars: Sequence[PeerId], strength: float | None, percent: Any
-) -> float | None:
-    """Accuracy of a plain mean without checks under a vector attack; None for agents, which
-    attack a protocol that the plain mean does not have."""
+    local: Local,
+    attack: str,
+    liars: Sequence[PeerId],
+    strength: float | None,
+    percent: Callable[..., _T],
+) -> _T | None:
+    """Return what ``percent`` measures for a plain mean without checks under a vector attack.
+    None for agents, which attack a protocol that the plain mean does not have."""
     from torchbft.attacks.adversary import Adversary
     from torchbft.attacks.declaration import Knowledge
     from torchbft.attacks.oracle import Oracle, create_folder
@@ -299,8 +361,7 @@ def undefended(
     }
     try:
         publish = oracle.publish if omniscient else None
-        found: float = percent(liars=hooks, publish=publish, checks=False)
-        return found
+        return percent(liars=hooks, publish=publish, checks=False)
     finally:
         oracle.close()
 
@@ -338,6 +399,7 @@ def judge(
         "accuracy": accuracy,
         **compared,
         "gap": gap,
+        "payload_bytes": largest_payload(view, finished),
         **accused(view, verdict, honest),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
@@ -354,6 +416,12 @@ def final_accuracy(view: RunView, finished: Sequence[PeerId]) -> float | None:
     ]
     known = [accuracy for accuracy in found if accuracy is not None]
     return POINTS * sorted(known)[len(known) // 2] if known else None
+
+
+def largest_payload(view: RunView, peers: Sequence[PeerId]) -> int:
+    """Return the size in bytes of the largest update that one of these peers sent."""
+    rounds = [ended for name in peers for ended in view.peers[name].rounds.values()]
+    return max((ended.payload_bytes for ended in rounds), default=0)
 
 
 def opened(local: Local, liars: Sequence[PeerId], strength: float | None) -> float | None:
@@ -448,6 +516,7 @@ def summary(result: Mapping[str, Any]) -> str:
         f"; down-weighted: {', '.join(result['down_weighted']) or 'nobody'}",
         f"rounds: {result['rounds_counted']} counted, {result['rounds_void']} void;"
         f" {result['swarm_seconds']} s for the swarm, {result['seconds']} s in all",
+        *(finetuning_summary(result) if "loss_before" in result else []),
         f"report: {result['report']}",
     ]
     return "\n".join(lines)

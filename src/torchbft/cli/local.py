@@ -25,10 +25,11 @@ from torchbft.cli.output import patience, say
 from torchbft.cli.user_code import told_with_line
 from torchbft.node.launch import Keys
 from torchbft.node.transports.ports import free_ports
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
+    NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
     EngineName,
     Ledger,
@@ -74,6 +75,10 @@ class Plan:
     """Dirichlet parameter of private shards; 0 means assigned public data."""
     replace: bool = False
     """An earlier demo in the folder gives way once everything else is checked."""
+    model: str | None = None
+    """Pretrained model of the task ``lora``; None means its default."""
+    text: Path | None = None
+    """Text file of the task ``lora``; None means its default."""
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -92,6 +97,8 @@ class Local:
     shards: Mapping[str, MapStyle] | None = None
     builds: dict[PeerId, BuildPeer] = field(default_factory=dict)
     hooks: dict[PeerId, TrainerHook] = field(default_factory=dict)
+    evaluation_seconds: float = 0.0
+    """Time that the last evaluation of a large model may take beyond ``FINISH_SECONDS``."""
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -107,8 +114,6 @@ def create(plan: Plan) -> Local:
     with patience("loading PyTorch"):
         import torch
 
-        from torchbft.pytorch.task import load_task
-
     torch.set_num_threads(1)  # nothing parallel may run before the peers are forked
     replaced = plan.replace and (plan.out / "demo.json").exists()
     if (plan.out / "run.toml").exists() and not replaced:
@@ -118,8 +123,7 @@ def create(plan: Plan) -> Local:
             hint="choose another --out, or remove it; to go on with it start each peer: torchbft"
             f" join {plan.out / 'run.toml'} --name peer-1",
         )
-    with told_with_line(plan.task):
-        task = load_task(plan.task)
+    task = _load_task(plan)
     keys = {name: Keys.generate() for name in plan.names}
     voters = plan.names[: plan.voters or plan.peers]
     members = tuple(
@@ -138,6 +142,19 @@ def create(plan: Plan) -> Local:
         mine.save(plan.out / "peers" / name)
     (plan.out / "run.toml").write_text(dump_run(run))
     return Local(plan, run, task, keys, shards)
+
+
+def _load_task(plan: Plan) -> Task:
+    from torchbft.pytorch.task import load_task
+
+    if plan.task != "lora":
+        with told_with_line(plan.task):
+            return load_task(plan.task)
+    from torchbft.pytorch.tasks.lora import LoraFineTuning
+
+    given: dict[str, Any] = {"model": plan.model, "text": plan.text}
+    with patience("loading the pretrained model and the text"):
+        return LoraFineTuning(**{key: value for key, value in given.items() if value is not None})
 
 
 def _ports(plan: Plan) -> list[dict[str, int]]:
@@ -164,7 +181,7 @@ def _run_of(plan: Plan, members: tuple[Any, ...]) -> RunSpec:
         ),
         aggregation=Aggregation(rule=rule, codec=plan.codec),
         ledger=Ledger(kind=plan.kind),
-        transport=Transport(encrypt_payloads=plan.encrypt),
+        transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
     )
 
 
@@ -183,7 +200,14 @@ def _shards(plan: Plan, task: Task) -> Mapping[str, MapStyle] | None:
     from torchbft.pytorch.partition import dirichlet_shards
 
     samples: Any = task.train_set
-    labels = torch.tensor([int(samples[index][1]) for index in range(len(samples))])
+    try:
+        labels = torch.tensor([int(samples[index][1]) for index in range(len(samples))])
+    except CANNOT_TAKE:
+        raise ConfigError(
+            f"needs one class label per sample, which the task {plan.task} does not have",
+            where="--alpha",
+            hint="omit --alpha to train on assigned data",
+        ) from None
     drawn = dirichlet_shards(labels, plan.peers, plan.alpha, seed=plan.seed)
     return {name: Subset(samples, part) for name, part in zip(plan.names, drawn, strict=True)}
 
@@ -200,7 +224,8 @@ def preload(local: Local) -> None:
 
     model = build_model(local.task, local.run)
     for parameter in model.parameters():
-        parameter.grad = torch.zeros_like(parameter)
+        if parameter.requires_grad:
+            parameter.grad = torch.zeros_like(parameter)
     local.task.build_optimizer(model).step()
 
 
@@ -291,6 +316,7 @@ def watch(
     ``seconds`` passed.
     Returns ``finished``, ``halted`` or ``timed out``."""
     until = time.monotonic() + seconds
+    grace = FINISH_SECONDS + local.evaluation_seconds
     some_ended: float | None = None
     voters = {PeerId(member.name) for member in local.run.validators}
     while time.monotonic() < until:
@@ -307,7 +333,7 @@ def watch(
             some_ended = None  # one that is down for good does not stop the others
         elif some_ended is None:
             some_ended = time.monotonic()
-        if some_ended is not None and time.monotonic() > some_ended + FINISH_SECONDS:
+        if some_ended is not None and time.monotonic() > some_ended + grace:
             break
         time.sleep(POLL_SECONDS)
     else:

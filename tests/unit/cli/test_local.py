@@ -400,6 +400,14 @@ def test_who_has_finished_may_still_measure_the_last_model(story: Story) -> None
     assert story.passed == near(FINISH_SECONDS)
 
 
+def test_the_evaluation_of_a_large_model_extends_the_grace(story: Story) -> None:
+    story.swarm.evaluation_seconds = 40.0
+    story.seats[PeerId("peer-2")].training = True
+    story.events = {1.0: story.finish(1, 2, 3, 4)}
+    assert follow(story) == "finished"
+    assert story.passed == near(1.0 + FINISH_SECONDS + 40.0)
+
+
 def test_a_swarm_that_comes_to_no_end_times_out(story: Story) -> None:
     assert follow(story, seconds=7.0) == "timed out"
     assert story.passed == near(7.0)

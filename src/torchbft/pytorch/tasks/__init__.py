@@ -10,7 +10,14 @@ from torchbft.primitives.errors import ConfigError
 if TYPE_CHECKING:
     from torchbft.pytorch.task import Task
 
-_TASKS = {"digits": "Digits", "fashion_mnist": "FashionMNIST", "kjv": "KingJamesBible"}
+_TASKS = {
+    "digits": "Digits",
+    "fashion_mnist": "FashionMNIST",
+    "kjv": "KingJamesBible",
+    "lora": "LoraFineTuning",
+}
+DEFAULT_LANGUAGE_MODEL = "distilbert/distilgpt2"
+"""Of the task ``lora``: Apache-2.0, ungated, and small enough for four members on a laptop CPU."""
 
 
 def names() -> tuple[str, ...]:

@@ -1,0 +1,101 @@
+"""What ``torchbft demo --data lora`` adds to the demo: its defaults, time limits and figures."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from torchbft.cli.output import say
+from torchbft.primitives.errors import TorchbftError
+
+if TYPE_CHECKING:
+    from torchbft.cli.local import Local
+    from torchbft.pytorch.tasks.lora import LoraFineTuning
+
+LORA_DEFAULTS = {"rounds": 4, "inner_steps": 5, "batch_size": 2}
+"""Sized so that distilgpt2 with four members and the references takes minutes on two CPU cores."""
+DIVERGED_LOSS = 3.4e38
+"""Reported for a loss that is NaN or Inf: JSON has neither, and it must still compare as worse."""
+SLOWDOWN = 4.0
+"""Allowance for a machine that gets busier after the first evaluation was timed."""
+
+
+def finite_loss(loss: float) -> float:
+    """Return ``loss``, or ``DIVERGED_LOSS`` if it is NaN or Inf."""
+    return loss if math.isfinite(loss) else DIVERGED_LOSS
+
+
+@dataclass(frozen=True)
+class Baseline:
+    """The pretrained model before fine-tuning.
+
+    Attributes:
+        loss: Its held-out loss.
+        trainable_bytes: The size of the adapter.
+        evaluation_seconds: Upper estimate of the time in which all members evaluate once.
+        run_seconds: Upper estimate of the time in which all members train and evaluate all rounds.
+    """
+
+    loss: float
+    trainable_bytes: int
+    evaluation_seconds: float
+    run_seconds: float
+
+
+def measure_baseline(local: Local, task: LoraFineTuning) -> Baseline:
+    """Evaluate the initial model, and estimate the run's duration from the time that takes."""
+    from torchbft.pytorch.data import round_samples
+    from torchbft.pytorch.task import build_model, evaluate
+
+    say(f"evaluating {task.model_name} on held-out text…")
+    model = build_model(task, local.run)
+    began = time.monotonic()
+    loss, _ = evaluate(task, model)
+    evaluation = SLOWDOWN * len(local.names) * (time.monotonic() - began)  # as if on one core
+    # Forward and backward together cost at most three forward passes.
+    training = 3 * evaluation * round_samples(local.run) / len(task.held_out)
+    trainable = sum(weight.nbytes for weight in model.parameters() if weight.requires_grad)
+    return Baseline(loss, trainable, evaluation, local.plan.rounds * (training + evaluation))
+
+
+def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> dict[str, Any]:
+    """Return the demo's keys for a fine-tuning run. ``loss`` is that of the signed checkpoint,
+    which is the model that ``export`` writes; it is None if there is none."""
+    from torchbft.pytorch.task import build_model, evaluate
+    from torchbft.report.signed import signed_checkpoint
+
+    results: dict[str, Any] = {
+        "model": task.model_name,
+        "text": str(task.text_path),
+        "trainable_bytes": before.trainable_bytes,
+        "loss_before": finite_loss(before.loss),
+    }
+    try:
+        state = signed_checkpoint(local.plan.out).state
+    except TorchbftError as error:
+        say(f"warning: {error}")
+        return results | {"loss": None}
+    model = build_model(task, local.run)
+    state.load_into(model)
+    return results | {"loss": finite_loss(evaluate(task, model)[0])}
+
+
+def finetuning_summary(result: Mapping[str, Any]) -> list[str]:
+    """Return the lines that a fine-tuning run adds to the demo's summary."""
+
+    def shown(key: str) -> str:
+        loss = result.get(key)
+        return "–" if loss is None else "diverged" if loss == DIVERGED_LOSS else f"{loss:.3f}"
+
+    return [
+        f"held-out loss {shown('loss_before')} before, {shown('loss')} after"
+        f"; trusted mean {shown('reference_loss')}"
+        f"; honest peers alone {shown('honest_only_loss')}"
+        f"; without defence {shown('undefended_loss')}",
+        f"payload: {result['payload_bytes']:,} bytes per peer and round"
+        f"; trainable: {result['trainable_bytes']:,} bytes",
+        f"to get the adapter: torchbft export {result['folder']}",
+    ]
