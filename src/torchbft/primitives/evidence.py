@@ -22,6 +22,8 @@ class Outcome(StrEnum):
     REJECTED_BY_RULE = "rejected-by-rule"
     MISSING = "missing"
     """Opened, but too few validators hold its payload."""
+    ABSTAINED = "abstained"
+    """The member signed that it has no update. This is not a fault."""
 
 
 class Fault(StrEnum):

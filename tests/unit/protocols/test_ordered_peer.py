@@ -12,7 +12,7 @@ from torchbft.attacks.agents.liar import LiarPeer, OrderedLiar, builder
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.errors import MisuseError, StorageError
-from torchbft.primitives.ids import Height, PeerId
+from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_member
 from torchbft.protocols.peer import (
@@ -85,9 +85,10 @@ READY = [ready_of(name) for name in NAMES]
 
 
 def closing_of(name: PeerId) -> bytes:
-    """What a member says in round 0 once it has waited for commitments long enough."""
+    """What a member says in round 0 once it has abstained and waited long enough."""
     machine, _ = begun(name)
     machine.handle(finalized(machine, READY), 0.0)
+    machine.handle(rounds.Abstained(Round(0), "NaN"), 0.0)
     while (at := machine.deadline()) is not None:
         for order in of_type(machine.handle(Tick(), at), Order):
             return order.tx

@@ -60,7 +60,7 @@ class Peer:
         self.roots: dict[int, bytes] = {}
         self.agreed_at: dict[int, float] = {}
         self.halted: str | None = None
-        self.finished = False
+        self.finished: io.Finished | None = None
         self.said: dict[tuple[int, str], set[bytes]] = {}
         self.height = 0
         self.crash_after: int | None = None
@@ -155,7 +155,7 @@ class Peer:
             case io.Halt():
                 self.halted = effect.reason
             case io.Finished():
-                self.finished = True
+                self.finished = effect
             case io.RootAgreed():
                 self.agreed_at.setdefault(effect.round, self.swarm.now)
             case io.Accuse() | io.Waiting():

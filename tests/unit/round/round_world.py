@@ -25,7 +25,15 @@ RUN = b"r" * 32
 class World:
     """``n`` members, each contributor and validator of power 1, and one state to play on."""
 
-    def __init__(self, n: int = 4, *, rounds: int = 8, f: int | None = None, **genesis: object):
+    def __init__(
+        self,
+        n: int = 4,
+        *,
+        rounds: int = 8,
+        f: int | None = None,
+        version: int = 1,
+        **genesis: object,
+    ):
         self.names = tuple(f"peer-{i}" for i in range(n))
         self.keys = {name: SigningKey.derive(b"k" * 32, name) for name in self.names}
         self.secrets = {key.public: key for key in self.keys.values()}
@@ -46,7 +54,7 @@ class World:
             "rounds": rounds,
             "assigned": True,
         }
-        self.genesis = GenesisConfig(**{**fields, **genesis})
+        self.genesis = GenesisConfig(**{**fields, **genesis}).with_version(version)
         self.state: LedgerState = genesis_state(self.genesis)
         self.events: list[object] = []
 
@@ -141,6 +149,13 @@ class World:
 
     def open(self, author: str, number: int, tag: bytes = b"") -> bytes:
         return self.sign(self.opening_of(author, number, tag))
+
+    def abstain(self, author: str, number: int) -> bytes:
+        return self.sign(m.Abstention(*self.head(author, number), "the update is NaN"))
+
+    def stop(self, author: str, number: int | None = None) -> bytes:
+        number = self.state.current.number if number is None else number
+        return self.sign(m.StopVote(*self.head(author, number)))
 
     def seats(self, number: int) -> tuple[str, ...]:
         known = self.state.round_of(number)

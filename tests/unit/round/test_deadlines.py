@@ -8,6 +8,7 @@ from torchbft.protocols.round.deadlines import (
     MAX_SECONDS,
     RECENT_ROUNDS,
     SLOWEST_LINK,
+    TRANSFER_GRACE,
     UNMEASURED,
     Deadlines,
 )
@@ -42,6 +43,23 @@ def test_c14_a_large_update_over_a_slow_link_is_given_its_time() -> None:
     """758 MB at 10 Mbit/s take 606 s."""
     deadlines = Deadlines(TIMING)
     assert deadlines.timeout("attest", size=758_000_000) > 606
+
+
+def test_payloads_of_a_7b_model_get_their_time_on_the_slowest_link() -> None:
+    size = 64 * 28 * 10**9
+    assert Deadlines(TIMING).timeout("attest", size=size) > size / SLOWEST_LINK
+
+
+def test_a_withheld_large_payload_is_awaited_in_proportion_to_the_others() -> None:
+    deadlines, size = Deadlines(TIMING), 4 * 28 * 10**9
+    deadlines.observe("attest", [0.0] * 4, 3, 0.0)
+
+    def timeout(*arrivals: float) -> float:
+        return deadlines.timeout("attest", size=size, arrivals=arrivals, need=3) - 1.0
+
+    assert timeout(0.0, 60.0) == size / SLOWEST_LINK
+    assert timeout(0.0, 60.0, 90.0) == TRANSFER_GRACE
+    assert timeout(0.0, 60.0, 9000.0) == 3 * 9000.0
 
 
 def test_round_16_doubled_after_each_void_round_until_one_counts() -> None:
@@ -79,7 +97,7 @@ def test_before_anything_was_measured_the_first_n_minus_f_arrivals_set_it() -> N
 @pytest.mark.parametrize("size", [0, 2**62])
 def test_no_time_out_is_longer_than_the_bound(size: int) -> None:
     deadlines = Deadlines(TIMING)
-    for _ in range(12):
+    for _ in range(24):
         deadlines.observe("root", [1e9], 1, 1e9)
     assert deadlines.timeout("root", size=size) == MAX_SECONDS
 

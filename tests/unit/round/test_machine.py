@@ -210,6 +210,7 @@ def test_c16_a_deadline_fires_without_any_message() -> None:
     machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
     effects = feed(world, application, machine, 1.0, *(world.ready(n) for n in world.names[1:]))
     assert [e.from_root for e in of(effects, io.StartTraining)] == [b"0" * 32]
+    feed(world, application, machine, 1.0, *(world.commit(n, 0) for n in world.names[1:3]))
     closings = []
     for _ in range(50):
         at = machine.deadline()
@@ -503,10 +504,10 @@ class SlowSpell(Peer):
 
 
 @pytest.mark.parametrize("m_min", [1, 3])
-def test_the_run_recovers_by_itself_after_all_honest_peers_missed_two_rounds(m_min: int) -> None:
-    liars: dict[int, type[Peer]] = {0: SlowSpell, 1: SlowSpell, 2: SlowSpell, 3: Liar}
+def test_the_run_recovers_by_itself_after_most_honest_peers_missed_two_rounds(m_min: int) -> None:
+    liars: dict[int, type[Peer]] = {0: SlowSpell, 1: SlowSpell, 3: Liar}
     swarm = Swarm(4, rounds=8, seed=3, liars=liars, m_min=m_min).start().play().check()
-    missed = set(swarm.void) if m_min == 3 else {r for r in swarm.fixed if len(swarm.fixed[r]) == 1}
+    missed = set(swarm.void) if m_min == 3 else {r for r in swarm.fixed if len(swarm.fixed[r]) == 2}
     assert missed == {2, 3}
     for number in range(4, 8):
         assert swarm.fixed[number] == swarm.world.names
@@ -578,7 +579,8 @@ def test_secrets_open_in_their_time_and_derive_the_same_for_everybody() -> None:
             assert said.audit_secret == b""
         else:
             assert m.audit_hash(said.audit_secret) == openings[author, number - 1].audit_hash
-    assert swarm.peers[0].machine._secret.hex() not in repr(swarm.peers[0].machine)
+    contributor = swarm.peers[0].machine._contributor
+    assert contributor._secret.hex() not in repr(swarm.peers[0].machine) + repr(contributor)
 
 
 # --- evidence from the ledger's own votes ---------------------------------------------------------
@@ -627,9 +629,10 @@ def test_any_number_of_votes_for_changes_displaces_nobodys_commitment(
         assert machine.handle(io.Heard(vote), 0.1) == []
     commitment = world.commit("peer-1", 0)
     machine.handle(io.Heard(commitment), 0.2)
+    machine.handle(io.Heard(world.commit("peer-2", 0)), 0.2)
     effects = machine.handle(Tick(), TIMING.first_round + 1.0)
     [closing] = statements(effects, m.Closing)
-    assert m.seats_in(closing.authors, 4) == (1,)
+    assert m.seats_in(closing.authors, 4) == (1, 2)
     assert commitment in {effect.tx for effect in of(effects, io.Submit)}
     assert len(machine._seen._seen) < 20, "nor does it cost memory"
 

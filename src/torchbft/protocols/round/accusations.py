@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.evidence import NAMES, Fault, Outcome
 from torchbft.primitives.ids import Round as RoundNumber
@@ -81,6 +83,15 @@ def who_is_silent(current: RoundState, slot: str) -> str:
         parts.append(f"what {', '.join(empty)} list is not on the ledger")
     noun = "attestations" if slot == "attest" else f"closings of the {window} window"
     return f"no quorum of {noun} in round {current.number}: {'; '.join(parts)}"
+
+
+def too_few_commitments(current: RoundState, silent: Sequence[str], seconds: float) -> str:
+    """Return the reason for a halt when at most f contributors finish a round."""
+    return (
+        f"no commitment from {', '.join(silent)} in round {current.number} after"
+        f" {seconds / 3600:.0f} hours; check their training scripts, then start the nodes again"
+        " (timing.commit_floor allows longer rounds)"
+    )
 
 
 def who_signed(votes: RootVotes) -> str:

@@ -17,6 +17,7 @@ from torchbft.protocols.round.membership import refusal
 from torchbft.protocols.round.messages import (
     MEMBER_SLOT,
     SIGN_DOMAIN,
+    Abstention,
     Attestation,
     Closing,
     Commitment,
@@ -29,11 +30,13 @@ from torchbft.protocols.round.messages import (
     RootVote,
     Statement,
     Status,
+    StopVote,
     VoidVote,
     parse,
     seats_in,
     split_signatures,
 )
+from torchbft.protocols.round.progress import stop_voters
 from torchbft.protocols.round.state import (
     CONVICTABLE,
     QUOTA,
@@ -133,7 +136,10 @@ def _misplaced(
         return "of another run"
     if state.phase == Phase.FINISHED:
         return "the run is over"
-    if seats is None or statement.round >= state.genesis.rounds:
+    is_version_1 = state.genesis.version == 1
+    if is_version_1 and isinstance(statement, Abstention | StopVote):
+        return "abstentions and stop votes need run file version 2"
+    if seats is None or (is_version_1 and statement.round >= state.genesis.rounds):
         return f"round {statement.round} is neither previous, current nor next"
     known = state.round_of(statement.round)
     epoch = known.epoch if known else state.epoch
@@ -143,7 +149,7 @@ def _misplaced(
 def _unentitled(statement: Statement, author: Seat) -> str | None:
     if isinstance(statement, RootVote):
         return "a root vote is no transaction"
-    if isinstance(statement, Commitment | Opening):
+    if isinstance(statement, Commitment | Opening | Abstention | StopVote):
         return None if author.contributor else f"{author.name} is no contributor"
     if isinstance(statement, EvidenceTx):
         return None
@@ -176,6 +182,8 @@ def _content(statement: Statement, seats: tuple[Seat, ...], state: LedgerState) 
         if due is None or due.number != statement.round:
             return f"round {statement.round} is not waiting for its root"
         return _short(statement, due) if isinstance(statement, RootCertificate) else None
+    if isinstance(statement, StopVote) and statement.author in stop_voters(state):
+        return f"{statement.author} has already voted to stop"
     if isinstance(statement, Commitment):
         return _secret_size(statement.audit_secret)
     if isinstance(statement, Opening):

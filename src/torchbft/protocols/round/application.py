@@ -35,7 +35,7 @@ from torchbft.protocols.round.admissible import (
     unconvincing,
 )
 from torchbft.protocols.round.membership import validator_updates
-from torchbft.protocols.round.messages import EvidenceTx, parse
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, EvidenceTx, parse
 from torchbft.protocols.round.reader import CODE_REFUSED, Applied, apply_block, record
 from torchbft.protocols.round.state import (
     MAX_STATE_BYTES,
@@ -44,13 +44,11 @@ from torchbft.protocols.round.state import (
     LedgerState,
     Phase,
     RoundState,
+    decode_genesis,
     decode_state,
     genesis_state,
     state_digest,
 )
-
-MAX_GENESIS_BYTES = 64 * 1024
-"""64 members of 120 bytes each, and room."""
 
 SNAPSHOTS_KEPT = 2
 """The newest, and one that a joiner may be in the middle of."""
@@ -133,7 +131,7 @@ class Application:
 
     def init_chain(self, genesis: bytes) -> bytes:
         """Check that the engine's genesis is ours; returns the first application hash."""
-        if decode(genesis, GenesisConfig, limit=MAX_GENESIS_BYTES) != self.state.genesis:
+        if decode_genesis(genesis) != self.state.genesis:
             raise MisuseError("the engine was started with another genesis", where="init_chain")
         return self._hash
 
@@ -393,8 +391,10 @@ def _commit_complete(state: LedgerState, current: RoundState, found: _Authors) -
     if state.unsigned is not None and not found.get("rooted"):
         return False
     here = found.get("commit", set())
-    enough = set(current.waited) <= here and len(here) >= current.m_min
-    return enough or _closed(current, found, "commit")
+    abstained = found.get(ABSTAIN_SLOT, set()) - here
+    enough = set(current.waited) <= here | abstained and len(here) >= current.m_min
+    hopeless = bool(abstained) and len(current.contributors) - len(abstained) < current.m_min
+    return enough or hopeless or _closed(current, found, "commit")
 
 
 def _open_complete(state: LedgerState, current: RoundState, found: _Authors) -> bool:

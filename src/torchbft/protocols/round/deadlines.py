@@ -19,8 +19,12 @@ RECENT_ROUNDS = 4
 MAX_DOUBLINGS = 6
 """Time-outs grow to 64 times at most; so many void rounds in a row halt the run anyway."""
 
-MAX_SECONDS = 3600.0
-"""No phase waits longer than an hour for a member, whatever was measured."""
+MAX_SECONDS = 30 * 86_400.0
+"""Upper bound of any timeout. 64 payloads of 28 GB take 21 days over the slowest link."""
+
+TRANSFER_GRACE = 3600.0
+"""Once n - f payloads have arrived, the time allowed for bytes shrinks to what they needed times
+``timing.factor``, but not below this. Otherwise one withheld payload could stall for days."""
 
 UNMEASURED = 4.0
 """Floors are multiplied by this until a phase was measured once."""
@@ -71,15 +75,14 @@ class Deadlines:
         self, phase: str, *, size: int = 0, arrivals: Iterable[float] = (), need: int = 0
     ) -> float:
         """Seconds from the phase's start. ``size``: bytes to move in it; ``arrivals``: offsets of
-        those who came so far, which count only while the phase was never measured."""
-        spec = self._phases[phase]
-        moved = size / SLOWEST_LINK
+        those who came so far, which stand in for a measurement in the first round."""
+        spec, ordered = self._phases[phase], sorted(arrivals)
+        moved, measured = size / SLOWEST_LINK, spec.first
+        if need and len(ordered) >= need:
+            measured = self._factor * ordered[need - 1]
+            moved = min(moved, max(measured, TRANSFER_GRACE))
         if self._recent[phase]:
             measured = self._factor * max(self._recent[phase])
-        else:
-            ordered = sorted(arrivals)
-            enough = need and len(ordered) >= need
-            measured = self._factor * ordered[need - 1] if enough else spec.first
         found = min((max(measured, spec.floor) + moved) * 2.0**self._voids, MAX_SECONDS)
         self._allowed[phase] = max(self._allowed[phase], found)
         return found

@@ -96,6 +96,15 @@ class MembershipChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class RunStopped:
+    """Enough contributors voted to stop. The open ``round`` is dropped without a verdict, and
+    ``RunFinished`` follows once the root of the last decided round is signed."""
+
+    round: Round
+    voters: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RunFinished:
     """The last round is settled: its root is signed, or it is void."""
 
@@ -110,5 +119,6 @@ Event = (
     | Convicted
     | ChangePassed
     | MembershipChanged
+    | RunStopped
     | RunFinished
 )

@@ -238,6 +238,7 @@ class Finished:
     """The last round is settled, and this peer holds the last agreed state."""
 
     rounds: int
+    """How much of ``training.rounds`` was used: from version 2 on, the rounds that counted."""
     reason: str = ""
     """Why the run ended before its last round; empty if it did not."""
 

@@ -28,10 +28,13 @@ from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round import accusations as told
 from torchbft.protocols.round import messages as m
+from torchbft.protocols.round import progress
 from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.contributor import Contributor
 from torchbft.protocols.round.deadlines import Deadlines
 from torchbft.protocols.round.events import Convicted, Event, RootSigned, RoundFixed, RoundVoid
 from torchbft.protocols.round.interface import (
+    Abstained,
     Accuse,
     Advance,
     CatchUp,
@@ -51,6 +54,7 @@ from torchbft.protocols.round.interface import (
     RootAgreed,
     StartTraining,
     StateAdvanced,
+    StopRequested,
     Trained,
     Waiting,
     Want,
@@ -68,10 +72,9 @@ from torchbft.protocols.round.state import (
     SignedRoot,
     Verdict,
     committed,
-    fits,
-    opening_of,
 )
 from torchbft.protocols.round.statements import Statements
+from torchbft.protocols.round.windows import Windows
 from torchbft.protocols.round.wishes import Wishes
 
 RESEND_SECONDS = 1.0
@@ -79,6 +82,9 @@ RESEND_SECONDS = 1.0
 
 NOTICE_SECONDS = 3.0
 """A wait is reported after this long, so that people read it within five seconds."""
+
+MAX_NOTICE_GAP = 600.0
+"""A wait of hours is still reported this often."""
 
 CERTIFICATE_HOLD = 5.0
 """The last root's certificate rides in the block of the next commitments, but waits no longer."""
@@ -95,8 +101,9 @@ LEAST_PATIENCE = 20.0
 """Seconds at least, where closings of more than f power list what never comes: nothing heals it."""
 
 SILENCE = 86_400.0
-"""Seconds without a quorum of closings or attestations until the run halts. Silence looks like a
-network partition or a reboot, and those end; contradictions halt sooner."""
+"""Seconds without f + 1 commitments, or a quorum of closings or attestations, until the run halts.
+Silence looks like a long evaluation, a network partition or a reboot, and those end; contradictions
+halt sooner."""
 
 MAX_VOID_STREAK = 5
 """Void rounds in a row until the run halts: time-outs have grown 16-fold by then."""
@@ -142,7 +149,7 @@ class RoundMachine:
     ) -> None:
         if len(secret) != 32:
             raise MisuseError("a peer's secret seed is 32 bytes", where="RoundMachine")
-        self._me, self._secret, self._application = config.me, secret, application
+        self._me, self._application = config.me, application
         self._keys = KeyRing.of(key)
         self._own = Statements(config.me, self._keys, records, application, RESEND_SECONDS)
         self._wishes = Wishes(self._own)
@@ -155,6 +162,8 @@ class RoundMachine:
         self._wake: float | None = None
         self._over = False
         self._seen = Sightings()
+        self._windows = Windows(config.me, config.timing.factor, self._deadlines, self._seen)
+        self._contributor = Contributor(config.me, secret, self._own, self._seen, self._head)
         self._found: dict[str, Evidence] = {}
         self._asked: set[tuple[str, int, str]] = set()
         self._applied: StateAdvanced | None = None
@@ -171,15 +180,10 @@ class RoundMachine:
     def start(self, now: float) -> list[Effect]:
         """Take up where the log and the ledger stand."""
         state = self._application.state
-        effects = []
         for evidence in self._own.accusing():
             self._found.setdefault(evidence.accused, evidence)
-        for known in (state.previous, state.current):
-            said = known and self._own.statement(known.number, "open")
-            if isinstance(said, m.Opening):
-                self._note_own(said, now)
-                effects += self._own.make(self._commitment(said, state))
-        return [*effects, *self._reconcile(now)]
+        self._seen.note_ledger(state, now)
+        return [*self._contributor.resume(state, now), *self._reconcile(now)]
 
     def handle(self, event: Input, now: float) -> list[Effect]:
         """Take one input. Effects are to be carried out in order."""
@@ -201,7 +205,11 @@ class RoundMachine:
                 self._seen.note_ledger(self._application.state, now)
                 return [effect for told in event.events for effect in self._told(told)]
             case Trained():
-                return self._trained(event, now)
+                return self._contributor.trained(event, self._application.state, now)
+            case Abstained():
+                return self._contributor.abstained(event, self._application.state, now)
+            case StopRequested():
+                self._contributor.request_stop()
             case PayloadStored() | PayloadRefused():
                 self._seen.note_payload(event, now)
             case StateAdvanced():
@@ -222,16 +230,18 @@ class RoundMachine:
 
     def _hear(self, tx: bytes, now: float) -> bool:
         """Hold an item of another author. Whether anything may be due that was not: only with the
-        first of its kind, since blocks, not items, move a round on."""
+        first of its kind or one that moves the commit timeout, since blocks move a round on."""
         if self._application.unwelcome(tx) is not None:
             return False
         parsed = m.parse(tx)
         number, kind = parsed.statement.round, parsed.slot
         if kind.startswith(_ANY_NUMBER):
             return False
-        first = self.last_arrival(number, kind) is None
+        first, current = self.last_arrival(number, kind) is None, self._application.state.current
         self._seen.note_item(parsed, tx, now)
-        return first
+        if first or kind not in ("commit", m.ABSTAIN_SLOT):
+            return first
+        return len(self._seen.arrivals(number, "commit", now)) in (current.f + 1, need(current))
 
     def _reconcile(self, now: float) -> list[Effect]:
         """Do all that the state and the facts at hand allow; note when to look again."""
@@ -244,6 +254,7 @@ class RoundMachine:
             self._be_ready,
             self._report,
             self._wish,
+            self._contributor.vote_stop,
             self._follow_roots,
             self._advance,
             self._train,
@@ -251,6 +262,7 @@ class RoundMachine:
             self._offer,
             self._attest,
             self._stalled,
+            self._starved,
             self._notice,
             self._finish,
         ):
@@ -384,10 +396,9 @@ class RoundMachine:
     def _train(self, state: LedgerState, now: float) -> list[Effect]:
         """Train from the newest signed root, never from another."""
         current, applied = state.current, self._applied
-        seat = current.seat(self._me)
-        if state.phase != Phase.COMMIT or seat is None or not seat.contributor or applied is None:
+        if state.phase != Phase.COMMIT or applied is None:
             return []
-        if self._own.own(current.number, "commit") is not None:
+        if not self._contributor.is_due(state, current.number):
             return []
         signed = self._newest_root(state)
         waits = state.unsigned is not None and self._agreed_root(state) is None
@@ -396,52 +407,6 @@ class RoundMachine:
         share = dict(current.shares).get(self._me, ())
         return [StartTraining(RoundNumber(current.number), share, applied.root)]
 
-    def _trained(self, event: Trained, now: float) -> list[Effect]:
-        """Sign opening and commitment together: a restart must find both, or neither."""
-        state = self._application.state
-        known = state.round_of(event.round)
-        seat = known.seat(self._me) if known is not None else None
-        if seat is None or not seat.contributor or self._own.own(event.round, "open") is not None:
-            return []
-        opening = self._opening(event, state)
-        self._note_own(opening, now)
-        return [*self._own.make(opening), *self._own.make(self._commitment(opening, state))]
-
-    def _note_own(self, opening: m.Opening, now: float) -> None:
-        number = RoundNumber(opening.round)
-        self._seen.note(number, "commit", self._me, now)
-        self._seen.note_payload(PayloadStored(number, self._me, opening.payload_root), now)
-
-    def _prf(self, purpose: str, number: int) -> bytes:
-        return m.secret_for(self._secret, purpose, self._application.state.genesis.run_id, number)
-
-    def _opening(self, event: Trained, state: LedgerState) -> m.Opening:
-        number = event.round
-        share = m.share_commit(
-            m.beacon_hash(self._prf("beacon", number)), m.audit_hash(self._prf("audit", number))
-        )
-        before = state.round_of(number - 1)
-        bound = before is not None and fits(before, self._me)
-        return m.Opening(
-            *self._head(number),
-            self._prf("salt", number),
-            event.payload_length,
-            event.payload_root,
-            event.trace_root,
-            share,
-            self._prf("beacon", number - 1) if bound else b"",
-            m.audit_hash(self._prf("audit", number - 1)) if bound else b"",
-        )
-
-    def _commitment(self, opening: m.Opening, state: LedgerState) -> m.Commitment:
-        """Commits to the opening, and opens the audit secret of the round just settled (15)."""
-        number = opening.round
-        before = state.round_of(number - 1)
-        said = opening_of(before, self._me) if before is not None else None
-        audited = said is not None and said.audit_hash
-        secret = self._prf("audit", number - 2) if audited else b""
-        return m.Commitment(*self._head(number), m.commitment_digest(opening), secret)
-
     def _close(self, state: LedgerState, now: float) -> list[Effect]:
         """At the own time-out, list the items held and pass them on (6)."""
         kind, span, current = _KIND_OF.get(Phase(state.phase)), self._span, state.current
@@ -449,24 +414,22 @@ class RoundMachine:
             return []
         if self._own.own(current.number, f"close-{kind}") is not None:
             return []
-        at = self._closes_at(current, kind, span.since)
-        if now < at:
+        at = self._windows.closes_at(current, kind, span.since)
+        if at is None or now < at:
             self._wake_at(at)
             return []
         effects: list[Effect] = []
         listed = set()
         for index, seat in enumerate(current.seats):
             held = self._held_item(state, kind, seat)
+            if held is None and kind == "commit":
+                held = self._held_item(state, m.ABSTAIN_SLOT, seat)
             if held is not None:
                 listed.add(index)
                 effects += self._own.relay(held) if held else []
         bits = m.seat_map(listed, len(current.seats))
         closing = m.Closing(*self._head(current.number), kind, bits)
         return [*effects, *self._own.make(closing)]
-
-    def _closes_at(self, current: RoundState, kind: str, since: float) -> float:
-        arrivals = self._seen.arrivals(current.number, kind, since)
-        return since + self._deadlines.timeout(kind, arrivals=arrivals, need=need(current))
 
     def _held_item(self, state: LedgerState, kind: str, seat: Seat) -> bytes | None:
         """The author's item that is still to be passed on; empty if it needs none; else None."""
@@ -505,7 +468,7 @@ class RoundMachine:
         ]
         if not self._validates(current) or self._own.own(current.number, "attest") is not None:
             return effects
-        at = span.since + self._attest_timeout(current, span.since)
+        at = span.since + self._windows.attest_timeout(current, span.since)
         if now < at and (awaits(current, lacking) or self._too_few(current, lacking)):
             self._wake_at(at)
             return effects
@@ -518,17 +481,6 @@ class RoundMachine:
     def _too_few(self, current: RoundState, lacking: Sequence[Accepted]) -> bool:
         held = sum(self._seen.stored(current.number, item) for item in current.opened)
         return bool(lacking) and held < current.m_min
-
-    def _attest_timeout(self, current: RoundState, since: float) -> float:
-        # What a refused payload's opening claims moves no bytes, and stretches no time-out.
-        status, number = self._seen.status, current.number
-        moved = [i for i in current.opened if status(number, i) != m.Status.MALFORMED]
-        return self._deadlines.timeout(
-            "attest",
-            size=sum(item.payload_length for item in moved),
-            arrivals=self._seen.arrivals(current.number, "payload", since),
-            need=need(current),
-        )
 
     def _stalled(self, state: LedgerState, now: float) -> list[Effect]:
         """Halt when more than f validators do not do their part, and say what is missing."""
@@ -551,8 +503,22 @@ class RoundMachine:
     def _phase_timeout(self, state: LedgerState, since: float) -> float:
         kind = _KIND_OF.get(Phase(state.phase))
         if kind is None:
-            return self._attest_timeout(state.current, since)
-        return self._closes_at(state.current, kind, since) - since
+            return self._windows.attest_timeout(state.current, since)
+        return self._windows.predicted(state.current, kind, since)
+
+    def _starved(self, state: LedgerState, now: float) -> list[Effect]:
+        """Halt when the commit window is a day old and still has too few arrivals to time out."""
+        current, span = state.current, self._span
+        if state.phase != Phase.COMMIT or span is None or span.since is None:
+            return []
+        if self._windows.closes_at(current, "commit", span.since) is not None:
+            return []
+        limit = max(PATIENCE * self._phase_timeout(state, span.since), SILENCE)
+        if now < span.since + limit:
+            self._wake_at(span.since + limit)
+            return []
+        silent = self._silent(current.number, "commit", {s.name for s in current.contributors})
+        return self._halt(told.too_few_commitments(current, silent, limit))
 
     # --- the agreed state and its root ------------------------------------------------------------
 
@@ -747,7 +713,7 @@ class RoundMachine:
         if now < span.notice_at:
             self._wake_at(span.notice_at)
             return []
-        span.notice_gap *= 2
+        span.notice_gap = min(2 * span.notice_gap, MAX_NOTICE_GAP)
         span.notice_at = now + span.notice_gap
         self._wake_at(span.notice_at)
         name, whom, until = self._awaited(state, span)
@@ -767,7 +733,8 @@ class RoundMachine:
             waited = set(current.waited) & (
                 committed(current) if kind == "open" else {*current.waited}
             )
-            until = self._closes_at(current, kind, span.since) if span.since is not None else None
+            since = span.since
+            until = self._windows.closes_at(current, kind, since) if since is not None else None
             if self._own.own(current.number, f"close-{kind}") is not None:
                 # Nobody's item is waited for any more, but a quorum of closings.
                 return kind, self._silent(current.number, f"close-{kind}", validators), None
@@ -781,12 +748,16 @@ class RoundMachine:
         return self._seen.silent(number, kind, expected - mine)
 
     def _finish(self, state: LedgerState, now: float) -> list[Effect]:
-        if state.phase != Phase.FINISHED or self._applied is None:
+        if state.phase != Phase.FINISHED:
             return []
-        here = is_at(self._applied, state.signed)
+        untrained = progress.untrained_error(state)
+        if untrained is not None:
+            return self._halt(untrained)
+        here = self._applied is not None and is_at(self._applied, state.signed)
         if not here or not self._once("finish", state.current.number):
             return []
-        return [Finished(state.genesis.rounds)]
+        reason = progress.STOPPED_EARLY if progress.is_stopped(state) else ""
+        return [Finished(progress.rounds_used(state), reason)]
 
 
 _LAST_WORD = {Phase.COMMIT: "close-commit", Phase.OPEN: "close-open", Phase.ATTEST: "attest"}

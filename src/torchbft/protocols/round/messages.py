@@ -52,6 +52,8 @@ Window = Literal["commit", "open"]
 
 MEMBER_SLOT = "member-"
 """What the slot of each vote for a change begins with."""
+ABSTAIN_SLOT = "abstain"
+STOP_SLOT = "stop"
 
 
 class _Head(Wire, frozen=True):
@@ -133,6 +135,16 @@ class MembershipVote(_Head, frozen=True, tag="member"):
     change: Change
 
 
+class Abstention(_Head, frozen=True, tag=ABSTAIN_SLOT):
+    """A contributor has no update for this round. Version 2 runs only."""
+
+    reason: Reason
+
+
+class StopVote(_Head, frozen=True, tag=STOP_SLOT):
+    """A contributor votes to end the run early. It stands in all later rounds. Version 2 only."""
+
+
 Statement = (
     Ready
     | Commitment
@@ -144,6 +156,8 @@ Statement = (
     | VoidVote
     | EvidenceTx
     | MembershipVote
+    | Abstention
+    | StopVote
 )
 
 

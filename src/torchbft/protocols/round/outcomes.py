@@ -18,6 +18,7 @@ from torchbft.protocols.round.state import (
     CONVICTABLE,
     RoundState,
     Seat,
+    abstainers,
     attestation_of,
     fits,
     remembered,
@@ -76,6 +77,8 @@ def _commit_outcome(current: RoundState, name: str) -> MemberOutcome | None:
     if evidence is not None:
         reason = _TWO[parse(evidence.statements[0]).slot]
         return MemberOutcome(peer, Outcome.EQUIVOCATED, reason, TRANSFERABLE, evidence)
+    if name in abstainers(current):
+        return MemberOutcome(peer, Outcome.ABSTAINED, "abstained", NO_PROOF)
     slot = current.slot("commit", name)
     if slot is None:
         return MemberOutcome(peer, Outcome.ABSENT, "no-commitment", NO_PROOF)
@@ -119,7 +122,7 @@ def _outcome(current: RoundState, seat: Seat, closed: bool) -> MemberOutcome | N
 
 
 def outcomes(current: RoundState, *, attested: bool, fixed: bool) -> tuple[MemberOutcome, ...]:
-    """One outcome per contributor of a fixed round; in a void one, of those at fault only.
+    """One outcome per contributor of a fixed round; in a void one, of those who did not deliver.
 
     ``attested``: whether the round got so far that attestations decide.
     """

@@ -12,9 +12,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from torchbft.primitives.abci import TxResult
+from torchbft.primitives.evidence import Outcome
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
-from torchbft.protocols.round import membership, waiting
+from torchbft.protocols.round import membership, progress, waiting
 from torchbft.protocols.round.admissible import OWN_CHECKS, EvidenceChecks, admissible
 from torchbft.protocols.round.assignment import Share, deal, mix_beacon
 from torchbft.protocols.round.events import (
@@ -22,6 +23,7 @@ from torchbft.protocols.round.events import (
     CommitmentsClosed,
     Convicted,
     Event,
+    MemberOutcome,
     MembershipChanged,
     OpeningsClosed,
     RootSigned,
@@ -29,8 +31,10 @@ from torchbft.protocols.round.events import (
     RoundOpened,
     RoundVoid,
     RunFinished,
+    RunStopped,
 )
 from torchbft.protocols.round.messages import (
+    ABSTAIN_SLOT,
     MEMBER_SLOT,
     Closing,
     EvidenceTx,
@@ -53,6 +57,7 @@ from torchbft.protocols.round.state import (
     SignedRoot,
     Slot,
     Verdict,
+    abstainers,
     changed,
     committed,
     equivocators,
@@ -101,11 +106,11 @@ def apply_block(
         events += told
     state, told = _convict(state)
     events += told
-    step: Step | None = _pass_changes(state)
+    step: Step | None = _pass_changes(progress.collect_stop_votes(state))
     while step is not None:
         state = step[0]
         events += step[1]
-        step = _JUDGES[Phase(state.phase)](state)
+        step = _judge_stop(state) or _JUDGES[Phase(state.phase)](state)
     return Applied(state, tuple(results), tuple(events))
 
 
@@ -130,6 +135,7 @@ def _put(state: LedgerState, updated: RoundState) -> LedgerState:
 
 _IN_TIME = {
     "commit": {Phase.READY, Phase.COMMIT},
+    ABSTAIN_SLOT: {Phase.READY, Phase.COMMIT},
     "close-commit": {Phase.READY, Phase.COMMIT},
     "open": {Phase.READY, Phase.COMMIT, Phase.OPEN},
     "close-open": {Phase.READY, Phase.COMMIT, Phase.OPEN},
@@ -210,6 +216,16 @@ def _convictions(part: RoundState, slot: Slot) -> list[Convicted]:
     return [Convicted(PeerId(slot.author), evidence)] if evidence is not None else []
 
 
+def _judge_stop(state: LedgerState) -> Step | None:
+    """Drop the open round once enough contributors voted to stop. A new epoch has to become ready
+    first, because its validators are the ones that finalize the last blocks."""
+    is_open = state.phase in (Phase.COMMIT, Phase.OPEN, Phase.ATTEST)
+    if not is_open or not progress.has_stop_quorum(state):
+        return None
+    voters = tuple(PeerId(name) for name in progress.stop_voters(state))
+    return changed(state, phase=Phase.ROOT), [RunStopped(RoundNumber(state.current.number), voters)]
+
+
 def _judge_ready(state: LedgerState) -> Step | None:
     current = state.current
     up = {slot.author for slot in current.of_kind("ready")}
@@ -222,9 +238,9 @@ def _judge_ready(state: LedgerState) -> Step | None:
 
 def closings_that_count(current: RoundState, window: str) -> frozenset[str]:
     """Validators whose closing counts: every author listed has an item on the ledger (6), or is a
-    convict, whose item may not get there any more."""
+    convict, whose item may not get there any more. An abstention is an item of its window."""
     present = {slot.author for slot in current.of_kind(window) if not slot.late}
-    present.update(current.banned)
+    present.update(current.banned, abstainers(current) if window == "commit" else ())
     counting = set()
     for slot in current.of_kind(f"close-{window}"):
         said = slot.first.statement
@@ -245,8 +261,12 @@ def _judge_commit(state: LedgerState) -> Step | None:
     if previous is not None and previous.root_due:
         return None  # the window stays open until the last root is on the ledger (13)
     present = {slot.author for slot in current.of_kind("commit") if not slot.late}
-    counting = committed(current)
-    all_here = set(current.waited) - set(current.banned) <= present
+    counting, abstained = committed(current), abstainers(current)
+    settled = present.union(abstained, current.banned)
+    undecided = {seat.name for seat in current.contributors} - settled
+    if abstained and len(counting) + len(undecided) < current.m_min:
+        return _void_by_abstentions(state, len(abstained))
+    all_here = set(current.waited) <= settled
     if not ((all_here and len(counting) >= current.m_min) or _closed_by_quorum(current, "commit")):
         return None
     if len(counting) < current.m_min:
@@ -254,6 +274,17 @@ def _judge_commit(state: LedgerState) -> Step | None:
     state = changed(state, phase=Phase.OPEN, current=changed(current, reached_open=True))
     authors = tuple(PeerId(name) for name in sorted(counting))
     return state, [CommitmentsClosed(RoundNumber(current.number), authors)]
+
+
+def _void_by_abstentions(state: LedgerState, count: int) -> Step:
+    """Void a round that can no longer reach ``m_min``. Members still training are not absent."""
+    current = state.current
+    found = outcomes(current, attested=False, fixed=False)
+    reason = (
+        f"{count} of {len(current.contributors)} contributors abstained,"
+        f" and {current.m_min} updates are needed"
+    )
+    return _void(state, reason, tuple(one for one in found if one.outcome != Outcome.ABSENT))
 
 
 def _shortage(current: RoundState, count: int, what: str) -> str:
@@ -325,7 +356,8 @@ def _fix(state: LedgerState, accepted: tuple[Accepted, ...]) -> Step:
     current, members = state.current, state.members
     names = frozenset(item.author for item in accepted)
     state = _requeued(state, names)
-    state = changed(state, members=waiting.after_round(members, names), void_streak=0)
+    credited = waiting.after_round(members, names, abstainers(current))
+    state = progress.count_round(changed(state, members=credited, void_streak=0), 1)
     state, changes = _with_changes(state)
     told = outcomes(current, attested=True, fixed=True)
     current = changed(
@@ -341,11 +373,11 @@ def _fix(state: LedgerState, accepted: tuple[Accepted, ...]) -> Step:
     return state, [event, *changes, *more]
 
 
-def _void(state: LedgerState, reason: str, told: bool = True) -> Step:
-    """End the current round without effect on the model (12)."""
+def _void(state: LedgerState, reason: str, blamed: tuple[MemberOutcome, ...] | None = None) -> Step:
+    """End the current round without effect on the model (12). ``blamed`` replaces the outcomes."""
     current = changed(state.current, verdict=Verdict.VOID, reason=reason)
-    attesting = state.phase == Phase.ATTEST
-    blamed = outcomes(current, attested=attesting, fixed=False) if told else ()
+    if blamed is None:
+        blamed = outcomes(current, attested=state.phase == Phase.ATTEST, fixed=False)
     state = _requeued(state, frozenset())
     state = changed(state, current=current, void_streak=state.void_streak + 1)
     state, changes = _with_changes(state)
@@ -364,17 +396,23 @@ def _revoke(state: LedgerState, revoked: RoundState) -> Step:
         requeue=state.requeue + returned,
         void_streak=state.void_streak + 1,
     )
+    state = progress.count_round(state, -1)
     event = RoundVoid(RoundNumber(revoked.number), revoked.reason, ())
+    if progress.is_stopped(state):
+        return state, [event]
     if revoked.number == state.current.number:
-        return changed(state, phase=Phase.FINISHED), [event, RunFinished()]
-    state, more = _void(state, "the round before it was voided by votes", told=False)
+        state, changes = _with_changes(state)
+        state, more = _go_on(state, Phase.FINISHED)
+        return state, [event, *changes, *more]
+    state, more = _void(state, "the round before it was voided by votes", ())
     return state, [event, *more]
 
 
 def _judge_root(state: LedgerState) -> Step | None:
-    if state.current.verdict == Verdict.VOID and state.current.accepted:
-        return _revoke(state, state.current)
-    if state.current.root_due:
+    last = state.previous if progress.is_stopped(state) else state.current
+    if last is not None and last.verdict == Verdict.VOID and last.accepted:
+        return _revoke(state, last)
+    if last is not None and last.root_due:
         return None
     return changed(state, phase=Phase.FINISHED), [RunFinished()]
 
@@ -389,8 +427,7 @@ def _requeued(state: LedgerState, accepted: frozenset[str]) -> LedgerState:
 
 def _with_changes(state: LedgerState) -> Step:
     """Make the changes that passed, and end the epoch if that gives other validators (4)."""
-    following = state.current.number + 1
-    if following >= state.genesis.rounds:
+    if not progress.has_rounds_left(state):
         return state, []
     roll, refused = membership.planned(state)
     ends = membership.ends_epoch(state.current, roll.members)
@@ -406,14 +443,13 @@ def _with_changes(state: LedgerState) -> Step:
     seats = seats_of(roll.members)
     if seats == state.current.seats and not refused:
         return state, []
-    number = RoundNumber(following)
+    number = RoundNumber(state.current.number + 1)
     return state, [MembershipChanged(number, state.epoch, seats, made, refused)]
 
 
 def _go_on(state: LedgerState, after_last: Phase) -> Step:
-    following = state.current.number + 1
-    if following < state.genesis.rounds:
-        return _open_round(state, following)
+    if progress.has_rounds_left(state):
+        return _open_round(state, state.current.number + 1)
     finished: list[Event] = [RunFinished()] if after_last == Phase.FINISHED else []
     return changed(state, phase=after_last), finished
 
@@ -488,10 +524,12 @@ def _still_seated(state: LedgerState, seats: tuple[Seat, ...]) -> tuple[Slot, ..
     return tuple(
         slot
         for slot in state.early
-        if slot.author in (contributors if slot.kind in ("commit", "open") else validators)
+        if slot.author in (contributors if slot.kind in _OF_CONTRIBUTORS else validators)
         and not (others and slot.kind.startswith(("close-", "attest")))
     )
 
+
+_OF_CONTRIBUTORS = ("commit", "open", ABSTAIN_SLOT)
 
 _JUDGES: dict[Phase, Callable[[LedgerState], Step | None]] = {
     Phase.READY: _judge_ready,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from torchbft.protocols.round.interface import PayloadRefused, PayloadStored
-from torchbft.protocols.round.messages import Parsed, Status
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, Parsed, Status
 from torchbft.protocols.round.state import QUOTA, Accepted, LedgerState
 
 MAX_HEARD = 4096
@@ -20,8 +20,11 @@ class Sightings:
         self._refused: set[tuple[int, str, bytes]] = set()
 
     def note(self, number: int, kind: str, author: str, now: float) -> None:
-        """The first time that something of this kind was seen counts."""
+        """The first time that something of this kind was seen counts. An abstention also counts as
+        its author's arrival in the commit window."""
         self._seen.setdefault((number, kind, author), now)
+        if kind == ABSTAIN_SLOT:
+            self._seen.setdefault((number, "commit", author), now)
 
     def note_ledger(self, state: LedgerState, now: float) -> None:
         for known in (state.previous, state.current):

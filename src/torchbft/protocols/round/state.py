@@ -10,18 +10,20 @@ from collections import deque
 from collections.abc import Callable
 from enum import StrEnum
 from functools import wraps
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
+from msgspec import Meta
 from msgspec.structs import replace
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
-from torchbft.primitives.runspec import Hex20OrNone, RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.round.assignment import Cursor, Share, genesis_beacon, pass_key
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import (
+    ABSTAIN_SLOT,
     Attestation,
     Opening,
     Parsed,
@@ -31,6 +33,9 @@ from torchbft.protocols.round.messages import (
 
 MAX_STATE_BYTES = 16 * 1024 * 1024
 """64 members × 3 rounds × 7 slots × 2 statements of 4 KiB fit."""
+
+MAX_GENESIS_BYTES = 64 * 1024
+"""64 members of 120 bytes each, and room."""
 
 MAX_NAMES = 256
 """Members that a run ever had: a fourfold exchange of the largest membership."""
@@ -56,7 +61,7 @@ class Phase(StrEnum):
     OPEN = "open"
     ATTEST = "attest"
     ROOT = "root"
-    """Only after the last round: its root is still to be signed."""
+    """Only after the last round or an early stop: the last root is still to be signed."""
     FINISHED = "finished"
 
 
@@ -240,11 +245,23 @@ class GenesisConfig(Wire, frozen=True):
     rule: str = ""
     """The aggregation rule, whose need a change of the membership must leave met; empty: none."""
 
+    @property
+    def version(self) -> int:
+        """The version of the run file, which selects the ledger's rules."""
+        return 1
+
+    def with_version(self, version: int) -> GenesisConfig:
+        """Return this genesis for a run file of the given version."""
+        fields = {name: getattr(self, name) for name in GenesisConfig.__struct_fields__}
+        if version == 1:
+            return GenesisConfig(**fields)
+        return VersionedGenesis(**fields, run_version=version)
+
     @classmethod
     def from_run(cls, run: RunSpec) -> GenesisConfig:
         """The genesis of a checked run file."""
         training = run.training
-        return cls(
+        return GenesisConfig(
             run_id=run.run_id,
             genesis_seed=bytes.fromhex(run.seed),
             members=tuple(
@@ -269,7 +286,7 @@ class GenesisConfig(Wire, frozen=True):
             rounds=training.rounds,
             assigned=run.data.mode == "assigned",
             rule=run.aggregation.rule,
-        )
+        ).with_version(run.version)
 
     def fault(self) -> str | None:
         """Why no run can start from this, or None."""
@@ -285,6 +302,16 @@ class GenesisConfig(Wire, frozen=True):
         if self.assigned and not (self.samples and self.samples_per_slice):
             return "assigned data without samples"
         return None if self.rounds else "a run of no rounds"
+
+
+class VersionedGenesis(GenesisConfig, frozen=True):
+    """The genesis from version 2 on. Version 1 keeps the encoding without this field."""
+
+    run_version: Annotated[int, Meta(ge=2, le=LATEST_VERSION)] = 2
+
+    @property
+    def version(self) -> int:
+        return self.run_version
 
 
 class SignedRoot(Wire, frozen=True):
@@ -343,6 +370,46 @@ class LedgerState(Wire, frozen=True):
             if candidate is not None and candidate.root_due:
                 return candidate
         return None
+
+
+class CountedRounds(Wire, frozen=True, tag="counted"):
+    """The number of rounds that were decided and not made void afterwards."""
+
+    rounds: Count = 0
+
+
+class StopVoters(Wire, frozen=True, tag="stop"):
+    """The members that have voted to stop the run, sorted."""
+
+    names: tuple[Name, ...] = ()
+
+
+Extension = CountedRounds | StopVoters
+"""To keep more state, add a tagged struct here: states without it keep their encoding."""
+
+_E = TypeVar("_E", bound=Extension)
+
+
+class ExtendedState(LedgerState, frozen=True):
+    """The ledger state from version 2 on. Version 1 keeps the encoding without ``extensions``."""
+
+    genesis: VersionedGenesis
+    extensions: tuple[Extension, ...] = ()
+    """At most one of each type, sorted by tag. One that was never set is left out."""
+
+
+def extension(state: LedgerState, kind: type[_E]) -> _E:
+    """Return the state's extension of a type, or that type's default."""
+    held = state.extensions if isinstance(state, ExtendedState) else ()
+    return next((one for one in held if isinstance(one, kind)), kind())
+
+
+def with_extension(state: LedgerState, value: Extension) -> LedgerState:
+    """Return the state with ``value`` in place of its extension of that type."""
+    assert isinstance(state, ExtendedState), "version 1 states have no extensions"
+    others = [one for one in state.extensions if type(one) is not type(value)]
+    ordered = sorted([*others, value], key=lambda one: str(one.__struct_config__.tag))
+    return changed(state, extensions=tuple(ordered))
 
 
 def state_digest(encoded: bytes) -> bytes:
@@ -424,6 +491,12 @@ def committed(current: RoundState) -> frozenset[str]:
     return frozenset(seat.name for seat in current.contributors if seat.name in in_time - cheats)
 
 
+def abstainers(current: RoundState) -> frozenset[str]:
+    """Return who abstained, however late. A commitment made in time overrides an abstention."""
+    in_time = {slot.author for slot in current.of_kind("commit") if not slot.late}
+    return frozenset(slot.author for slot in current.of_kind(ABSTAIN_SLOT)) - in_time
+
+
 def fits(current: RoundState, author: str) -> bool:
     """Whether the author's opening opens its commitment."""
     return author in _fitting(current)
@@ -484,7 +557,8 @@ def genesis_state(genesis: GenesisConfig) -> LedgerState:
     second = sha256("round/beacon/fallback", first)
     waiting = RoundState(0, 0, seats_of(members), genesis.f, genesis.m_min, (), ())
     cursor = Cursor(pass_key(first, genesis.run_id, 0), 0, 0)
-    return LedgerState(
+    kind: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
+    return kind(
         genesis,
         Phase.READY,
         0,
@@ -513,9 +587,20 @@ def seats_of(members: tuple[Member, ...]) -> tuple[Seat, ...]:
     )
 
 
+def decode_genesis(data: bytes) -> GenesisConfig:
+    """Decode a genesis of any version. Raises DecodeError."""
+    try:
+        return decode(data, VersionedGenesis, limit=MAX_GENESIS_BYTES)
+    except DecodeError:
+        return decode(data, GenesisConfig, limit=MAX_GENESIS_BYTES)
+
+
 def decode_state(data: bytes) -> LedgerState:
-    """A state from a snapshot. Raises DecodeError."""
-    state = decode(data, LedgerState, limit=MAX_STATE_BYTES)
+    """A state of any version from a snapshot. Raises DecodeError."""
+    try:
+        state: LedgerState = decode(data, ExtendedState, limit=MAX_STATE_BYTES)
+    except DecodeError:
+        state = decode(data, LedgerState, limit=MAX_STATE_BYTES)
     if state.genesis.fault() or state.phase not in set(Phase):
         raise DecodeError("a snapshot that no reader makes")
     return state

@@ -72,6 +72,10 @@ class Statements:
         """Whether this peer signed anything in a round that is not forgotten yet."""
         return any(place[0] == number for place in self._own)
 
+    def has_slot(self, slot: str) -> bool:
+        """Return whether this peer filled a slot in any round that is not forgotten yet."""
+        return any(place[1] == slot for place in self._own)
+
     def accusing(self) -> list[Evidence]:
         """Evidence that this peer signed for and that may still be on its way to the ledger."""
         said = [parse(tx).statement for tx in self._own.values()]

@@ -9,7 +9,7 @@ each round.
 
 from __future__ import annotations
 
-from torchbft.protocols.round.state import Member, RoundState, changed
+from torchbft.protocols.round.state import Member, RoundState, abstainers, changed
 
 ABSENT_ROUNDS = 2
 """Non-void rounds in a row without an accepted contribution that make a member a candidate."""
@@ -20,6 +20,8 @@ LONGEST_STREAK = 64
 
 def _showed_up(member: Member, ended: RoundState) -> bool:
     """Whether the member's items of a round are on the ledger by now, late ones included."""
+    if member.name in abstainers(ended):
+        return True
     if ended.slot("commit", member.name) is None:
         return False
     return not ended.reached_open or ended.slot("open", member.name) is not None
@@ -62,11 +64,13 @@ def waited_for(members: tuple[Member, ...], *, after_void: bool = False) -> tupl
     return tuple(m.name for m in seated if after_void or not m.parked)
 
 
-def after_round(members: tuple[Member, ...], accepted: frozenset[str]) -> tuple[Member, ...]:
-    """Credit and absence after a fixed round."""
+def after_round(
+    members: tuple[Member, ...], accepted: frozenset[str], abstained: frozenset[str] = frozenset()
+) -> tuple[Member, ...]:
+    """Credit and absence after a fixed round. An abstention changes neither."""
 
     def settled(member: Member) -> Member:
-        if not member.contributor:
+        if not member.contributor or member.name in abstained:
             return member
         if member.name in accepted:
             return changed(member, absent=0, credit=member.credit + 1)

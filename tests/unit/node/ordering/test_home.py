@@ -24,8 +24,7 @@ from torchbft.primitives.runspec import Ledger, connection_key, parse_run
 from torchbft.primitives.runspec import dump_run as dump
 from torchbft.primitives.wire import decode
 from torchbft.protocols.peer import application_of
-from torchbft.protocols.round.application import MAX_GENESIS_BYTES
-from torchbft.protocols.round.state import GenesisConfig
+from torchbft.protocols.round.state import MAX_GENESIS_BYTES, GenesisConfig
 
 SOCKETS = Sockets("/s/abci", "/s/signer", "/s/rpc")
 ME = NAMES[0]
