@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from torchbft.node.entries import VOTING_KEY, entry, is_erased, oldest_key, own_entry
 from torchbft.node.link import Endpoint, endpoints, refusal
-from torchbft.primitives.errors import ConfigError, HaltError, TorchbftError
+from torchbft.node.storage.lock import LEAVE_SECONDS
+from torchbft.primitives.errors import ConfigError, HaltError, StorageError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, load_key, save_key
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -178,17 +179,37 @@ def spawn(
     ours, theirs = endpoints()
     descriptor = theirs.socket.fileno()
     command = [sys.executable, "-m", "torchbft.node", str(run_path), str(folder), str(descriptor)]
-    with (folder / "node.log").open("ab") as log:
-        process = subprocess.Popen(
-            [*command, listen or "-", head or "-", str(metrics_port)],
-            pass_fds=[descriptor],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,  # Control-C reaches the trainer, which tells its node
-        )
-    theirs.close()
+    try:
+        with (folder / "node.log").open("ab") as log:
+            process = subprocess.Popen(
+                [*command, listen or "-", head or "-", str(metrics_port)],
+                pass_fds=[descriptor],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # Control-C reaches the trainer, which tells its node
+            )
+    except OSError as error:
+        ours.close()
+        raise StorageError(
+            f"cannot start the node ({error.strerror})",
+            where=str(error.filename or folder),
+            hint=f"check that {folder} is a writable directory and that memory is available",
+        ) from error
+    finally:
+        theirs.close()
     return ours, process
+
+
+def terminate(process: subprocess.Popen[bytes]) -> None:
+    """Stop a spawned node and wait for its exit; kills it if it does not stop in time."""
+    try:
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(LEAVE_SECONDS)
+    finally:
+        process.kill()
+        process.wait()
 
 
 def main(arguments: list[str]) -> int:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
+
+from torchbft.pytorch.optimizer_state import hookable
 
 
 class TrainingObserver:
@@ -50,52 +53,68 @@ class ActivityHooks:
     ) -> None:
         self.observer = observer
         self._outermost: nn.Module | None = None
-        self._on_model: list[RemovableHandle] = []
+        self._saw_forward = self._saw_backward = False
         # Only the DDP wrapper is called by all ranks alike.
         modules = [model] if isinstance(model, DistributedDataParallel) else model.modules()
-        for module in modules:
-            if not isinstance(module, torch.jit.ScriptModule):
-                self._on_model += [
-                    module.register_forward_pre_hook(_Hook(self._enter), with_kwargs=True),
-                    module.register_forward_hook(_Hook(self._exit), always_call=True),
-                ]
-        backward = _Hook(lambda _: self.observer.on_backward())
-        self._on_model += [
-            parameter.register_post_accumulate_grad_hook(backward)  # type: ignore[no-untyped-call]
+        self._on_modules = {
+            id(module): [
+                module.register_forward_pre_hook(_Hook(self._enter), with_kwargs=True),
+                module.register_forward_hook(_Hook(self._exit), always_call=True),
+            ]
+            for module in modules
+            if not isinstance(module, torch.jit.ScriptModule)
+        }
+        self._on_parameters: list[RemovableHandle] = [
+            parameter.register_post_accumulate_grad_hook(_Hook(self._backward))  # type: ignore[no-untyped-call]
             for parameter in model.parameters()
-            if parameter.requires_grad and not nn.parameter.is_lazy(parameter)
+            if parameter.requires_grad
         ]
         self._on_optimizers = [
             inner.register_step_pre_hook(_Hook(lambda *_: self.observer.before_step()))
-            for inner in map(_unwrap, optimizers)
-            if hasattr(inner, "_optimizer_step_pre_hooks")
+            for inner in map(hookable, optimizers)
+            if inner is not None
         ]
 
+    def reduce(self) -> None:
+        """Remove the hooks that slow training down.
+
+        Module hooks that only ``torch.compile`` has seen stay: removing them would recompile.
+        """
+        _remove(self._on_parameters)
+        if self._saw_forward or not self._saw_backward:
+            self.remove_from_model()
+
     def remove_from_model(self) -> None:
-        """Keep only the optimizer hooks, which cost nothing measurable."""
-        while self._on_model:
-            self._on_model.pop().remove()
+        """Keep only the optimizer hooks."""
+        _remove(self._on_parameters)
+        while self._on_modules:
+            _remove(self._on_modules.popitem()[1])
 
     def remove(self) -> None:
         """Remove every hook."""
         self.remove_from_model()
-        while self._on_optimizers:
-            self._on_optimizers.pop().remove()
+        _remove(self._on_optimizers)
 
     def _enter(self, module: nn.Module, *inputs: object) -> None:
-        if self._outermost is None and torch.is_grad_enabled():
-            self.observer.before_forward(inputs)
-            self._outermost = module
+        if self._outermost is not None or not torch.is_grad_enabled():
+            return
+        if not self._saw_forward:  # before any submodule is compiled with its hooks
+            for inner in itertools.islice(module.modules(), 1, None):
+                _remove(self._on_modules.pop(id(inner), []))
+        self._saw_forward = True
+        self.observer.before_forward(inputs)
+        self._outermost = module
 
     def _exit(self, module: nn.Module, *_: object) -> None:
         if module is self._outermost:
             self._outermost = None
             self.observer.after_forward()
 
+    def _backward(self, parameter: Tensor) -> None:
+        self._saw_backward = True
+        self.observer.on_backward()
 
-def _unwrap(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer inside the wrappers of Accelerate, Lightning or Opacus."""
-    for name in ("optimizer", "original_optimizer"):
-        if isinstance(inner := getattr(optimizer, name, None), Optimizer):
-            return _unwrap(inner)
-    return optimizer
+
+def _remove(handles: list[RemovableHandle]) -> None:
+    while handles:
+        handles.pop().remove()

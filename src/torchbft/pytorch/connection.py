@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
+from torchbft.node import launch
+from torchbft.node.link import Endpoint
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.link import NodeLink
+from torchbft.pytorch.process import ProcessLink
+from torchbft.tensors.state import AgreedState
 
 PEERS = "peers"
 """Beside the run file: one folder a peer, with its keys, log and checkpoints."""
+
+_PASS_PATH = 'pass the path of the run file, as in torchbft.join("run.toml", ...)'
 
 
 def peer_folder(run: str | Path | object, folder: str | Path | None, name: str | None) -> Path:
@@ -19,7 +27,9 @@ def peer_folder(run: str | Path | object, folder: str | Path | None, name: str |
     if folder is not None:
         return Path(folder)
     if not isinstance(run, str | Path):
-        raise ConfigError("a run without its file needs folder= or link=", where="join")
+        raise ConfigError(
+            "a run without its file needs folder= or link=", where="join", hint=_PASS_PATH
+        )
     place = Path(run).resolve().parent / PEERS
     if name is not None:
         return place / name
@@ -31,6 +41,20 @@ def peer_folder(run: str | Path | object, folder: str | Path | None, name: str |
             hint="say which: name=…" if found else "make keys first: torchbft init --name …",
         )
     return place / found[0]
+
+
+def check_member(run: RunSpec, folder: Path) -> None:
+    """Raise ConfigError unless the run is signed and ``folder`` holds the keys of a member."""
+    if not folder.is_dir():
+        known = sorted(path.parent.name for path in folder.parent.glob("*/identity.key"))
+        raise ConfigError(
+            f"the member's directory {folder} does not exist",
+            where="join",
+            hint=(f"members with keys here: {', '.join(known)}; or " if known else "")
+            + f"create keys with: torchbft init --name {folder.name}",
+        )
+    run.check_signed()
+    launch.Keys.load(folder).check(run, launch.peer_name(run, folder), folder)
 
 
 def connect(
@@ -47,9 +71,33 @@ def connect(
     figures for Prometheus on loopback.
     """
     if not isinstance(run, str | Path):
-        raise ConfigError("a node is started from the path of a run file", where="join")
-    from torchbft.node.launch import spawn
-    from torchbft.pytorch.process import ProcessLink
+        raise ConfigError(
+            "a node is started from the path of a run file", where="join", hint=_PASS_PATH
+        )
+    spawned = launch.spawn(Path(run).resolve(), folder.resolve(), listen, head, metrics_port)
+    return _SpawnedLink(*spawned)
 
-    endpoint, _ = spawn(Path(run).resolve(), folder.resolve(), listen, head, metrics_port)
-    return ProcessLink(endpoint)
+
+def stop_node(link: NodeLink) -> None:
+    """Leave the run and, if ``connect`` started the link's node, wait until that has exited."""
+    link.leave()
+    if isinstance(link, _SpawnedLink):
+        launch.terminate(link.process)
+
+
+class _SpawnedLink(ProcessLink):
+    """The link to a child process, which is terminated if the trainer leaves before it started."""
+
+    def __init__(self, endpoint: Endpoint, process: subprocess.Popen[bytes]) -> None:
+        super().__init__(endpoint)
+        self.process, self._joined = process, False
+
+    def start(self, initial: AgreedState) -> AgreedState:
+        state = super().start(initial)
+        self._joined = True
+        return state
+
+    def leave(self) -> None:
+        super().leave()
+        if not self._joined:
+            launch.terminate(self.process)

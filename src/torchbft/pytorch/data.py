@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.utils.data import Subset, TensorDataset, default_collate
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest, sha256
@@ -25,6 +25,12 @@ class MapStyle(Sized, Protocol):
     def __getitem__(self, index: int, /) -> Any: ...
 
 
+def is_map_style(source: object) -> bool:
+    """Whether ``source`` has a length and samples by index."""
+    getter = getattr(type(source), "__getitem__", None)
+    return hasattr(source, "__len__") and getter not in (None, Dataset.__getitem__)
+
+
 class Feed:
     """Reads batches of a map-style data set by position. Raises ConfigError where there is none.
 
@@ -39,11 +45,18 @@ class Feed:
         *,
         peer: str = "",
     ) -> None:
-        if not hasattr(train_set, "__getitem__") or not hasattr(train_set, "__len__"):
+        if not is_map_style(train_set):
             raise MisuseError(
                 f"{type(train_set).__name__} has no length or no samples by index",
                 where="train_set",
-                hint="use a map-style data set: positions are assigned by number",
+                hint=(
+                    "pass loader.dataset: the run chooses the indices, so the loader's sampler"
+                    " cannot apply"
+                    if isinstance(train_set, DataLoader)
+                    else "pass a map-style dataset (for Hugging Face datasets, streaming=False)"
+                )
+                + ". Your own sampler or stream needs private data (torchbft init --private):"
+                " pass it to swarm.batches, or loop over it and call swarm.step()",
             )
         if len(train_set) == 0:
             raise ConfigError(
@@ -54,10 +67,20 @@ class Feed:
         self._set, self.samples = _flat(train_set), len(train_set)
         self.batch_size, self._collate = batch_size, collate
 
-    def batches(self, positions: Sequence[int]) -> Iterator[Batch]:
-        """Batches of ``batch_size`` in order; the last one may be smaller."""
-        for indices in self.index_batches(positions):
-            yield self._batch(indices)
+    def batches(self, positions: Sequence[int], workers: int = 0) -> Iterator[Batch]:
+        """Batches of ``batch_size`` in order; the last one may be smaller.
+
+        ``workers`` processes start at once, seeded from torch's generator as in a DataLoader.
+        """
+        batches = self.index_batches(positions)
+        if not workers:
+            return (self._batch(indices) for indices in batches)
+        dataset: Any = self._set
+        return iter(
+            DataLoader(
+                dataset, batch_sampler=batches, num_workers=workers, collate_fn=self._collate
+            )
+        )
 
     def index_batches(self, positions: Sequence[int]) -> list[list[int]]:
         """Split ``positions`` into batches. Raises ConfigError if one is out of range."""
@@ -166,3 +189,19 @@ def _sample_digest(value: object) -> bytes:
     raise MisuseError(
         f"a sample holds a {type(value).__name__}, which has no digest", where="train_set"
     )
+
+
+def check_dataset(train_set: MapStyle, *, samples: int, digest: str) -> None:
+    """Raise ConfigError unless ``train_set`` is the one that the run file names."""
+    if samples not in (0, len(train_set)):
+        raise ConfigError(
+            f"{len(train_set)} samples, but the run's data set has {samples}",
+            where="train_set",
+            hint="every peer of a run with assigned data holds the same data set",
+        )
+    if digest and dataset_digest(train_set) != digest:
+        raise ConfigError(
+            f"its digest is not {digest[:16]}…, which the run file names",
+            where="train_set",
+            hint="another version, order or preprocessing of the data; compare with the others",
+        )

@@ -132,6 +132,11 @@ class RoundCycle:
         elif self.control is not None and (over := self.control.poll()) is not None:
             self._end(over)
 
+    def is_at_last_batch(self) -> bool:
+        """Whether the batch in progress is the last one of the whole run."""
+        last_round = self.start is not None and self.round + 1 == self._run.training.rounds
+        return last_round and self._work.batches + 1 == self.round_batches
+
     def exchange(self) -> None:
         """Submit the open round's update, wait for the outcome and load the agreed model."""
         seconds = time.perf_counter() - self._began

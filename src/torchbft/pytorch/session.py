@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import atexit
 import logging
-from collections.abc import Callable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
@@ -34,18 +35,13 @@ from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch import connection, group
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
-from torchbft.pytorch.data import (
-    Batch,
-    Feed,
-    MapStyle,
-    dataset_digest,
-    own_positions,
-    part_of,
-    private_seed,
-    round_samples,
-)
+from torchbft.pytorch.data import Batch, MapStyle, part_of
+from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.member_data import MemberData, RoundReader
+from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.notices import Notices
+from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
 from torchbft.pytorch.sampling import RoundBatchSampler
@@ -102,7 +98,7 @@ class Swarm:
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
         self._hook, self._share = hook, share
         self._loop: Literal["", "batches", "step"] = ""
-        self._looping = False
+        self._looping, self._thread = False, threading.get_ident()
         self._sampler: RoundBatchSampler | None = None
         first = share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not first)
@@ -110,7 +106,8 @@ class Swarm:
             if not callable(link):
                 failed.callback(link.leave)
             _check_mode(run, private)
-            _check_ranks(run, share[1])
+            part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
+            check_model(self.model, optimizers, schedulers)
             initial = initial_state(self.model, run)
             # Before RoundWork: the round must open before its optimizer hooks read gradients.
             self._opener = _FirstStep(self._open, self.model)
@@ -142,6 +139,7 @@ class Swarm:
                 run, link, self._work, state, reporters, rank=share[0], seeded=not replayable
             )
             failed.pop_all()
+        self._data = MemberData(run, self._cycle, self._notices, peer=peer, share=share)
         atexit.register(self.leave)
 
     @property
@@ -171,16 +169,39 @@ class Swarm:
 
     def batches(
         self,
-        train_set: MapStyle,
+        train_set: MapStyle | Iterable[Any],
         batch_size: int | None = None,
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
+        num_workers: int = 0,
     ) -> Iterator[Batch]:
-        """Yield the batches of all remaining rounds, exchanging between rounds."""
+        """Yield the batches of all remaining rounds, and exchange updates between rounds.
+
+        One loop runs through the whole run, so what belongs to an epoch goes into ``on_round``.
+        Leaving the loop (``break`` or an exception) leaves the run and loads the agreed weights.
+
+        Args:
+            train_set: A map-style dataset. With private data also a DataLoader, whose batches are
+                used as they are, or any re-iterable of samples, such as an ``IterableDataset``.
+            batch_size: If given, it must be the run file's.
+            collate_fn: As for a DataLoader.
+            num_workers: As for a DataLoader.
+
+        Raises:
+            ConfigError: The dataset is empty or is not the run's.
+            MisuseError: The data has no indices although the run assigns them, the session uses
+                ``step``, an earlier loop left the run, or a wrapper reads batches ahead.
+
+        Example:
+            >>> for x, y in swarm.batches(train_set, num_workers=2):
+            ...     swarm.record(train_step(x, y))
+        """
+        reject_worker_process()
         self._choose("batches")
         with self._leaving_on_error():
-            feed = self._feed(train_set, batch_size, collate_fn, "swarm.batches")
-        return self._rounds(feed)
+            read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
+        guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
+        return GuardedBatches(self._rounds(read, guard), guard)
 
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
@@ -196,7 +217,8 @@ class Swarm:
             MisuseError: The session uses ``batches``, or has left the run.
         """
         self._choose("step")
-        self._hooks.remove()
+        self._hooks.observer = TrainingObserver()
+        self._hooks.reduce()
         self._cycle.randomness.resume()
         return self._open()
 
@@ -267,12 +289,12 @@ class Swarm:
         """
         self._choose("step")
         with self._leaving_on_error():
-            feed = self._feed(dataset, None, None, "swarm.batch_sampler")
+            feed = self._data.feed(dataset)
         self._sampler = RoundBatchSampler(
             self._cycle,
             feed.batch_size,
             begin=self.begin,
-            indices=lambda: feed.index_batches(self._positions(feed.samples)),
+            indices=lambda: feed.index_batches(self._data.positions(feed.samples)),
             trained=lambda: self.batch_index,
         )
         return self._sampler
@@ -311,7 +333,10 @@ class Swarm:
         """Load the agreed weights and take no further part. May be called more than once."""
         if get_worker_info() is None:  # a forked worker must not close its parent's link
             atexit.unregister(self.leave)
-            self._hooks.remove()
+            if self._looping:  # its guard may have to reject a later optimizer step
+                self._hooks.remove_from_model()
+            else:
+                self._hooks.remove()
             self._cycle.leave()
 
     def __enter__(self) -> Swarm:
@@ -359,34 +384,36 @@ class Swarm:
             self.leave()
         return False
 
-    def _feed(self, train_set: MapStyle, batch_size: int | None, collate: Any, where: str) -> Feed:
-        agreed, data = self.run.training.batch_size, self.run.data
-        if batch_size not in (None, agreed):
-            raise ConfigError(
-                f"batch_size {batch_size}, but the run's is {agreed}",
-                where=where,
-                hint="slices are assigned by the ledger: leave it out or use the run file's",
-            )
-        feed = Feed(train_set, agreed // self._share[1], collate, peer=self.peer)
-        if not self.private:
-            check_dataset(train_set, samples=data.samples, digest=data.digest)
-        return feed
-
-    def _rounds(self, feed: Feed) -> Iterator[Batch]:
+    def _rounds(self, read: RoundReader, guard: PrefetchGuard) -> Generator[Batch, None, None]:
         self._check_only_loop()
-        cycle = self._cycle
+        cycle, hooks = self._cycle, self._hooks
         try:
-            self._hooks.remove()
+            hooks.observer = TrainingObserver()  # callbacks and data loading are not training
             cycle.rewind(optimizers=self._opener.stepped)
             while self._open():
-                for batch in feed.batches(self._positions(feed.samples)):
+                for batch in read():
+                    hooks.observer = guard
                     yield self._seen(batch)
+                    hooks.observer = TrainingObserver()
+                    if self.batch_index + 1 == cycle.round_batches:
+                        guard.check_round()
+                    if not guard.needs_model_hooks:
+                        hooks.reduce()
                     cycle.advance(1)
                     if cycle.start is None:
                         break
                 else:
                     cycle.exchange()
+        except GeneratorExit:
+            hooks.observer = TrainingObserver()
+            if guard.stepped and cycle.is_at_last_batch():  # the loop counted the steps itself
+                cycle.advance(1)
+                cycle.open()
+            raise
         finally:
+            hooks.observer = guard
+            if not guard.close():
+                hooks.remove()
             self.leave()
 
     def _check_only_loop(self) -> None:
@@ -404,16 +431,6 @@ class Swarm:
                 hint="one loop runs through all rounds; to go on call torchbft.join again",
             )
         self._looping = True
-
-    def _positions(self, samples: int) -> Sequence[int]:
-        """This process's sample indices in the open round."""
-        start = self._cycle.start
-        assert start is not None
-        positions = start.positions
-        if positions is None or self.private:
-            seed = private_seed(self.run, self.peer)
-            positions = own_positions(samples, start.round, round_samples(self.run), seed)
-        return part_of(positions, self.run.training.batch_size, *self._share)
 
     def _seen(self, batch: Batch) -> Batch:
         if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
@@ -506,34 +523,36 @@ def join(
     spec = run if isinstance(run, RunSpec) else load_run(Path(run))
     spawns = link is None and group.is_first(process_group)
     own = connection.peer_folder(run, folder, name) if spawns else None
-    share = (0, 1)
-    if process_group is not None:
-        share = (process_group.rank(), process_group.size())
 
     def connect(layout: StateLayout) -> NodeLink:
-        node = link if own is None else connection.connect(run, own)
+        node = link
+        if own is not None:
+            connection.check_member(spec, own)
+            node = connection.connect(run, own)
+            failed.callback(connection.stop_node, node)
         if process_group is not None:
             return group.GroupLink(node, process_group, layout)
         assert node is not None
         return node
 
-    return Swarm(
-        spec,
-        link if link is not None and process_group is None else connect,
-        model,
-        _several(optimizer),
-        _several(scheduler),
-        private=private,
-        peer=own.name if own is not None else name or "",
-        share=share,
-        folder=own,
-        progress=progress,
-        metrics=metrics,
-    )
-
-
-def _check_ranks(run: RunSpec, ranks: int) -> None:
-    part_of((), run.training.batch_size, 0, ranks)
+    with ExitStack() as failed:
+        if link is not None:
+            failed.callback(link.leave)
+        swarm = Swarm(
+            spec,
+            connect,
+            model,
+            _several(optimizer),
+            _several(scheduler),
+            private=private,
+            peer=own.name if own is not None else name or "",
+            share=(0, 1) if process_group is None else (process_group.rank(), process_group.size()),
+            folder=own,
+            progress=progress,
+            metrics=metrics,
+        )
+        failed.pop_all()
+    return swarm
 
 
 def _several(one: Any) -> tuple[Any, ...]:
@@ -548,20 +567,4 @@ def _check_mode(run: RunSpec, private: bool) -> None:
             f"the run's data mode is {run.data.mode!r}, but private={private}",
             where="join",
             hint="private=True is for runs in which each peer trains on its own shard",
-        )
-
-
-def check_dataset(train_set: MapStyle, *, samples: int, digest: str) -> None:
-    """Raise ConfigError unless ``train_set`` is the one that the run file names."""
-    if samples not in (0, len(train_set)):
-        raise ConfigError(
-            f"{len(train_set)} samples, but the run's data set has {samples}",
-            where="train_set",
-            hint="every peer of a run with assigned data holds the same data set",
-        )
-    if digest and dataset_digest(train_set) != digest:
-        raise ConfigError(
-            f"its digest is not {digest[:16]}…, which the run file names",
-            where="train_set",
-            hint="another version, order or preprocessing of the data; compare with the others",
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import torch
@@ -38,6 +39,7 @@ def train(
     spec = load_run(Path(run))
     check_task(task, spec)
     place = connection.peer_folder(run, folder, name)
+    connection.check_member(spec, place)
     return train_with(
         task,
         connection.connect(run, place),
@@ -65,9 +67,12 @@ def train_with(
     ``evaluate_every``: rounds between evaluations of the agreed model; 0 never evaluates, and the
     last round is always evaluated otherwise.
     """
-    torch.set_num_threads(threads)
-    model = build_model(task, run)
-    optimizer = task.build_optimizer(model)
+    with ExitStack() as failed:
+        failed.callback(link.leave)
+        torch.set_num_threads(threads)
+        model = build_model(task, run)
+        optimizer = task.build_optimizer(model)
+        failed.pop_all()
     private = run.data.mode == "private"
     with Swarm(
         run, link, model, [optimizer], private=private, peer=peer, hook=adversary, replayable=True

@@ -226,3 +226,21 @@ def test_a_step_per_accumulated_batch_is_an_error(points: TensorDataset) -> None
     loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
     with pytest.raises(MisuseError):
         [(member.train(x, y), member.swarm.step()) for x, y in loader]
+
+
+def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: TensorDataset) -> None:
+    graphs = []
+
+    def backend(graph: Any, inputs: Any) -> Any:
+        graphs.append(graph)
+        return graph
+
+    torch.compiler.reset()
+    member = Member(private=True)
+    before = member.model[0].weight.detach().clone()
+    member.model = torch.compile(member.model, backend=backend, fullgraph=True)  # type: ignore[assignment]
+    for x, y in fixed_batches(points)[:2]:
+        member.train(x, y)
+        assert member.swarm.step()
+        assert not torch.equal(next(member.model.parameters()), before)
+    assert len(graphs) == 1
