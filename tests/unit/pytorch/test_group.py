@@ -6,12 +6,13 @@ import multiprocessing
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.pytorch.session import Swarm
@@ -90,3 +91,59 @@ def test_two_ranks_train_as_one_peer_would(points: TensorDataset, tmp_path: Path
     trained(swarm, alone, points)
     whole = StateLayout.from_module(alone).flatten(alone).parameters_D
     torch.testing.assert_close(torch.tensor(first[3]), whole, atol=1e-5, rtol=1e-4)
+
+
+def stepping_rank(
+    rank: int, store: str, points: TensorDataset, answer: Callable[[object], None], style: str
+) -> None:
+    """Trains two rounds of three, then votes to stop and breaks."""
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
+    private = style == "own loader"
+    data = {"mode": "private"} if private else {"samples": 96}
+    run = local_run(1, training={**TRAINING, "rounds": 3}, data=data)
+    model = DistributedDataParallel(build(seed=5))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    node = SoloNode(run) if rank == 0 else None
+    group, draws = dist.group.WORLD, []
+    with torchbft.join(
+        run, model, optimizer, process_group=group, link=node, private=private
+    ) as swarm:
+        sampler = [[rank]] * 3 if private else swarm.batch_sampler(points)
+        loader = DataLoader(points, batch_sampler=sampler)
+        while swarm.round < 2:
+            for x, y in loader:
+                optimizer.zero_grad()
+                functional.cross_entropy(model(x), y).backward()
+                draws.append(torch.rand(()).item())
+                optimizer.step()
+                swarm.step()
+        swarm.stop()
+    weights = nn.utils.parameters_to_vector(model.parameters()).tolist()
+    answer((swarm.over and swarm.over.status, weights, draws))
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("style", ["sampler", "own loader"])
+def test_two_ranks_step_and_stop_as_one_peer(
+    points: TensorDataset, tmp_path: Path, style: str
+) -> None:
+    context = multiprocessing.get_context("fork")
+    answers = context.SimpleQueue()
+    shared = (str(tmp_path / "store"), points, answers.put, style)
+    ranks = [context.Process(target=stepping_rank, args=(rank, *shared)) for rank in range(2)]
+    for process in ranks:
+        process.start()
+    for process in ranks:
+        process.join(PATIENCE_S)
+    assert [process.exitcode for process in ranks] == [0, 0]
+    first, second = answers.get(), answers.get()
+    assert first[0] == second[0] == "finished"
+    assert first[1] == second[1]
+    assert len({*first[2], *second[2]}) == 12
+    if style == "sampler":
+        run, alone = local_run(1, training=TRAINING, data={"samples": 96}), build(seed=5)
+        optimizer = torch.optim.SGD(alone.parameters(), lr=0.1)
+        trained(torchbft.join(run, alone, optimizer, link=SoloNode(run)), alone, points)
+        whole = nn.utils.parameters_to_vector(alone.parameters())
+        torch.testing.assert_close(torch.tensor(first[1]), whole, atol=1e-5, rtol=1e-4)

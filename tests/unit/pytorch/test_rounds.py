@@ -1,0 +1,247 @@
+"""Stopping, abstaining, void rounds and warnings, with four members in threads or one alone."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+import torchbft
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.link import NodeLink, RoundOutcome, RunOver
+from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
+from torchbft.pytorch.tasks import get_task
+from torchbft.pytorch.train import train_with
+
+STEPS = 3
+
+
+def run_of(peers: int = 1, rounds: int = 4, **tables: Any) -> RunSpec:
+    training = {"rounds": rounds, "inner_steps": STEPS, "batch_size": 8}
+    return local_run(peers, training=training, **{"data": {"samples": 96}, **tables})
+
+
+class Member:
+    def __init__(self, run: RunSpec, link: NodeLink, name: str = "peer-00") -> None:
+        self.model, self.name = nn.Linear(6, 3), name
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        self.swarm = torchbft.join(run, self.model, self.optimizer, link=link, name=name)
+
+    def train(self, x: Tensor, y: Tensor) -> None:
+        self.optimizer.zero_grad()
+        functional.cross_entropy(self.model(x), y).backward()
+        self.optimizer.step()
+
+    def loop(self, points: TensorDataset, until: Callable[[], object] = bool) -> None:
+        for x, y in self.swarm.batches(points):
+            self.train(x, y)
+            if until():
+                break
+
+    def holds_agreed_model(self) -> bool:
+        agreed = copy.deepcopy(self.model)
+        self.swarm.state.load_into(agreed)
+        return all(map(torch.equal, agreed.parameters(), self.model.parameters()))
+
+
+def together(hub: LocalSwarm, script: Callable[[Member], object]) -> list[Member]:
+    def member(name: str) -> Member:
+        made = Member(hub.run, hub.link(name), name)
+        with made.swarm:
+            script(made)
+        return made
+
+    with ThreadPoolExecutor(len(hub.peers)) as pool:
+        return list(pool.map(member, hub.peers))
+
+
+def test_break_restores_the_agreed_model(points: TensorDataset) -> None:
+    member = Member(run := run_of(), SoloNode(run))
+    member.loop(points, until=lambda: member.swarm.round == 1)
+    assert member.swarm.state.inner_step == STEPS
+    assert member.holds_agreed_model()
+
+
+def test_an_exception_restores_the_agreed_model(points: TensorDataset) -> None:
+    member = Member(run := run_of(), SoloNode(run))
+    with pytest.raises(ZeroDivisionError):
+        member.loop(points, until=lambda: 1 / (member.swarm.round - 1) > 0)
+    assert member.holds_agreed_model()
+
+
+def test_changes_after_a_finished_run_survive_leaving(points: TensorDataset) -> None:
+    member = Member(run := run_of(), SoloNode(run))
+    with member.swarm:
+        member.loop(points)
+        member.train(*points[:8])
+    assert not member.holds_agreed_model()
+
+
+@pytest.mark.parametrize("style", ["continue", "break", "step"])
+def test_three_votes_end_the_run_for_all_four(points: TensorDataset, style: str) -> None:
+    def script(member: Member) -> None:
+        swarm = member.swarm
+
+        def vote() -> bool:
+            votes = swarm.round == 1 and member.name != "peer-03"
+            if votes:
+                swarm.stop()
+            return votes and style == "break"
+
+        if style != "step":
+            member.loop(points, until=vote)
+            return
+        loader = DataLoader(points, batch_sampler=swarm.batch_sampler(points))
+        while not swarm.over:
+            for x, y in loader:
+                member.train(x, y)
+                vote()
+                swarm.step()
+
+    members = together(LocalSwarm(run_of(4, rounds=50)), script)
+    assert [m.swarm.over and m.swarm.over.status for m in members] == ["finished"] * 4
+    assert {member.swarm.state.inner_step for member in members} == {STEPS}
+    assert all(member.holds_agreed_model() for member in members)
+
+
+def test_a_stopped_run_ends_the_loop_within_the_round(points: TensorDataset) -> None:
+    member, batches = Member(run := run_of(), SoloNode(run)), 0
+    for x, y in member.swarm.batches(points):
+        member.train(x, y)
+        batches += 1
+        if member.swarm.round == 1:
+            member.swarm.stop()
+    assert batches == STEPS + 1
+
+
+def test_a_lone_voter_gives_up_and_the_run_goes_on(
+    points: TensorDataset, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("torchbft.pytorch.rounds.STOP_SECONDS", 0.05)
+
+    def script(member: Member) -> None:
+        if member.name == "peer-03":
+            member.swarm.stop()
+        member.loop(points, until=lambda: member.name == "peer-03")
+
+    *others, voter = together(LocalSwarm(run_of(4)), script)
+    assert {member.swarm.state.inner_step for member in others} == {4 * STEPS}
+    assert voter.swarm.over is None
+    assert voter.holds_agreed_model()
+    assert "fewer than 3 members voted" in caplog.text
+
+
+def test_a_version_1_run_cannot_be_stopped_by_vote() -> None:
+    member = Member(run := run_of(version=1), SoloNode(run))
+    with pytest.raises(MisuseError) as caught:
+        member.swarm.stop()
+    assert caught.value.hint
+
+
+def test_a_link_with_only_the_released_methods_trains(points: TensorDataset) -> None:
+    node = SoloNode(run := run_of())
+    names = ("start", "next_round", "submit", "outcome", "report", "leave")
+    link = type("Released", (), {name: staticmethod(getattr(node, name)) for name in names})()
+    member = Member(run, link)
+    with pytest.raises(MisuseError):
+        member.swarm.stop()
+    member.loop(points)
+    assert member.swarm.state.inner_step == 4 * STEPS
+
+
+def test_a_member_with_nan_abstains_and_counts_again(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(member: Member) -> None:
+        for x, y in member.swarm.batches(points):
+            bad = member.name == "peer-02" and member.swarm.round == 1
+            member.train(x * torch.inf if bad else x, y)
+
+    hub = LocalSwarm(run_of(4))
+    members = together(hub, script)
+    assert list(hub.abstentions) == [(1, "peer-02")]
+    assert [round for round, name in hub.payloads if name == "peer-02"] == [0, 2, 3]
+    assert all(member.holds_agreed_model() for member in members)
+    assert ["peer-02 abstains" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("differs", [False, True])
+def test_members_learn_whose_data_differs(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture, differs: bool
+) -> None:
+    x, y = points.tensors
+    other = TensorDataset(x, (y + differs) % 3)
+    together(LocalSwarm(run_of(4, 1)), lambda m: m.loop(other if m.name == "peer-01" else points))
+    assert caplog.text.count("dataset of peer-01 differs") == 3 * differs
+
+
+@pytest.mark.parametrize(
+    ("reason", "told"),
+    [("", "too late"), ("payload-not-held", "bandwidth"), ("something-new", "something-new")],
+)
+def test_an_update_that_does_not_count_is_explained_without_spam(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture, reason: str, told: str
+) -> None:
+    class Rejecting(SoloNode):
+        def outcome(self, round: int) -> RoundOutcome | RunOver:
+            outcome = super().outcome(round)
+            assert isinstance(outcome, RoundOutcome)
+            return dataclasses.replace(outcome, accepted=False, reason=reason)
+
+    Member(run := run_of(rounds=20), Rejecting(run)).loop(points)
+    assert [told in message for message in caplog.messages] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("version", "numbers", "reported"),
+    [(2, [0, 1, 1, 2], [0, 2, 3]), (1, [0, 1, 2], [0, 2])],
+)
+def test_a_void_round_is_repeated_under_its_number_from_version_2(
+    points: TensorDataset, caplog: pytest.LogCaptureFixture, version: int, numbers: list[int],
+    reported: list[int],
+) -> None:  # fmt: skip
+    node = SoloNode(run := run_of(rounds=3, version=version), void={1})
+    member, seen, called = Member(run, node), [], []
+    member.swarm.on_round(lambda round: called.append(round) or 1.0)
+    member.loop(points, until=lambda: seen.append(member.swarm.round))
+    assert seen[::STEPS] == numbers
+    assert called == ([0, 1, 2] if version == 2 else [0, 2])
+    assert [report[0] for report in node.swarm.reports] == reported
+    assert ["void" in message for message in caplog.messages] == [True]
+
+
+def test_a_member_that_is_behind_evaluates_the_final_model(points: TensorDataset) -> None:
+    node = SoloNode(run := run_of())
+    member, called = Member(run, node), []
+    member.swarm.on_round(lambda round: called.append((round, member.holds_agreed_model())))
+
+    def finish_elsewhere() -> None:
+        node.swarm._state = dataclasses.replace(member.swarm.state, round=4, inner_step=4 * STEPS)
+
+    member.loop(points, until=finish_elsewhere)
+    assert called == [(3, True)]
+
+
+@pytest.mark.parametrize(("stop_in", "evaluated"), [(None, [4]), (3, [2])])
+def test_a_task_evaluates_its_last_round_despite_void_rounds_or_a_stop(
+    stop_in: int | None, evaluated: list[int]
+) -> None:
+    class Stopping(SoloNode):
+        def poll(self, timeout: float = 0.0) -> RunOver | None:
+            if self.swarm._round == stop_in:
+                self.vote_stop()
+            return super().poll(timeout)
+
+    task = get_task("digits")
+    node = Stopping(run := run_of(data={"samples": len(task.train_set)}), void={1})
+    train_with(task, node, run, peer=node.peer, evaluate_every=100)
+    assert [report[0] for report in node.swarm.reports] == evaluated
