@@ -59,6 +59,7 @@ from torchbft.primitives.errors import StorageError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import NEW_MAX_PAYLOAD_BYTES
 from torchbft.primitives.wire import encode
 
 LIMIT = 30.0
@@ -849,6 +850,119 @@ def test_our_disk_is_read_for_a_peer_within_its_allowance(
             assert a.plane._refusal(C, Want(roots[0], 0)) == ""
             a.store.chunks(roots[5])
             assert a.plane._refusal(B, Want(roots[5], 0)) == "", "they are in memory"
+
+    run(story)
+
+
+# Payloads of a 7B-parameter model, without moving their bytes
+
+HUGE = 4 * 7 * 10**9
+
+
+def announce_huge() -> tuple[bytes, bytes]:
+    """Return the root and the START frame of ``HUGE`` zero bytes."""
+    whole, rest = divmod(HUGE, CHUNK_BYTES)
+    chunks = chunk_digests(bytes(CHUNK_BYTES)) * whole + chunk_digests(bytes(rest))
+    root = root_of_chunks(HUGE, chunks)
+    return root, frame(START, encode(Start(root, HUGE, 0, b"".join(chunks))))
+
+
+@both
+def test_the_limits_of_a_new_run_admit_the_push_of_a_7b_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encrypt: bool
+) -> None:
+    monkeypatch.setitem(globals(), "MAX", NEW_MAX_PAYLOAD_BYTES)
+
+    async def story() -> None:
+        async with swarm(tmp_path, A, B, encrypt=encrypt) as (a, b):
+            root, start = announce_huge()
+            raw = Raw()
+            await a.endpoint.dial(B, PAYLOADS if encrypt else PAYLOADS_CLEAR, raw.takes)
+            raw.tell(frame(OFFER, encode(Offer(root, HUGE, 1))), start)
+            raw.tell(frame(DATA, bytes(SEGMENT_BYTES)))
+            while not any(arrival._good for arrival in b.plane._arrivals.values()):
+                assert b.faults.empty()
+                await asyncio.sleep(0)
+            (sparse,) = (b.store.folder / "incoming").iterdir()
+            assert sparse.stat().st_size == HUGE
+
+    run(story)
+
+
+def test_a_long_digest_list_counts_as_progress_while_it_arrives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise every holder on a slow link is left before the first byte of the payload."""
+    monkeypatch.setitem(globals(), "MAX", NEW_MAX_PAYLOAD_BYTES)
+
+    async def story() -> None:
+        async with swarm(tmp_path, A, B, C) as (a, b, _):
+            root, start = announce_huge()
+            raw = Raw()
+            await a.endpoint.dial(B, PAYLOADS_CLEAR, raw.takes)
+            raw.write(frame(OFFER, encode(Offer(root, HUGE, 1))))
+            while not b.plane._arrivals:
+                await asyncio.sleep(0)
+            (arrival,) = b.plane._arrivals.values()
+            attempt, link = asyncio.get_running_loop().create_future(), arrival.link
+            spell = asyncio.create_task(b.plane._spell(arrival, attempt, link))
+            await asyncio.sleep(0)
+            raw.write(start[:-100])
+            assert await spell > 0
+            assert arrival.came() == 0
+
+            listed = 32 * messages.chunk_count(HUGE)
+            raw.write(start[-100:] + start[:-100])
+            while link.moved < 2 * len(start) - 100:
+                await asyncio.sleep(0)
+            assert arrival.progress() == listed, "a repeated list earns nothing"
+
+    monkeypatch.setattr(holders_module, "SPELL_SECONDS", 1.0)
+    run(story)
+
+
+def test_after_a_restart_the_last_rounds_are_hashed_once_outside_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metering, "READ_RATE", 1.0)
+
+    async def story() -> None:
+        async with swarm(tmp_path, A, B) as (a, b):
+            old = a.store.put(payload(100), Round(3))
+            needed = [a.store.put(payload(100, seed), Round(4)) for seed in (1, 2, 3)]
+            a.store._chunks.clear()
+            a.plane.advance(Round(5))
+            a.plane.quota(B).reads.spend(HUGE, asyncio.get_running_loop().time())
+            for root in needed:
+                b.plane.fetch(root, 100, [A], (Round(4), A))
+                assert await b.stored.get() == (A, root)
+            a.store._chunks.clear()
+            for root in (old, needed[0]):
+                assert a.plane._refusal(B, Want(root, 0)) == "asked for too much at once"
+
+    run(story)
+
+
+def test_a_request_that_is_withdrawn_while_its_payload_is_hashed_is_not_served(
+    tmp_path: Path,
+) -> None:
+    async def story() -> None:
+        async with swarm(tmp_path, A, B) as (a, b):
+            root, hashing = a.store.put(payload(LONG), Round(1)), threading.Event()
+            a.store._chunks.clear()
+            a.plane._reader.submit(hashing.wait, LIMIT)
+            b.plane.fetch(root, LONG, [A], (Round(1), A))
+            while not a.plane._waiting:
+                await asyncio.sleep(0)
+            b.plane.cancel(Round(1))
+            while a.plane._waiting:
+                await asyncio.sleep(0)
+            hashing.set()
+            await asyncio.gather(*a.plane._jobs)
+            assert a.plane._served[B, root] < CHUNK_BYTES
+            b.plane.fetch(root, LONG, [A], (Round(1), A))
+            assert await b.stored.get() == (A, root)
+            assert a.meter.total(Plane.PAYLOAD).sent < 1.5 * LONG
 
     run(story)
 

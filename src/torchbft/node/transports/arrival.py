@@ -104,6 +104,17 @@ class Arrival(Receiving):
         """Bytes reached, with those of a segment that is still arriving."""
         return self.reached + (self.link.partial(self) if self.link is not None else 0)
 
+    def progress(self) -> int:
+        """Return ``came`` plus the bytes of this attempt's digest list, to measure a holder by.
+
+        The list of a 28 GB payload has 14 MB, which takes a slow link longer than a holder gets to
+        prove itself. It counts once per attempt, so repeating it gains a holder nothing.
+        """
+        listed = chunk_count(self.length) * DIGEST_BYTES
+        if not self._announced:
+            listed = min(listed, self.link.partial_start()) if self.link is not None else 0
+        return self.came() + listed
+
     def expects(self, link: PayloadLink, start: Start) -> bool:
         """Whether this transfer may begin on this link: once for each attempt, and where the bytes
         at hand end. One from elsewhere was on its way when an earlier attempt was left."""

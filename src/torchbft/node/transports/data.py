@@ -28,7 +28,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from torchbft.node.storage.payloads import PayloadStore
+from torchbft.node.storage.payloads import ROUNDS_NEEDED, PayloadStore
 from torchbft.node.transports.arrival import Arrival, Label
 from torchbft.node.transports.buffers import Buffers
 from torchbft.node.transports.endpoint import (
@@ -138,6 +138,10 @@ class DataPlane:
         self._answers: dict[tuple[PayloadLink, bytes], list[asyncio.Future[str]]] = {}
         self._delivered: dict[bytes, set[PeerId]] = {}
         self._served: Counter[tuple[PeerId, bytes]] = Counter()
+        self._waiting: dict[tuple[PayloadLink, bytes], Want] = {}
+        """Requests that wait for their payload to be hashed."""
+        self._rehashed: set[bytes] = set()
+        """Held payloads that were hashed on request at least once."""
         self._best_rate = 0.0
         self._jobs: set[asyncio.Task[Any]] = set()
         self._closed = False
@@ -295,6 +299,7 @@ class DataPlane:
                 self._on_disk_error(error)
         self._served = Counter({k: v for k, v in self._served.items() if self._store.has(k[1])})
         self._delivered = {k: v for k, v in self._delivered.items() if self._store.has(k)}
+        self._rehashed = set(filter(self._store.has, self._rehashed))
 
     # Connections
 
@@ -391,6 +396,7 @@ class DataPlane:
     def refused(self, link: PayloadLink, refuse: Refuse) -> None:
         """A peer does not want what we offer, or does not hold what we want."""
         link.stop(refuse.root)
+        self._waiting.pop((link, refuse.root), None)
         self._answer(link, refuse.root, refuse.reason or "refused")
         for arrival in self._arrivals.values():
             if (arrival.root, arrival.link) == (refuse.root, link) and not arrival.storing:
@@ -422,11 +428,40 @@ class DataPlane:
         already = self._served[peer, want.root]
         if already > SERVES_PER_PAYLOAD * (length + head):
             return "asked for too often"
-        reads = 0 if self._store.known_chunks(want.root) is not None else length
+        reads = length if self._costs_a_read(want.root) else 0
         if reads and not self.quota(peer).reads.permits(reads, self._loop.time()):
             return "asked for too much at once"
         self._served[peer, want.root] = already + left + head
         return ""
+
+    def _costs_a_read(self, root: bytes) -> bool:
+        """Whether a request for a held payload is charged to the peer's read quota.
+
+        After a restart no digests are in memory. Hashing each payload of the last rounds once is
+        free, or the first large one would use up the quota for the rest of the round.
+        """
+        if self._store.known_chunks(root) is not None:
+            return False
+        if self._round is None or root in self._rehashed:
+            return True
+        return self._store.roots().get(root, 0) <= self._round - ROUNDS_NEEDED
+
+    async def _hash_for(self, link: PayloadLink, want: Want) -> list[bytes] | None:
+        """Hash a payload for a request; None if that was withdrawn or replaced in the meantime.
+
+        Hashing gigabytes outlasts the asker's patience. Sent regardless, the payload would block
+        the link for as long as the asker takes to discard it.
+        """
+        key = (link, want.root)
+        self._waiting[key] = want
+        try:
+            chunks = await self._loop.run_in_executor(self._reader, self._store.chunks, want.root)
+        finally:
+            self._rehashed.add(want.root)
+            wanted = self._waiting.get(key) is want
+            if wanted:
+                del self._waiting[key]
+        return chunks if wanted else None
 
     async def _serve(self, link: PayloadLink, want: Want) -> None:
         def unsent(count: int) -> None:
@@ -436,12 +471,14 @@ class DataPlane:
         try:
             chunks = self._store.known_chunks(want.root)
             if chunks is None:
-                read = self._loop.run_in_executor(self._reader, self._store.chunks, want.root)
-                chunks = await read
+                chunks = await self._hash_for(link, want)
             path, length = self._store.path(want.root), self._store.length(want.root)
         except StorageError as error:
             self._on_disk_error(error)
             link.send(REFUSE, Refuse(want.root, "its file cannot be read"))
+            return
+        if chunks is None:
+            unsent(length - want.offset)
             return
         link.serve(Sending(want.root, path, length, want.offset, chunks, unsent))
 
@@ -617,12 +654,12 @@ class DataPlane:
         """Watch for a while and judge: ends an attempt that should be left. Bytes per second, 0
         when the attempt ended by itself."""
         holders = arrival.holders
-        began, came = self._loop.time(), arrival.came()
+        began, before = self._loop.time(), arrival.progress()
         await asyncio.wait({attempt}, timeout=min(holders.spell(link.peer), STALL_SECONDS))
         if attempt.done() or arrival.storing:
             return 0.0
         now = self._loop.time()
-        rate, left = (arrival.came() - came) / (now - began), arrival.length - arrival.came()
+        rate, left = (arrival.progress() - before) / (now - began), arrival.length - arrival.came()
         if holders.should_leave(link.peer, rate, left, now, self._best_rate):
             arrival.end(False)
             link.send(REFUSE, Refuse(arrival.root, "another holder is asked"))

@@ -316,6 +316,10 @@ class PayloadLink(asyncio.BufferedProtocol):
         whole, rest = divmod(self._filled, SEALED_CHUNK)
         return whole * CHUNK_BYTES + min(rest, CHUNK_BYTES)
 
+    def partial_start(self) -> int:
+        """Return the bytes received so far of a START frame that is still arriving."""
+        return self._filled if self._kind == START and self._target is not self._head else 0
+
     def abandon(self, receiving: Receiving) -> None:
         """Hand over the whole chunks of a segment that is still arriving, so that nothing of a slow
         line is lost; let what is left of the transfer fall on the floor."""
