@@ -21,23 +21,28 @@ class PayloadListing:
     def __init__(self, directory: Path) -> None:
         self.roots: set[bytes] = set()
         self._round_bytes: Counter[int] = Counter()
+        self._largest = 0
         for number, root, length in stored_files(directory):
+            self._largest = max(self._largest, length)
             self.roots.add(root)
             self._round_bytes[number] += length
 
-    def first_required(self, budget: int | None, current: int, round_bytes: int) -> int:
+    def first_required(self, budget: int | None, current: int, members: int, largest: int) -> int:
         """Return the first round that the member cannot have pruned.
 
         Args:
             budget: The run's budget in bytes, or None if it keeps everything.
             current: The last round that the logs opened. A running node may be further on than
                 the logs that were read, which its newest payloads show.
-            round_bytes: Upper bound on what a member stores for one round.
+            members: How many members the run has had.
+            largest: Bytes of the largest payload that the ledger names.
         """
         if budget is None:
             return 0
         needed_from = max([current, *self._round_bytes]) - ROUNDS_NEEDED + 1
-        total = round_bytes
+        # A round has one payload per member. A node that restarts also counts what f Byzantine
+        # members pushed without revealing it, and may have stored a second update of its own.
+        total = (members + FaultModel(members).f + 1) * max(largest, self._largest)
         if total > budget:
             return needed_from
         for number in sorted(self._round_bytes, reverse=True):
@@ -45,12 +50,3 @@ class PayloadListing:
             if total > budget:
                 return min(number, needed_from)
         return 0
-
-
-def max_round_bytes(members: int, payload_bytes: int) -> int:
-    """Return an upper bound on the bytes that a member stores for one round.
-
-    Each member has one payload. A node that restarts also counts what f Byzantine members pushed
-    without revealing it, and a second update of its own.
-    """
-    return (members + FaultModel(members).f + 1) * payload_bytes

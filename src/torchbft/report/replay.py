@@ -37,6 +37,7 @@ from torchbft.protocols.round.application import Application
 from torchbft.protocols.round.events import (
     Convicted,
     MemberOutcome,
+    OpeningsClosed,
     RootSigned,
     RoundFixed,
     RoundVoid,
@@ -50,7 +51,7 @@ from torchbft.protocols.round.outcomes import (
 from torchbft.protocols.round.state import Accepted, RoundState, equivocators
 from torchbft.report.findings import Findings, MemberResult, VerifiedRound
 from torchbft.report.logs import LogRecord, wrong_transaction
-from torchbft.report.pruning import PayloadListing, max_round_bytes
+from torchbft.report.pruning import PayloadListing
 from torchbft.report.sets import Sets
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.layout import StateLayout
@@ -253,17 +254,19 @@ class Models:
             if lacking or lost:
                 self._missing.append(_Missing(ended.number, item.author, at_hand, lacking, lost))
 
-    def check_missing(self, current: int, members: int) -> None:
+    def check_missing(self, current: int, members: int, largest: int) -> None:
         """Report each missing payload as pruned if the disk budget explains it, else as a problem.
 
         Args:
             current: The last round that the logs opened.
             members: How many members the run has had.
+            largest: The largest payload length that a member revealed.
         """
-        most = self.recipe.codec.max_bytes(self.layout) if self.layout is not None else 0
-        budget, round_bytes = self.run.payload_budget, max_round_bytes(members, most)
+        if self.layout is not None:  # nodes do not store what is longer
+            largest = min(largest, self.recipe.codec.max_bytes(self.layout))
+        budget = self.run.payload_budget
         required = {
-            folder: listing.first_required(budget, current, round_bytes)
+            folder: listing.first_required(budget, current, members, largest)
             for folder, listing in self._listings.items()
         }
         why = "" if budget is None else f"; a budget of {budget:,} bytes does not explain that"
@@ -426,6 +429,7 @@ class Replay:
     convicted: set[str] = field(default_factory=set)
     fixed: dict[int, tuple[RoundState, tuple[Accepted, ...]]] = field(default_factory=dict)
     application: Application = field(init=False)
+    _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
         self.application = application_of(self.run)
@@ -439,7 +443,7 @@ class Replay:
         chain.begin(self.application)
         self._blocks(chain)
         state = self.application.state
-        self.models.check_missing(state.current.number, len(state.members))
+        self.models.check_missing(state.current.number, len(state.members), self._largest)
         self.models.finish(self.fixed.values())
 
     def _blocks(self, chain: Ordered) -> None:
@@ -473,6 +477,8 @@ class Replay:
         self, event: object, round_of: Callable[[int], RoundState | None], place: str
     ) -> None:
         match event:
+            case OpeningsClosed():
+                self._largest = max([self._largest, *(i.payload_length for i in event.opened)])
             case RoundFixed():
                 ended = round_of(event.round)
                 assert ended is not None, "a round that was just fixed is current or previous"

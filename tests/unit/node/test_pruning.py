@@ -100,9 +100,10 @@ def test_pruning_that_is_interrupted_continues_after_a_restart(
             raise StorageError("power cut")
         remove(path)
 
-    with monkeypatch.context() as patch, pytest.raises(StorageError):
-        patch.setattr(payloads, "_remove", crash)
+    monkeypatch.setattr(payloads, "_remove", crash)
+    with pytest.raises(StorageError):
         PayloadStore(tmp_path, 3 * ROUND_BYTES).prune(Round(4))
+    monkeypatch.undo()
     store = PayloadStore(tmp_path, 3 * ROUND_BYTES)
     assert all(store.get(root) for root in store.roots())
     play(store, range(5, 6))
