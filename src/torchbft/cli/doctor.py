@@ -16,14 +16,18 @@ from typing import Annotated
 
 import typer
 
+from torchbft.cli import forecast as forecasts
+from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.init import own_name
 from torchbft.cli.output import ExitCode, Json, emit, stop
+from torchbft.cli.quantities import format_bytes as size
 from torchbft.node.entries import entry
 from torchbft.node.launch import Keys
 from torchbft.node.storage.lock import holder_of
 from torchbft.node.transports.ports import bind_host, check_port
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
+from torchbft.pytorch.tasks import names
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 CONNECT_SECONDS = 2.0
@@ -31,7 +35,7 @@ CONNECT_SECONDS = 2.0
 CLOCK_TOLERANCE = 60.0
 """Seconds; agreement never reads a clock, but times in traces should compare."""
 MIN_FREE_BYTES = 1 << 30
-"""Payloads, checkpoints and logs of a small run; a larger one needs its payload × n × rounds."""
+"""Payloads, checkpoints and logs of a small run; the forecast covers larger ones."""
 PACKAGES = ("torchbft", "torch", "numpy", "msgspec", "pynacl", "cryptography", "safetensors")
 LOGS = ("blocks.log", "votes.log", "statements.log", "chain.log")
 
@@ -51,19 +55,33 @@ def doctor(
     name: Annotated[str, typer.Option(help="Which member, if the folder has several.")] = "",
     task: Annotated[str, typer.Option(help="Compare this task with the run file's.")] = "",
     as_json: Json = False,
+    parameters: Annotated[
+        str, typer.Option(metavar="COUNT", help="Forecast for a model of this size, such as 7B.")
+    ] = "",
+    trainable: Annotated[
+        str,
+        typer.Option(metavar="COUNT", help="How many of them train, such as 20M. Default: all."),
+    ] = "",
 ) -> None:
     """Look for whatever would keep this member from taking part in a run.
 
     Run file and its signatures, keys, own port, reachability of the others, clock, versions,
     disk, logs of an earlier start. Ends with 1 if something fails; a warning does not.
 
+    Also forecasts memory, disk and traffic, and warns if they exceed this machine. The model's
+    size comes from --parameters and --trainable, the member's saved state, or the task.
+
     Example: torchbft doctor run.toml --name clinic-c
     """
+    given = forecasts.size_from_options(parameters, trainable)
     findings = list(examine(run_file, name, task))
+    forecast, costs = _forecast(run_file, name, task, given)
+    findings += costs
     lines = [f"{f.state:4}  {f.check}: {f.detail}" + (f"\n      hint: {f.hint}" if f.hint else "")
              for f in findings]  # fmt: skip
     failed = any(finding.state == FAIL for finding in findings)
-    emit({"ok": not failed, "findings": findings}, as_json=as_json, text="\n".join(lines))
+    data = {"ok": not failed, "findings": findings, "forecast": forecast}
+    emit(data, as_json=as_json, text="\n".join(lines))
     if failed:
         raise stop(ExitCode.CHECK_FAILED)
 
@@ -96,6 +114,82 @@ def examine(run_file: Path, name: str = "", task: str = "") -> Iterator[Finding]
         yield _tried("task", lambda: _task(run, task))
     yield from reachability(others, run.ledger.kind)
     yield from _machine(run_file.parent)
+
+
+def _forecast(
+    run_file: Path, name: str, task: str, model: ModelSize | None
+) -> tuple[Forecast | None, list[Finding]]:
+    """Return the forecast, if the model's size is known, and the findings that report it."""
+    hint = "give the model's size: --parameters 7B [--trainable 20M], or --task file.py:Class"
+    try:
+        run = load_run(run_file)
+        directory = _member_directory(run_file, name)
+        if model is None and directory is not None:
+            model = forecasts.size_from_directory(directory)
+        task = task or (run.task.name if run.task.name.replace("-", "_") in names() else "")
+        if model is None and task:
+            model = forecasts.size_from_task(run, task)
+        if model is None:
+            return None, [Finding("forecast", OK, "none: the model's size is not known yet", hint)]
+        forecast = forecasts.forecast(run, model)
+    except TorchbftError as error:
+        return None, [Finding("forecast", WARN, f"none: {error}", error.hint or hint)]
+    stored = forecasts.stored_bytes(directory) if directory is not None else 0
+    room = shutil.disk_usage(run_file.parent).free + stored
+    return forecast, [
+        _model_forecast(run, forecast),
+        _memory_forecast(forecast, forecasts.machine_memory()),
+        _disk_forecast(run, forecast, room),
+        Finding(
+            "traffic forecast",
+            OK,
+            f"{size(forecast.traffic_bytes_per_round)} per round and"
+            f" {size(forecast.traffic_bytes)} for the run, in each direction",
+        ),
+    ]
+
+
+def _member_directory(run_file: Path, name: str) -> Path | None:
+    try:
+        return run_file.parent / "peers" / own_name(run_file, name)
+    except ConfigError:  # reported as the roster finding; a forecast needs no keys
+        return None
+
+
+def _model_forecast(run: RunSpec, forecast: Forecast) -> Finding:
+    detail = (
+        f"model {size(forecast.model_bytes)}, trainable {size(forecast.trainable_bytes)}, payload"
+        f" {size(forecast.payload_bytes)} with {run.aggregation.codec} (from {forecast.source})"
+    )
+    limit = run.transport.max_payload_bytes
+    if forecast.payload_bytes <= limit:
+        return Finding("forecast", OK, detail)
+    hint = "raise max_payload_bytes under [transport] and sign again, or choose a smaller codec"
+    return Finding("forecast", WARN, f"{detail}; the run admits only {size(limit)}", hint)
+
+
+def _memory_forecast(forecast: Forecast, memory: int) -> Finding:
+    detail = (
+        f"trainer {size(forecast.trainer_memory_bytes)} above the plain loop, node"
+        f" {size(forecast.node_memory_bytes)} above an idle node; this machine has {size(memory)}"
+    )
+    if forecast.trainer_memory_bytes + forecast.node_memory_bytes <= memory:
+        return Finding("memory forecast", OK, detail)
+    hint = "train fewer parameters (LoRA, frozen layers), or use a machine with more memory"
+    return Finding("memory forecast", WARN, detail, hint)
+
+
+def _disk_forecast(run: RunSpec, forecast: Forecast, room: int) -> Finding:
+    rounds = run.training.rounds
+    kept = "all" if forecast.rounds_kept == rounds else f"the last {forecast.rounds_kept} of"
+    detail = (
+        f"{size(forecast.disk_bytes_per_round)} per round and {size(forecast.disk_bytes)} for the"
+        f" run, which keeps {kept} {rounds} rounds; {size(room)} available"
+    )
+    if forecast.disk_bytes <= room:
+        return Finding("disk forecast", OK, detail)
+    hint = "free disk space, or start a run with a smaller --disk-budget or --codec"
+    return Finding("disk forecast", WARN, detail, hint)
 
 
 def _own(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:

@@ -1,4 +1,4 @@
-"""Parse option values with a unit: byte sizes (``20GB``) and parameter counts (``7B``)."""
+"""Numbers with a unit on the command line: byte sizes (``20GB``) and parameter counts (``7B``)."""
 
 from __future__ import annotations
 
@@ -28,6 +28,15 @@ def parse_bytes(text: str, option: str) -> int:
 def parse_count(text: str, option: str) -> int:
     """Return the count that ``text`` names. Raises ConfigError, which names ``option``."""
     return _parse(text, option, _COUNT_UNITS, "write a count such as 50000, 20M or 7B")
+
+
+def format_bytes(count: float) -> str:
+    """Return a size with three digits and a binary unit, as ``parse_bytes`` reads it."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1024
+    return f"{count:.3g} TiB" if count < 999.5 else f"{count:.0f} TiB"
 
 
 def _parse(text: str, option: str, units: Mapping[str, int], hint: str) -> int:

@@ -1,0 +1,168 @@
+"""Forecast one member's memory, disk and traffic from the run file and the size of the model.
+
+T is the bytes of the trainable parameters in float32, M those of the whole model, P those of one
+payload, and n the number of contributors. ``docs/storage.md`` explains the figures.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchbft.cli.quantities import parse_count
+from torchbft.node.storage.checkpoints import KEEP, checkpoint_name
+from torchbft.node.storage.payloads import ROUNDS_NEEDED
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.ids import Round
+from torchbft.primitives.runspec import RunSpec
+
+TRAINER_MEMORY_T = 2.0
+"""Trainer memory above the plain loop, in units of T."""
+LOSSY_TRAINER_MEMORY_T = 6.0
+"""The same with a lossy codec, which keeps a residual."""
+NODE_MEMORY_T = 3.0
+"""Node memory above an idle node, in units of T, for any n."""
+START_FILE_T = 1.0
+"""The start file holds M and this many T."""
+CHECKPOINT_T = 2.0
+"""A checkpoint holds the parameters and the outer momentum."""
+
+FLOAT32_BYTES = 4
+CGROUP_LIMITS = (
+    Path("/sys/fs/cgroup/memory.max"),
+    Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSize:
+    """How large the model is, and ``source``, where that was read."""
+
+    trainable_parameters: int
+    model_bytes: int
+    source: str
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """Estimates for one member. Traffic is payload bytes in each direction."""
+
+    source: str
+    model_bytes: int
+    trainable_bytes: int
+    payload_bytes: int
+    trainer_memory_bytes: int
+    node_memory_bytes: int
+    disk_bytes_per_round: int
+    disk_bytes: int
+    rounds_kept: int
+    traffic_bytes_per_round: int
+    traffic_bytes: int
+
+
+def forecast(run: RunSpec, size: ModelSize) -> Forecast:
+    """Return the forecast for a whole run. Raises PreconditionError for an unknown codec."""
+    from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.layout import StateLayout, TensorSpec
+
+    count = size.trainable_parameters
+    if run.version == 1:  # frozen parameters are sent and stored like the others
+        count = max(count, size.model_bytes // FLOAT32_BYTES)
+    trained = TensorSpec("trained", (count,), "float32", "parameter")
+    payload = get_codec(run.aggregation.codec).max_bytes(StateLayout((trained,)))
+    trainable = FLOAT32_BYTES * count
+    is_lossless = run.aggregation.codec == "float32"
+    trainer_factor = TRAINER_MEMORY_T if is_lossless else LOSSY_TRAINER_MEMORY_T
+    rounds, per_round = run.training.rounds, len(run.contributors) * payload
+    kept, payloads = rounds, rounds * per_round
+    if run.payload_budget is not None:
+        payloads = min(payloads, max(run.payload_budget, ROUNDS_NEEDED * per_round))
+        kept = payloads // per_round
+    states = size.model_bytes + int((START_FILE_T + min(KEEP, rounds) * CHECKPOINT_T) * trainable)
+    traffic = (len(run.members) - 1) * payload
+    return Forecast(
+        source=size.source,
+        model_bytes=size.model_bytes,
+        trainable_bytes=trainable,
+        payload_bytes=payload,
+        trainer_memory_bytes=int(trainer_factor * trainable),
+        node_memory_bytes=int(NODE_MEMORY_T * trainable),
+        disk_bytes_per_round=per_round,
+        disk_bytes=states + payloads,
+        rounds_kept=kept,
+        traffic_bytes_per_round=traffic,
+        traffic_bytes=rounds * traffic,
+    )
+
+
+def size_from_options(parameters: str, trainable: str) -> ModelSize | None:
+    """Return the size of a float32 model that the options give, or None without either.
+
+    Raises:
+        ConfigError: A value is not a count, or more parameters train than the model has.
+    """
+    if not parameters and not trainable:
+        return None
+    trained = parse_count(trainable, "--trainable") if trainable else 0
+    total = parse_count(parameters, "--parameters") if parameters else trained
+    if trained > total:
+        raise ConfigError(
+            f"--trainable {trainable} exceeds --parameters {parameters}",
+            hint="--parameters counts the whole model, frozen parameters included",
+        )
+    return ModelSize(trained or total, FLOAT32_BYTES * total, "the command line")
+
+
+def size_from_directory(directory: Path) -> ModelSize | None:
+    """Return the size in a member's newest checkpoint or start file, or None if it has neither.
+
+    Raises:
+        TorchbftError: The file cannot be read or is damaged.
+    """
+    from torchbft.node.model import START
+    from torchbft.tensors.state import AgreedState
+
+    found = directory.glob("checkpoints/round-*.safetensors")
+    rounds = [int(n) for path in found if (n := path.stem.removeprefix("round-")).isdecimal()]
+    path = directory / START
+    if rounds:
+        path = directory / "checkpoints" / checkpoint_name(Round(max(rounds)))
+    if not path.exists():
+        return None
+    layout = AgreedState.load(path).layout
+    total = sum(spec.size * spec.torch_dtype.itemsize for spec in layout.tensors)
+    return ModelSize(layout.parameter_count, total, str(path))
+
+
+def size_from_task(run: RunSpec, task: str) -> ModelSize:
+    """Build a task's model and return its size. Raises ConfigError if it is not the run's task."""
+    from torchbft.pytorch.task import build_model, load_task
+
+    model = build_model(load_task(task, run.task.digest), run)
+    trained = sum(p.numel() for p in model.parameters() if p.requires_grad or run.version == 1)
+    total = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
+    return ModelSize(trained, total, f"the task {task}")
+
+
+def machine_memory() -> int:
+    """Return the bytes of physical memory, or the container's limit if that is lower."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    for path in CGROUP_LIMITS:
+        try:
+            limits.append(int(path.read_text()))
+        except (OSError, ValueError):  # no such cgroup, or "max"
+            continue
+    return min(limits)
+
+
+def stored_bytes(directory: Path) -> int:
+    """Return the bytes of states and payloads that a member's directory holds already."""
+    patterns = ("*.safetensors", "checkpoints/*", "payloads/*/*")
+    total = 0
+    for path in (path for pattern in patterns for path in directory.glob(pattern)):
+        try:
+            total += path.stat().st_size
+        except OSError:  # a running node removed it
+            continue
+    return total

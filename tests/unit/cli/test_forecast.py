@@ -1,0 +1,160 @@
+"""doctor forecasts memory, disk and traffic, and warns when the machine is too small."""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from torch import nn
+
+from torchbft.cli import forecast as forecasts
+from torchbft.cli.forecast import ModelSize, forecast
+from torchbft.cli.quantities import format_bytes, parse_bytes
+from torchbft.node.transports.ports import free_ports
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training, new_member
+from torchbft.tensors.state import AgreedState
+
+Torchbft = Callable[..., Any]
+MILLION = ModelSize(10**6, 4 * 10**8, "a test")
+T = 4 * 10**6
+
+
+def run_of(members: int = 4, **fields: Any) -> RunSpec:
+    keys = SigningKey.generate(), SigningKey.generate()
+    roster = tuple(new_member(f"m{index}", *keys) for index in range(members))
+    run = RunSpec(name="t", seed="00" * 32, members=roster, version=2, training=Training(rounds=50))
+    return msgspec.structs.replace(run, **fields)
+
+
+@pytest.fixture
+def run_file(torchbft: Torchbft, tmp_path: Path) -> Path:
+    file = tmp_path / "run.toml"
+    assert torchbft("init", file, "--name", "a", "--port", free_ports(1)[0]).code == 0
+    return file
+
+
+def states(ran: Any) -> dict[str, str]:
+    return {item["check"]: item["state"] for item in ran.data["findings"]}
+
+
+def test_traffic_and_disk_grow_with_the_members_and_memory_does_not() -> None:
+    four, eight = (forecast(run_of(n), MILLION) for n in (4, 8))
+    assert four.payload_bytes == pytest.approx(T, rel=0.001)
+    for n, found in ((4, four), (8, eight)):
+        assert found.traffic_bytes_per_round == (n - 1) * found.payload_bytes
+        assert found.traffic_bytes == 50 * found.traffic_bytes_per_round
+        assert found.disk_bytes_per_round == n * found.payload_bytes
+    assert four.node_memory_bytes == eight.node_memory_bytes == forecasts.NODE_MEMORY_T * T
+
+
+def test_a_lossy_codec_trades_traffic_for_trainer_memory() -> None:
+    plain = forecast(run_of(), MILLION)
+    small = forecast(run_of(aggregation=Aggregation(codec="int8")), MILLION)
+    assert small.payload_bytes == pytest.approx(T / 4, rel=0.05)
+    assert small.trainer_memory_bytes > plain.trainer_memory_bytes
+
+
+def test_the_budget_caps_the_disk_but_two_rounds_always_stay() -> None:
+    archive = forecast(run_of(storage=Storage(archive=True)), MILLION)
+    per_round = archive.disk_bytes_per_round
+    assert archive.rounds_kept == 50
+    assert archive.disk_bytes - 50 * per_round > MILLION.model_bytes
+    for budget, kept in ((10 * per_round, 10), (1, 2), (99 * per_round, 50)):
+        found = forecast(run_of(storage=Storage(payload_budget_bytes=budget)), MILLION)
+        assert found.rounds_kept == kept
+        assert archive.disk_bytes - found.disk_bytes == (50 - kept) * per_round
+
+
+def test_a_version_1_run_pays_for_frozen_parameters() -> None:
+    assert forecast(run_of(version=1), MILLION).trainable_bytes == MILLION.model_bytes
+
+
+@pytest.mark.parametrize(
+    ("options", "state"), [((), "warn"), (("--trainable", "20M"), "ok")], ids=["full", "adapter"]
+)
+def test_a_7b_model_exceeds_a_small_machine_unless_most_of_it_is_frozen(
+    torchbft: Torchbft,
+    run_file: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    state: str,
+) -> None:
+    monkeypatch.setattr(forecasts, "machine_memory", lambda: 16 * 10**9)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100 * 10**9))
+    ran = torchbft("doctor", run_file, "--parameters", "7B", *options, "--json")
+    assert ran.code == 0, "a warning is not a failure"
+    assert ran.data["forecast"]["model_bytes"] == 28 * 10**9
+    found = states(ran)
+    assert (found["memory forecast"], found["disk forecast"]) == (state, state)
+    assert found["forecast"] == "ok", "a new run admits the payload"
+    text = torchbft("doctor", run_file, "--parameters", "7B", *options).out
+    assert all(f"{topic} forecast: " in text for topic in ("memory", "disk", "traffic"))
+
+
+@pytest.mark.parametrize("count", [1, 999, 1000, 1023 * 2**20, 28 * 10**9, 3 * 10**12, 2**60])
+def test_a_printed_size_reads_back_to_three_digits(count: int) -> None:
+    assert parse_bytes(format_bytes(count), "size") == pytest.approx(count, rel=0.005)
+
+
+def test_a_payload_above_the_runs_limit_is_a_warning(torchbft: Torchbft, run_file: Path) -> None:
+    assert (
+        states(torchbft("doctor", run_file, "--parameters", "70B", "--json"))["forecast"] == "warn"
+    )
+
+
+def test_without_a_size_there_is_a_hint_and_no_forecast(torchbft: Torchbft, run_file: Path) -> None:
+    ran = torchbft("doctor", run_file, "--json")
+    assert ran.data["forecast"] is None
+    assert "--parameters" in ran.data["findings"][-1]["hint"]
+
+
+def test_the_size_comes_from_the_start_file_then_from_the_newest_checkpoint(
+    torchbft: Torchbft, run_file: Path
+) -> None:
+    def trainable_bytes() -> int:
+        return int(torchbft("doctor", run_file, "--json").data["forecast"]["trainable_bytes"])
+
+    directory = run_file.parent / "peers" / "a"
+    AgreedState.initial(nn.Linear(9, 10)).save(directory / "start.safetensors")
+    assert trainable_bytes() == 400
+    (directory / "checkpoints").mkdir()
+    for number in (9, 10):
+        path = directory / "checkpoints" / f"round-{number}.safetensors"
+        AgreedState.initial(nn.Linear(9, 2 * number)).save(path)
+    assert trainable_bytes() == 800
+    path.write_bytes(b"damaged")
+    assert states(torchbft("doctor", run_file, "--json"))["forecast"] == "warn"
+
+
+def test_the_size_comes_from_the_runs_task(torchbft: Torchbft, tmp_path: Path) -> None:
+    from torchbft.pytorch.tasks import get_task
+
+    file, port = tmp_path / "run.toml", free_ports(1)[0]
+    assert torchbft("init", file, "--name", "a", "--port", port, "--task", "digits").code == 0
+    count = sum(p.numel() for p in get_task("digits").build_model().parameters())
+    assert torchbft("doctor", file, "--json").data["forecast"]["trainable_bytes"] == 4 * count
+
+
+@pytest.mark.parametrize(
+    "options",
+    [("--parameters", "7GB"), ("--trainable", "0"), ("--parameters", "1M", "--trainable", "2M")],
+)
+def test_a_bad_size_is_a_usage_error_that_names_it(
+    torchbft: Torchbft, run_file: Path, options: tuple[str, ...]
+) -> None:
+    ran = torchbft("doctor", run_file, *options)
+    assert ran.code == 2
+    assert all(word in ran.err for word in options)
+
+
+@pytest.mark.parametrize(("limit", "is_limited"), [("4096\n", True), ("max\n", False)])
+def test_a_container_limit_counts_as_the_machines_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, is_limited: bool
+) -> None:
+    (tmp_path / "memory.max").write_text(limit)
+    monkeypatch.setattr(forecasts, "CGROUP_LIMITS", (tmp_path / "memory.max", tmp_path / "none"))
+    assert (forecasts.machine_memory() == 4096) == is_limited
