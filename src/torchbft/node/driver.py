@@ -469,7 +469,7 @@ class PeerHost:
         if isinstance(message, Hello):
             self._on_hello(delivery, port)
         elif isinstance(message, Submit):
-            self._on_submit(message, delivery.take(), port)
+            self._on_submit(message, delivery.view(), port)
         elif isinstance(message, Abstain):
             self._chronicle.notice(f"round {message.round}: abstaining: {message.reason}")
             self._submitted(message.round, port)
@@ -501,27 +501,30 @@ class PeerHost:
         self._maybe_linger()
 
     def _on_hello(self, delivery: Delivery, port: TrainerPort) -> None:
-        encoded = delivery.take()
+        encoded = delivery.view()
 
         def ready(fresh: bool) -> None:
             if fresh:
                 self._tell_start()  # once more, now that the model and its size are known
+            if fresh and not self._run.task.start_root:
+                self._announce("model", self._keeper.current().root())
             port.begin(self._ended, self._keeper.saved())
             self._state_is_at()
             self._maybe_linger()
 
         def begin() -> bool:
-            initial = AgreedState.decode(encoded)
+            initial = AgreedState.decode(encoded, trusted=True)
             fresh = not self._keeper.ready
             if fresh:
+                initial.root()  # here, so that the event loop finds it computed
                 self._keeper.begin(initial)
-            elif initial.layout != self._keeper.current().layout:
+            elif initial.layout.architecture != self._keeper.current().layout.architecture:
                 raise ConfigError("this run has another model", hint=ANOTHER_MODEL)
             return fresh
 
         self._in_thread(begin, ready)
 
-    def _on_submit(self, message: Submit, payload: bytes, port: TrainerPort) -> None:
+    def _on_submit(self, message: Submit, payload: memoryview, port: TrainerPort) -> None:
         round_ = Round(message.round)
 
         def stored(root: bytes) -> None:

@@ -7,13 +7,12 @@ belong to one owner, but the decoder is the bounded one all the same.
 
 from __future__ import annotations
 
-import mmap
 import os
 import select
 import socket
 import struct
-import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from io import BufferedReader
 from typing import Annotated
@@ -22,6 +21,7 @@ import msgspec
 
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError, StorageError
+from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 
 MAX_HEADER_BYTES = 64 * 1024
 """Names of 64 members and a reason; everything larger is in shared memory."""
@@ -84,7 +84,7 @@ class Leave(wire.Wire, frozen=True, tag="leave"):
 
 
 class Begin(wire.Wire, frozen=True, tag="begin"):
-    """Node to trainer. Blob: the agreed state to go on from."""
+    """Node to trainer. Blobs: the agreed state to go on from; in version 2 the start state."""
 
     round: wire.Count
 
@@ -145,21 +145,21 @@ def refusal(error: BaseException) -> Over:
 
 
 class Blob:
-    """A read-only view of shared memory; ``close`` when done with it. Takes the descriptor over;
-    raises OSError if it is none of a memory or a file."""
+    """A copy-on-write view of shared memory or of a file, unmapped by ``close`` or once nothing
+    refers to it. Takes the descriptor over; raises OSError if it cannot be mapped."""
 
     def __init__(self, descriptor: int) -> None:
         try:
-            size = os.fstat(descriptor).st_size
-            self._map = mmap.mmap(descriptor, size, prot=mmap.PROT_READ) if size else None
+            self.view = map_file(descriptor)
         finally:
             os.close(descriptor)
-        self.view = memoryview(self._map) if self._map is not None else memoryview(b"")
 
     def close(self) -> None:
-        self.view.release()
-        if self._map is not None:
-            self._map.close()
+        mapping = self.view.obj
+        with suppress(BufferError):  # still in use, by a tensor or a traceback
+            self.view.release()
+            if isinstance(mapping, FileMap):
+                mapping.close()
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,22 +171,24 @@ class Delivery:
 
     def take(self, index: int = 0) -> bytes:
         """Copy a blob out and unmap it."""
-        if index >= len(self.blobs):
-            raise DecodeError("the message lacks its shared memory", where="trainer link")
-        data = bytes(self.blobs[index].view)
+        data = bytes(self.view(index))
         self.blobs[index].close()
         return data
+
+    def view(self, index: int = 0) -> memoryview:
+        """Return a blob without copying it."""
+        if index >= len(self.blobs):
+            raise DecodeError("the message lacks its shared memory", where="trainer link")
+        return self.blobs[index].view
 
 
 def _shared(data: bytes | memoryview | BufferedReader) -> int:
     if isinstance(data, BufferedReader):
         return os.dup(data.fileno())
-    if hasattr(os, "memfd_create"):
-        descriptor = os.memfd_create("torchbft", os.MFD_CLOEXEC)
-    else:
-        with tempfile.TemporaryFile() as file:
-            descriptor = os.dup(file.fileno())
     view = memoryview(data).cast("B")
+    if (mapped := descriptor_of(view)) is not None:
+        return os.dup(mapped)
+    descriptor = anonymous_file()
     while view.nbytes:
         view = view[os.write(descriptor, view) :]
     return descriptor
@@ -212,8 +214,8 @@ class Endpoint:
         self.socket = sock
 
     def send(self, message: Message, *blobs: bytes | memoryview | BufferedReader) -> None:
-        """Send a header and its blobs, an open file without a copy; raises HaltError if the
-        other end is gone."""
+        """Send a header and its blobs, an open or mapped file without a copy; raises HaltError if
+        the other end is gone."""
         body = wire.encode(message)
         descriptors: list[int] = []
         try:

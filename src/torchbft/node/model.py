@@ -1,17 +1,19 @@
 """The node's keeper of the agreed state: checks payloads, applies rounds, saves checkpoints.
 
-Runs on one thread of its own, so that tensors never delay a vote. A payload is decoded once, when
-it is stored; what was decoded is kept until its round is applied.
+Runs on one thread of its own, so that tensors never delay a vote. Payloads are validated and
+aggregated block by block from their files, and between rounds the state is only a mapping of its
+checkpoint, so memory does not grow with the number of members.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
 from io import BufferedReader
 from pathlib import Path
+
+import torch
 
 from torchbft.node.storage.checkpoints import Checkpoints
 from torchbft.node.storage.durable import storage_error
@@ -20,18 +22,18 @@ from torchbft.primitives.errors import DecodeError, HaltError, MisuseError, Stor
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.tensors.advance import Advanced, LedgerFields, advance
+from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.recipe import Recipe
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update
+from torchbft.tensors.state_file import START_FILE
+from torchbft.tensors.workspace import zeros
 
-START = "start.safetensors"
+START = START_FILE
 """The state before round 0, never pruned: a verifier replays the run from it."""
 START_ROUNDING = 1e-4
 """Of a tensor's largest value: normal values that AVX2 drew differ by 1e-6 from those without."""
 GONE = "no longer held"
 """No verdict: the store let go of a payload before it was looked at, so nobody waits for it."""
-MAX_CACHED_UPDATES = 128
-"""Decoded updates kept: two rounds of 64 members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class Saved:
 
     state: AgreedState
     file: BufferedReader
+    start: BufferedReader | None = None
+    """The start state of a version 2 run, which holds the frozen tensors."""
 
 
 class ModelKeeper:
@@ -67,7 +71,9 @@ class ModelKeeper:
         self._run, self._recipe, self._store = run, recipe, store
         self._start, self._checkpoints = folder / START, checkpoints
         self._own_start = self._start.with_suffix(".own")
-        self._updates: dict[bytes, Update] = {}
+        self._valid: set[bytes] = set()
+        """Payloads that were validated since the last round was applied."""
+        self._first: Saved | None = None
         self._before: AgreedState | None = None
         self._held: Saved | None = None
         self.unusable: list[str] = []
@@ -92,16 +98,34 @@ class ModelKeeper:
         """The agreed state; None before ``begin`` or ``resume``."""
         return self._held.state if self._held is not None else None
 
+    @property
+    def _initial_values(self) -> Mapping[str, torch.Tensor]:
+        return self._first.state.initial_values if self._first else {}
+
     def _hold(self, state: AgreedState, path: Path) -> None:
         """Go on with a state that was saved at ``path``."""
+        first = self._first if state.layout.version > 1 else None
+        self._held = Saved(state, _open(path), first.file if first else None)
+
+    def _begin_with(self, start: AgreedState, path: Path) -> None:
+        start.save(path)
+        self._first = Saved(start.moved_to(path, {}), _open(path))
+        self._hold(self._first.state, path)
+
+    def _load(self, path: Path) -> AgreedState | None:
+        """A state on the disk; one that cannot be read is noted and passed over."""
         try:
-            self._held = Saved(state, path.open("rb"))
-        except OSError as error:
-            raise storage_error(error, path, "reading the agreed state") from error
+            if path.exists():
+                return AgreedState.load(path, initial_values=self._initial_values, trusted=True)
+        except (DecodeError, StorageError) as error:
+            self.unusable.append(str(error))
+        return None
 
     def resume(self) -> bool:
         """Take up the newest usable checkpoint, and the one before it, for others may need that:
         its root may be the newest that is signed. False if there is none: a fresh peer."""
+        if (start := self._load(self._start)) is not None:
+            self._first = Saved(start, _open(self._start))
         saved = self._on_disk()
         for state, path in saved:
             self._hold(state, path)
@@ -110,21 +134,18 @@ class ModelKeeper:
         return self.ready
 
     def _on_disk(self) -> Iterator[tuple[AgreedState, Path]]:
-        """The states on the disk, newest first; what cannot be read is noted and passed over."""
-        paths = [self._checkpoints.path(r) for r in reversed(self._checkpoints.rounds())]
-        for path in [*paths, self._start]:
-            try:
-                if path.exists():
-                    yield AgreedState.load(path), path
-            except (DecodeError, StorageError) as error:
-                self.unusable.append(str(error))
+        """The usable states on the disk, newest first."""
+        for path in map(self._checkpoints.path, reversed(self._checkpoints.rounds())):
+            if (state := self._load(path)) is not None:
+                yield state, path
+        if self._first is not None:
+            yield self._first.state, self._start
 
     def begin(self, initial: AgreedState) -> None:
         """Start from the trainer's initial state; the run file may name another (``lacks``)."""
         named = self._run.task.start_root
         path = self._start if named in ("", initial.root().hex()) else self._own_start
-        initial.save(path)
-        self._hold(initial, path)
+        self._begin_with(initial, path)
 
     @property
     def lacks(self) -> bytes | None:
@@ -136,48 +157,58 @@ class ModelKeeper:
         return bytes.fromhex(named)
 
     def inspect(self, root: bytes) -> str | None:
-        """Decode a stored payload: None, the reason why it is malformed, or ``GONE``."""
-        if root in self._updates:
-            self._store.settle(root)
-            return None
-        layout = self.current().layout
-        most = min(self._run.transport.max_payload_bytes, self._recipe.codec.max_bytes(layout))
+        """Validate a stored payload: None, the reason why it is malformed, or ``GONE``."""
         try:
-            if self._store.length(root) > most:
-                return "oversized"  # before it is read into memory
-            update = self._recipe.codec.decode(self._store.get(root), layout)
+            self._read(root)
         except DecodeError as error:
             return error.what
         except StorageError:
             if self._store.has(root):
                 raise
             return GONE
-        self._store.settle(root)
-        if len(self._updates) >= MAX_CACHED_UPDATES:
-            self._updates.pop(next(iter(self._updates)))
-        self._updates[root] = update
         return None
+
+    def _read(self, root: bytes) -> PayloadReader:
+        """Raises DecodeError for a malformed payload, and StorageError for a damaged file."""
+        layout, codec = self.current().layout, self._recipe.codec
+        most = min(self._run.transport.max_payload_bytes, codec.max_bytes(layout))
+        if self._store.length(root) > most:
+            raise DecodeError("oversized")
+        self._store.chunks(root)  # hashes a file that was stored before this process started
+        try:
+            reader = codec.open(self._store.path(root), layout, validated=root in self._valid)
+        except DecodeError:
+            self._store.check(root)  # the author is not to blame for this member's disk
+            raise
+        self._store.settle(root)
+        self._valid.add(root)
+        return reader
 
     def by_root(self, root: bytes) -> AgreedState | None:
         """The state of this root, if it is the newest, the one before, or the start."""
-        for state in (self.state, self._before):
-            if state is not None and state.root() == root:
-                return state
-        if not self._start.exists() or root.hex() != self._first_root:
-            return None
-        start = AgreedState.load(self._start)
-        return start if start.root() == root else None
-
-    @cached_property
-    def _first_root(self) -> str:
-        """The start state's. Its file is read for it once at most: members may ask for any root."""
-        return self._run.task.start_root or AgreedState.load(self._start).root().hex()
+        known = (self.state, self._before, self._first and self._first.state)
+        return next((state for state in known if state and state.root() == root), None)
 
     def adopt(self, state: AgreedState) -> None:
         """Go on from a state whose root the caller has checked against a signed one. What was
         saved of later rounds is removed, or a restart would take it up. Raises HaltError if the
         trainer here has another model."""
-        if self.state is not None and state.layout != self.state.layout:
+        self._check_same_model(state)
+        for later in self._checkpoints.rounds():
+            if later > state.round:
+                self._checkpoints.path(later).unlink(missing_ok=True)
+        if self._first is not None and state.root() == self._first.state.root():
+            state = self._first.state
+            self._hold(state, self._start)
+        elif state.root().hex() == self._run.task.start_root:
+            self._begin_with(state, self._start)
+        else:
+            self._save(state)
+        self._own_start.unlink(missing_ok=True)
+        self._before = None
+
+    def _check_same_model(self, state: AgreedState) -> None:
+        if self.state is not None and state.layout.architecture != self.state.layout.architecture:
             raise HaltError(
                 "this run has another model",
                 where="initial model",
@@ -190,18 +221,22 @@ class ModelKeeper:
                 where="initial model",
                 hint="use the task and the torch version that the run was made with",
             )
-        for later in self._checkpoints.rounds():
-            if later > state.round:
-                self._checkpoints.path(later).unlink(missing_ok=True)
-        path = self._start
-        if state.root().hex() == self._run.task.start_root:
-            state.save(path)
-        else:
-            path = self._checkpoints.save(Round(state.round), state.encode())
-        self._own_start.unlink(missing_ok=True)
-        self._before = None
-        self._hold(state, path)
-        self._updates.clear()
+        if self.lacks or self._first is None:
+            return
+        own, agreed = self._first.state.layout, state.layout
+        for spec in agreed.frozen:
+            if not own.is_initial(spec, agreed.initial_digest[spec.name]):
+                raise HaltError(
+                    f"the frozen tensor {spec.name!r} differs from the other members'",
+                    where="initial model",
+                    hint="frozen tensors are not sent: load the same pretrained weights or use the"
+                    f" same seed, delete {self._start} and the checkpoints, and join again",
+                )
+
+    def _save(self, state: AgreedState) -> None:
+        path = self._checkpoints.save(Round(state.round), state.pieces())
+        self._hold(state.moved_to(path, self._initial_values), path)
+        self._valid.clear()
 
     def take_back(self, round_: int) -> bool:
         """Undo a round that votes voided after it was fixed; False if it was not applied here."""
@@ -229,32 +264,46 @@ class ModelKeeper:
             return None
         started, updates = time.perf_counter(), []
         for peer, root in accepted:
-            reason = self.inspect(root)
-            if reason is not None:
+            try:
+                updates.append((peer, self._read(root)))
+            except DecodeError as error:
                 raise HaltError(
-                    f"the accepted payload of {peer} is malformed: {reason}", where="node"
-                )
-            updates.append((peer, self._updates[root]))  # the next one may take its place
+                    f"the accepted payload of {peer} is malformed: {error.what}", where="node"
+                ) from None
         after, advanced = advance(
             before, updates, rule=self._recipe.rule, f=f, outer=self._recipe.outer, ledger=ledger
         )
         root = after.root()
-        path = self._checkpoints.save(Round(after.round), after.encode())
+        self._save(after)
         self._before = before
-        self._hold(after, path)
-        self._updates.clear()
         return Applied(round_, root, advanced, time.perf_counter() - started)
 
 
 def _is_rounding(own: AgreedState, other: AgreedState) -> bool:
     """Whether two start states are one draw, rounded by different processors: whoever wrote the run
     file could otherwise name weights of its own making."""
-    drawn = {"parameters_D": "parameter", "float_buffers_B": "float_buffer"}
-    for name, kind in drawn.items():
-        mine, theirs = getattr(own, name), getattr(other, name)
-        for spec, place in own.layout.group(kind):  # type: ignore[arg-type]
-            most = START_ROUNDING * float(mine[place].abs().max()) if spec.size else 0.0
-            if spec.size and not float((mine[place] - theirs[place]).abs().max()) <= most:
+    for spec in own.layout.all_tensors:
+        mine, theirs = own.value(spec.name), other.value(spec.name)
+        if not spec.size or spec.kind == "int_buffer":
+            if not torch.equal(mine.long(), theirs.long()):
                 return False
-    alike = replace(own, **{name: getattr(other, name) for name in drawn})
+        elif not (mine.float() - theirs).abs().max() <= START_ROUNDING * mine.abs().max():
+            return False
+    nothing_D = zeros(other.layout.parameter_count)
+    alike = replace(
+        own,
+        layout=other.layout,
+        parameters_D=other.parameters_D,
+        float_buffers_B=other.float_buffers_B,
+        int_buffers_I=other.int_buffers_I,
+        outer_momentum_D=nothing_D,
+        rule_state=dict.fromkeys(own.rule_state, nothing_D),
+    )
     return alike.root() == other.root()
+
+
+def _open(path: Path) -> BufferedReader:
+    try:
+        return path.open("rb")
+    except OSError as error:
+        raise storage_error(error, path, "reading the agreed state") from error

@@ -13,12 +13,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import cast
 
+import torch
+
 from torchbft.node.model import ModelKeeper
 from torchbft.node.storage.payloads import PayloadStore
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.tensor_file import evict_tensor
 
 
 class StateWanted(Wire, frozen=True, tag="state.wanted"):
@@ -108,7 +111,9 @@ class StateCopies:
     def _longest(self) -> int:
         if not self._keeper.ready:
             return 0
-        return os.fstat(self._keeper.saved().file.fileno()).st_size * GROWTH + HEADER_SLACK
+        saved = self._keeper.saved()
+        frozen = sum(spec.size for spec in saved.state.layout.frozen)  # may have been unfrozen
+        return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + HEADER_SLACK
 
     def _answer(self, wanted: StateWanted) -> bytes | None:
         known = self._answers.get(wanted.root)
@@ -116,8 +121,10 @@ class StateCopies:
             state = self._keeper.by_root(wanted.root)
             if state is None:
                 return None
-            data = state.encode()
+            data = state.mapped or state.encode()
             known = (self._store.put(data, Round(state.round), passing=True), len(data))
+            if isinstance(data, memoryview):
+                evict_tensor(torch.frombuffer(data, dtype=torch.uint8))
             self._answers[wanted.root] = known
             if len(self._answers) > ANSWERS_KEPT:
                 del self._answers[next(iter(self._answers))]
@@ -130,7 +137,7 @@ class StateCopies:
         if want is None:
             return "no copy is wanted any more"
         try:
-            state = AgreedState.load(self._store.path(payload_root))
+            state = AgreedState.load(self._store.path(payload_root), initial_values={})
         except (DecodeError, StorageError) as error:
             return error.what
         if state.root() != want.root:

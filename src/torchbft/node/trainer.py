@@ -104,7 +104,8 @@ class TrainerPort:
     def begin(self, ended: Callable[[int], Ended], state: Saved) -> None:
         """Answer the trainer's ``Hello``; a round may wait for it already, as after a restart."""
         self._begun = True
-        self._send(Begin(state.state.round), state.file)
+        start = [state.start] if state.start is not None else []
+        self._send(Begin(state.state.round), state.file, *start)
         self._go_on(ended, state)
 
     def refuse(self, error: BaseException) -> None:

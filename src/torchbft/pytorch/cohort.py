@@ -11,7 +11,6 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
@@ -27,6 +26,7 @@ from torchbft.tensors.aggregation import get
 from torchbft.tensors.recipe import outer_of
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
+from torchbft.tensors.update_rows import UpdateRows, buffer_rows
 
 Publish = Callable[[int, PeerId, Tensor], None]
 """Called with (round, peer, update float32 D) for each honest update, before the liars' turn."""
@@ -173,9 +173,12 @@ class _Cohort:
         return state
 
     def _unchecked(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
-        updates = [update for _, update in decoded]
-        mean_D = torch.stack([update.parameters_D for update in updates]).mean(dim=0)
-        before = self.state
+        layouts = [update.layout or self.state.layout for _, update in decoded]
+        before = self.state.select(
+            {n for each in (self.state.layout, *layouts) for n in each.places}
+        )
+        rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
+        mean_D = UpdateRows(rows, before.layout)[:, :].mean(dim=0)
         parameters_D, momentum_D = self._outer.step(
             before.parameters_D, before.outer_momentum_D, mean_D
         )
@@ -183,8 +186,8 @@ class _Cohort:
             before,
             parameters_D=parameters_D,
             outer_momentum_D=momentum_D,
-            float_buffers_B=torch.stack([u.float_buffers_B for u in updates]).mean(dim=0),
-            int_buffers_I=integer_median(torch.stack([u.int_buffers_I for u in updates])),
+            float_buffers_B=buffer_rows("float_buffer", rows, before).mean(dim=0),
+            int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
             round=before.round + 1,
             inner_step=before.inner_step + self._run.training.inner_steps,
         )

@@ -7,18 +7,19 @@ and the first one's update is the peer's. Ranks belong to one owner and trust ea
 
 from __future__ import annotations
 
-import tempfile
-from pathlib import Path
+from collections.abc import Mapping
 
 import msgspec
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.link import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_root import tensor_view
 
 Group = dist.ProcessGroup
 
@@ -50,11 +51,13 @@ class GroupLink:
             raise MisuseError("the first rank alone holds the node's link", where="process_group")
         self._link, self._group, self._layout = link, group, layout
         self._control = link if isinstance(link, ControlLink) else None
+        self._initial_values: Mapping[str, Tensor] = {}
         self._source = dist.get_global_rank(group, 0)
         self._device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
         self.rank, self.ranks = dist.get_rank(group), dist.get_world_size(group)
 
     def start(self, initial: AgreedState) -> AgreedState:
+        self._initial_values = initial.initial_values  # DDP has made the ranks' models equal
         state = self._link.start(initial) if self._link else None
         return self._shared(_Heard("start"), state)[1]
 
@@ -104,7 +107,7 @@ class GroupLink:
         if not timeout:
             return None
         over = self._control.poll(timeout) if self._control else None
-        if self._broadcast(b"1" if over else b"0") == b"0":
+        if not self._broadcast(b"over" if over else b""):
             return None
         return self._told(over)  # type: ignore[return-value]
 
@@ -125,24 +128,30 @@ class GroupLink:
 
     def _shared(self, heard: _Heard, state: AgreedState | None) -> tuple[_Heard, AgreedState]:
         """Broadcast from the first rank to all; the state travels as its file."""
-        header = self._broadcast(msgspec.json.encode(heard))
-        body = self._broadcast(b"" if state is None else state.encode())
-        if state is None:
-            with tempfile.TemporaryDirectory() as folder:
-                path = Path(folder) / "state.safetensors"
-                path.write_bytes(body)
-                state = AgreedState.load(path, self._layout)
-        return msgspec.json.decode(header, type=_Heard), state
+        if state is not None:
+            self._broadcast(msgspec.json.encode(heard))
+            for piece in state.pieces(frozen=False):
+                self._broadcast(piece)
+            self._broadcast(b"")
+            return heard, state
+        heard, body = msgspec.json.decode(self._broadcast(b""), type=_Heard), bytearray()
+        while piece := self._broadcast(b""):
+            body += piece
+        state = AgreedState.decode(
+            memoryview(body), self._layout, initial_values=self._initial_values, trusted=True
+        )
+        return heard, state
 
-    def _broadcast(self, data: bytes) -> bytes:
-        length = torch.tensor([len(data)], device=self._device)
+    def _broadcast(self, piece: bytes | memoryview) -> memoryview:
+        """Return the first rank's ``piece`` on every rank."""
+        length = torch.tensor([len(piece)], device=self._device)
         dist.broadcast(length, self._source, self._group)
-        body = torch.zeros(int(length), dtype=torch.uint8)
-        if self._link:
-            body = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        body = body.to(self._device)
+        if not length:
+            return memoryview(b"")
+        data = bytearray(piece) if self._link else bytearray(int(length))
+        body = torch.frombuffer(data, dtype=torch.uint8).to(self._device)
         dist.broadcast(body, self._source, self._group)
-        return body.cpu().numpy().tobytes()
+        return tensor_view(body.cpu())
 
 
 def _heard(said: RoundStart | RoundOutcome | RunOver | None) -> _Heard:

@@ -274,7 +274,8 @@ class GradientWatch:
         self, optimizers: Sequence[Optimizer], layout: StateLayout, model: nn.Module
     ) -> None:
         self._layout, self._model = layout, model
-        self._gradient_D = torch.zeros(layout.parameter_count)
+        self._optimizers = optimizers
+        self._gradients: dict[str, Tensor] = {}
         for optimizer in optimizers:
             if (target := hookable(optimizer)) is None:
                 raise ConfigError(
@@ -285,10 +286,22 @@ class GradientWatch:
             target.register_step_pre_hook(self._before_step)
             target.register_step_post_hook(self._after_step)
 
-    def take(self) -> Tensor:
+    def trainable(self) -> set[str]:
+        """Return the names of the parameters that an optimizer steps."""
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        own = {id(p) for group in groups for p in group["params"] if p.requires_grad}
+        live = self._layout.tensors_of(self._model)
+        return {name for name in self._layout.specs if id(live[name]) in own}
+
+    def take(self, layout: StateLayout | None = None) -> Tensor:
         """The gradient since the last call (float32 D); zero where no step was taken."""
-        gradient_D, self._gradient_D = self._gradient_D, torch.zeros_like(self._gradient_D)
-        return gradient_D
+        layout, found = layout or self._layout, self._gradients
+        self.clear()
+        return layout.gather("parameter", lambda name: found.get(name, torch.zeros(1)))
+
+    def clear(self) -> None:
+        """Forget the gradients read so far."""
+        self._gradients = {}
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not _has_closure(args, kwargs):
@@ -305,11 +318,10 @@ class GradientWatch:
             return
         own = {id(p) for group in optimizer.param_groups for p in group["params"]}
         live = self._layout.tensors_of(self._model)
-        for spec, place in self._layout.group("parameter"):
-            parameter = live[spec.name]
-            if id(parameter) in own and parameter.grad is not None:
-                dense = parameter.grad.detach().to_dense().reshape(-1).to("cpu", torch.float32)
-                self._gradient_D[place] = dense if scale is None else dense / float(scale)
+        for name in self._layout.specs:
+            if id(live[name]) in own and (gradient := live[name].grad) is not None:
+                dense = gradient.detach().to_dense().to("cpu", torch.float32, copy=True)
+                self._gradients[name] = dense if scale is None else dense / float(scale)
 
 
 def _has_closure(args: Any, kwargs: Any) -> bool:

@@ -74,7 +74,7 @@ class NodeLink(Protocol):
         seconds: float = 0.0,
     ) -> None:
         """Hand over the contribution of a round: its bytes, two roots of 32 bytes, and the
-        seconds that its inner steps took."""
+        seconds that its inner steps took. A memoryview is valid until ``outcome`` returns."""
         ...
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:

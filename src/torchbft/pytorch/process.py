@@ -30,7 +30,6 @@ from torchbft.node.link import (
 )
 from torchbft.primitives.errors import (
     ConfigError,
-    DecodeError,
     HaltError,
     MisuseError,
     StorageError,
@@ -59,7 +58,7 @@ class ProcessLink:
 
     def start(self, initial: AgreedState) -> AgreedState:
         with contextlib.suppress(HaltError):  # the node went first, and may have said why
-            self._endpoint.send(Hello(initial.root()), initial.encode())
+            self._endpoint.send(Hello(initial.root()), initial.mapped or initial.encode())
         delivery = self._receive()
         if delivery is None:
             raise HaltError(NODE_ENDED, where="join", hint="its last lines are in node.log")
@@ -68,7 +67,8 @@ class ProcessLink:
             raise _REFUSALS.get(refused.status, HaltError)(refused.reason, hint=refused.hint)
         if not isinstance(delivery.message, Begin):
             raise _unexpected(delivery)
-        self._state = _state(delivery, initial)
+        start = _state(delivery, initial, 1) if delivery.blobs[1:] else initial
+        self._state = _state(delivery, start)
         return self._state
 
     def next_round(self) -> RoundStart | RunOver:
@@ -188,17 +188,18 @@ def _is_last(delivery: Delivery | None) -> bool:
     return delivery is None or isinstance(delivery.message, Over)
 
 
-def _state(delivery: Delivery, like: AgreedState) -> AgreedState:
+def _state(delivery: Delivery, like: AgreedState, index: int = 0) -> AgreedState:
     """Read a message's state from shared memory; its layout must be the one this trainer has.
     Empty memory stands for the state that the message before brought."""
-    if not delivery.blobs:
-        raise DecodeError("the message lacks its shared memory", where="trainer link")
+    data, state = delivery.view(index), like
     try:
-        held = delivery.blobs[0].view
-        same = not held.nbytes and isinstance(delivery.message, Open | Over)
-        return like if same else AgreedState.decode(held, like.layout)
+        if data.nbytes or not isinstance(delivery.message, Open | Over):
+            values = like.initial_values
+            state = AgreedState.decode(data, like.layout, initial_values=values, trusted=True)
     finally:
-        delivery.blobs[0].close()
+        if state is like or state.mapped is None:
+            delivery.blobs[index].close()
+    return state
 
 
 def _unexpected(delivery: Delivery) -> MisuseError:

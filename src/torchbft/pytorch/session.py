@@ -108,7 +108,7 @@ class Swarm:
             _check_mode(run, private)
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
             check_model(self.model, optimizers, schedulers)
-            initial = initial_state(self.model, run)
+            initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
             # Before RoundWork: the round must open before its optimizer hooks read gradients.
             self._opener = _FirstStep(self._open, self.model)
             self._hooks = ActivityHooks(model, optimizers, self._opener)

@@ -121,7 +121,7 @@ class LocalSwarm:
         self._wait(lambda: self.active <= self._initial.keys())
         if self._state is None:
             self._state = self._initial[min(self._initial)]
-        if self._state.layout != initial.layout:
+        if self._state.layout.architecture != initial.layout.architecture:
             raise MisuseError(f"the model of {peer} has another layout", where="LocalSwarm")
         return self._state
 

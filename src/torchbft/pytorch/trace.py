@@ -10,15 +10,14 @@ Shape suffix: D parameter values.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest, merkle_root
-from torchbft.tensors.layout import FlatModel
-from torchbft.tensors.state_root import tensor_root
+from torchbft.tensors.state import values_digest
 
 LEAF_STEPS = 16
 """Inner steps between leaves: hashing a state then costs about 0.1 % of the steps it covers, and
@@ -44,19 +43,14 @@ class RoundTrace:
         return merkle_root("trace", self.leaves)
 
 
-def model_root(flat: FlatModel) -> bytes:
-    """Root of a model's values in the layout's order."""
-    groups = (
-        ("parameters", flat.parameters_D),
-        ("float_buffers", flat.float_buffers_B),
-        ("int_buffers", flat.int_buffers_I),
-    )
-    return merkle_root("trace/model", [tensor_root(name, values) for name, values in groups])
+def model_root(tensors: Mapping[str, Tensor]) -> bytes:
+    """Root of a model's tensors, on any device, in the order given."""
+    return merkle_root("trace/model", [_value_root(name, each) for name, each in tensors.items()])
 
 
-def residual_root(values_D: Tensor) -> bytes:
-    """Root of a residual (float32 D)."""
-    return tensor_root("residual", values_D)
+def residual_root(values_D: Tensor | None) -> bytes:
+    """Root of a residual (float32 D); None if nothing is left over."""
+    return _value_root("residual", values_D)
 
 
 def inner_root(optimizers: Iterable[Optimizer]) -> bytes:
@@ -80,7 +74,9 @@ def _optimizer_leaves(name: str, optimizer: Optimizer) -> Iterable[bytes]:
 def _value_root(name: str, value: object) -> bytes:
     """Digest of one remembered value: a tensor, a plain value, or a nest of them."""
     if isinstance(value, Tensor):
-        return tensor_root(name, value.detach().cpu())
+        kind = wire.encode((str(value.dtype), tuple(value.shape)))
+        digest = values_digest(value.detach().to_dense(), value.dtype)
+        return blake3_digest("trace/tensor", name.encode(), kind, digest)
     if isinstance(value, dict):
         items = sorted(value.items(), key=lambda item: str(item[0]))
         return _nest_root(name, [_value_root(f"{name}/{key}", item) for key, item in items])

@@ -8,13 +8,16 @@ What is submitted (``contribution`` of the run file):
 * ``gradient`` (H = 1): the gradient g at the agreed start; with f = 0 this is data-parallel SGD;
 * ``momentum`` (H = 1): m ← β·m + (1 − β)·g, each peer's own average: without history no rule
   resists attacks that are coupled over time (Karimireddy, He and Jaggi 2021, section 5).
+
+In a version 2 run a contribution contains only the tensors that changed in the round.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -22,13 +25,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchbft.primitives.digests import blake3_digest, payload_root
+from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.inner import GradientWatch, InnerState
 from torchbft.pytorch.link import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.model_sync import ModelSync
 from torchbft.pytorch.trace import LEAF_STEPS, RoundTrace, inner_root, model_root, residual_root
-from torchbft.tensors.compression import Codec, PendingResidual, Residual
+from torchbft.tensors.compression import PendingResidual, Residual
 from torchbft.tensors.exact import all_finite
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.recipe import Recipe
@@ -38,14 +43,20 @@ from torchbft.tensors.update import Update, check, difference
 HISTORY_ROUNDS = 16
 """Earlier aggregates kept for a test hook: enough for any attack at hand, bounded memory."""
 
+_log = logging.getLogger("torchbft")
+
 
 @dataclass(frozen=True)
 class Contribution:
-    """What the node is handed: payload bytes, and two roots of 32 bytes."""
+    """What the node is handed: payload bytes, and two roots of 32 bytes.
 
-    payload: bytes
-    trace_root: bytes
-    local_root: bytes
+    A large payload is a view of memory that is shared with the node and reused in the next round.
+    """
+
+    payload: bytes | memoryview
+    trace_root: bytes = bytes(32)
+    local_root: bytes = bytes(32)
+    """Part of ``NodeLink.submit``, and not used."""
     fault: str = ""
     """Why the member should abstain instead of submitting this; empty for a valid update."""
 
@@ -64,9 +75,10 @@ def own_defaults() -> Iterator[None]:
 
 
 @own_defaults()
-def initial_state(model: nn.Module, run: RunSpec) -> AgreedState:
-    """The state before round 0 with the values of ``model`` and an empty history of the rule."""
-    return AgreedState.initial(model, rule=Recipe.of(run).rule)
+def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
+    """The state before round 0 with the values of ``model``; see ``AgreedState.initial``."""
+    rule = Recipe.of(run).rule
+    return AgreedState.initial(model, rule=rule, version=run.version, directory=directory)
 
 
 class RoundWork:
@@ -99,10 +111,14 @@ class RoundWork:
                 hint='with more inner steps the contribution is "pseudo_gradient"',
             )
         recipe = Recipe.of(run)
-        _check_model(model, optimizers, start)
-        _check_size(start.layout, recipe.codec, run)
-        self.model, self.layout, self.codec = model, start.layout, recipe.codec
-        self.residual = Residual.zero(start.layout)
+        self.model, self.codec = model, recipe.codec
+        self._max_payload = run.transport.max_payload_bytes
+        if reason := self._size_error(start.layout):
+            raise ConfigError(
+                reason,
+                where="join",
+                hint="raise max_payload_bytes under [transport], or choose a smaller codec",
+            )
         self._training, self._outer, self._hook = training, recipe.outer, hook
         # Samples that the ledger deals are dealt once more, and a momentum holds what it was.
         self._again = run.data.mode == "assigned" or training.contribution == "momentum"
@@ -118,34 +134,45 @@ class RoundWork:
             if training.contribution == "pseudo_gradient"
             else GradientWatch(optimizers, start.layout, model)
         )
-        self._momentum_D = torch.zeros(start.layout.parameter_count)
-        self._traced = traced
+        self._sync, self._traced = ModelSync(model), traced
         self._state, self._round, self.batches = start, 0, 0
-        self._trace: RoundTrace | None = None
+        self._sent = start.layout
+        """The tensors of the latest update. The next three fields are aligned with them."""
+        self._residual: Residual | None = None
+        self._momentum_D: Tensor | None = None
         self._pending: PendingResidual | None = None
-        self._history: list[Tensor] = []
+        self._trace: RoundTrace | None = None
+        self._buffer: memoryview | None = None
+        self._history: list[tuple[Tensor, StateLayout]] = []
+        self._warned: set[str] = set()
+
+    @property
+    def residual(self) -> Residual:
+        """What earlier payloads left out of the tensors in the latest update."""
+        return self._residual or Residual.zero(self._sent)
 
     @own_defaults()
     def resume(self, state: AgreedState) -> None:
         """Go on from a state that other processes reached."""
         self._state = state
-        state.load_into(self.model)
+        self._sync.load(state)
         self._inner.resume(state)
 
     @own_defaults()
     def load(self, state: AgreedState) -> None:
         """Put the agreed weights into the model, discarding local progress."""
-        state.load_into(self.model)
+        self._remember(state)
+        self._state = state
+        self._sync.load(state)
 
     @own_defaults()
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state and put the inner optimizers where the round starts."""
-        self._remember(start.state)
-        self._state, self._round, self.batches, self._pending = start.state, start.round, 0, None
-        start.state.load_into(self.model)
+        self._round, self.batches, self._pending = start.round, 0, None
+        self.load(start.state)
         self._inner.begin(start.state)
         if self._watch is not None:
-            self._watch.take()
+            self._watch.clear()
         self._trace = RoundTrace(start.round, start.state.root()) if self._traced else None
 
     def batch_done(self) -> None:
@@ -154,109 +181,139 @@ class RoundWork:
         step, rest = divmod(self.batches, self._training.accumulate)
         if self._trace is not None and rest == 0 and step % LEAF_STEPS == 0:
             with own_defaults():
-                model = model_root(self.layout.flatten(self.model))
-                self._trace.step(step, model, inner_root(self._inner.optimizers))
+                self._trace.step(step, self._model_root(), inner_root(self._inner.optimizers))
 
     @own_defaults()
     def finish(self) -> Contribution:
         """The contribution of the batches since ``begin``."""
-        update = self.update()
+        layout = self._select()
+        if reason := self._size_error(layout):
+            return Contribution(b"", fault=reason)
+        buffer = self._buffer_for(layout)
+        in_place = self.codec.lossless and self._residual is None and self._hook is None
+        update = self._update(self.codec.values_in(buffer, layout) if in_place else None)
         if isinstance(update, bytes):
-            return Contribution(update, bytes(32), bytes(32))
-        if self._hook is None and (fault := check(update, self.layout)):
-            return Contribution(b"", bytes(32), bytes(32), fault)
-        payload, pending = self.codec.encode(update, self.residual)
+            return Contribution(update)
+        payload: bytes | memoryview
+        if self._hook is None:
+            payload, pending = self.codec.encode_into(buffer, update, self._residual)
+            if fault := check(replace(update, parameters_D=pending.sent_D), layout):
+                self._inner.reset()  # with inner_state = "keep" it would spoil the next round too
+                return Contribution(b"", fault=fault)
+            payload = bytes(payload) if self._buffer is None else payload
+        else:
+            payload, pending = self.codec.encode(update, self._residual)
         self._pending = pending
-        return Contribution(payload, *self._roots(payload, pending))
+        return Contribution(payload, self._trace_root(payload, pending))
 
     @own_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Take over the agreed state after the round, and what the residual becomes."""
         if self._pending is not None:
-            self.residual = self._pending.settled(outcome.accepted, again=self._again)
+            self._residual = self._residual_after(self._pending, outcome.accepted)
+            self._pending = None
         self._inner.end(void=outcome.void)
-        outcome.state.load_into(self.model)
+        self.load(outcome.state)
+        if outcome.accepted:
+            self._warn_of_discarded(outcome.state.layout)
 
+    @own_defaults()
     def update(self) -> Update | bytes:
-        """What the batches since ``begin`` make this peer say; call it once a round."""
-        honest = self._honest()
+        """The update of the batches since ``begin``, unencoded; call it in place of ``finish``."""
+        self._select()
+        return self._update(None)
+
+    def _select(self) -> StateLayout:
+        """Choose the tensors to send. One that has stopped training loses its residual."""
+        before, layout = self._sent, self._state.layout
+        if layout.version > 1:
+            names = self._sync.changed(self._state)
+            if self._watch is not None:
+                buffers = {name for name in names if layout.specs[name].kind != "parameter"}
+                names = buffers | self._watch.trainable()
+            layout = layout.select(names)
+        self._sent = layout
+        if self._residual is not None:
+            self._residual = Residual(layout.realign(self._residual.values_D, before))
+        if self._momentum_D is not None:
+            self._momentum_D = layout.realign(self._momentum_D, before)
+        return layout
+
+    def _size_error(self, layout: StateLayout) -> str:
+        size = self.codec.payload_bytes(layout)
+        if size <= self._max_payload:
+            return ""
+        return (
+            f"an update of this model takes up to {size:,} bytes with the codec {self.codec.name},"
+            f" and the run file allows {self._max_payload:,}"
+        )
+
+    def _buffer_for(self, layout: StateLayout) -> memoryview:
+        size = self.codec.payload_bytes(layout)
+        if size < MIN_MAPPED_BYTES:
+            self._buffer = None
+            return memoryview(bytearray(size))
+        if self._buffer is None or self._buffer.nbytes != size:
+            self._buffer = shared_buffer(size)
+        return self._buffer
+
+    def _update(self, out_D: Tensor | None) -> Update | bytes:
+        layout = self._sent
+        update = difference(self._state, self.model, layout, out_D)
+        if self._watch is not None:
+            update.parameters_D.copy_(self._with_momentum(self._watch.take(layout)))
         if self._hook is None:
-            return honest
-        history = tuple(self._history)
-        return self._hook.update(self._round, honest, self.codec, self.layout, history)
-
-    def _honest(self) -> Update:
-        update = difference(self._state, self.model)
-        if self._watch is None:
             return update
-        gradient_D = self._watch.take()
-        if self._training.contribution == "momentum":
-            beta = self._training.momentum
-            self._momentum_D = self._momentum_D * beta + gradient_D * (1 - beta)
-            gradient_D = self._momentum_D
-        return Update(gradient_D, update.float_buffers_B, update.int_buffers_I)
+        history = tuple(layout.realign(values_D, own) for values_D, own in self._history)
+        made = self._hook.update(self._round, update, self.codec, layout, history)
+        return replace(made, layout=made.layout or layout) if isinstance(made, Update) else made
 
-    def _roots(self, payload: bytes, pending: PendingResidual) -> tuple[bytes, bytes]:
-        """``trace_root``, and the root of what stays with the peer."""
+    def _with_momentum(self, gradient_D: Tensor) -> Tensor:
+        if self._training.contribution != "momentum" or not all_finite(gradient_D):
+            return gradient_D
+        beta = self._training.momentum
+        before_D = torch.zeros_like(gradient_D) if self._momentum_D is None else self._momentum_D
+        self._momentum_D = before_D * beta + gradient_D * (1 - beta)
+        return self._momentum_D
+
+    def _residual_after(self, pending: PendingResidual, accepted: bool) -> Residual | None:
+        if accepted and self.codec.lossless:
+            return None
+        return self._residual if self._again and not accepted else pending.settled(accepted)
+
+    def _model_root(self) -> bytes:
+        layout = self._state.layout
+        live = layout.tensors_of(self.model)
+        names = (name for name in layout.specs if name in layout.places or live[name].requires_grad)
+        return model_root({name: live[name] for name in names})
+
+    def _trace_root(self, payload: bytes | memoryview, pending: PendingResidual) -> bytes:
         if self._trace is None:
-            return bytes(32), bytes(32)
-        before = residual_root(pending.before_D)
-        after = residual_root(pending.settled(True).values_D)
-        end = model_root(self.layout.flatten(self.model))
-        trace = self._trace.finish(self.batches, end, before, after, payload_root(payload))
-        memory = (inner_root(self._inner.optimizers), residual_root(self._momentum_D))
-        return trace, blake3_digest("trace/local", *memory, after)
+            return bytes(32)
+        residuals = (self._residual, self._residual_after(pending, True))
+        before, after = (residual_root(each.values_D if each else None) for each in residuals)
+        end = self._model_root()
+        return self._trace.finish(self.batches, end, before, after, payload_root(payload))
+
+    def _warn_of_discarded(self, agreed: StateLayout) -> None:
+        sent = (spec.name for spec, _ in self._sent.group("parameter"))
+        names = [name for name in sent if name not in agreed.places and name not in self._warned]
+        if names:
+            self._warned.update(names)
+            _log.warning(
+                "this member trains %r%s, but too few others do, so the change is discarded."
+                " Freeze the same tensors at every member",
+                names[0],
+                f" and {len(names) - 1} more" if names[1:] else "",
+            )
 
     def _remember(self, state: AgreedState) -> None:
         """Keep the aggregate that led to ``state``, for a test hook."""
-        before = self._state
-        if self._hook is None or state.round == before.round:
+        if self._hook is None or state.round == self._state.round:
             return
+        before = self._state.select(state.layout.places)
         if self._outer.momentum == 0:
             aggregate_D = (before.parameters_D - state.parameters_D) / self._outer.lr
         else:
             aggregate_D = state.outer_momentum_D - before.outer_momentum_D * self._outer.momentum
-        self._history = [*self._history, aggregate_D][-HISTORY_ROUNDS:]
-
-
-def _check_model(model: nn.Module, optimizers: Sequence[Optimizer], start: AgreedState) -> None:
-    """Raise ConfigError for what could never be agreed on, now and not after five void rounds."""
-    owned = {id(parameter) for parameter in model.parameters()}
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    strange = sum(id(parameter) not in owned for group in groups for parameter in group["params"])
-    if strange:
-        raise ConfigError(
-            f"the optimizer steps {strange} parameters that are not in the model",
-            where="join",
-            hint="peers agree on one model: put the modules that train into one nn.ModuleDict; what"
-            " each peer keeps for itself gets an optimizer that join does not see",
-        )
-    weights = {parameter.data_ptr() for parameter in model.parameters()}
-    live = start.layout.tensors_of(model)
-    for spec, _ in start.layout.group("float_buffer"):
-        if spec.size and live[spec.name].data_ptr() in weights:
-            raise ConfigError(
-                f"buffer {spec.name!r} shares the memory of a parameter, and is averaged apart",
-                where="join",
-                hint="register a clone of it, or register it with persistent=False",
-            )
-    values = {"parameter": start.parameters_D, "float_buffer": start.float_buffers_B}
-    for kind, values_D in values.items():
-        for spec, place in start.layout.group(kind):  # type: ignore[arg-type]
-            if not all_finite(values_D[place]):
-                raise ConfigError(
-                    f"{spec.name!r} holds infinity or NaN, which no contribution may",
-                    where="join",
-                    hint="a mask is boolean, or registered with persistent=False",
-                )
-
-
-def _check_size(layout: StateLayout, codec: Codec, run: RunSpec) -> None:
-    size, most = codec.max_bytes(layout), run.transport.max_payload_bytes
-    if size > most:
-        raise ConfigError(
-            f"an update of this model takes up to {size:,} bytes with the codec {codec.name}, and"
-            f" the run file allows {most:,}",
-            where="join",
-            hint="raise max_payload_bytes under [transport], or choose a smaller codec",
-        )
+        self._history = [*self._history, (aggregate_D, state.layout)][-HISTORY_ROUNDS:]

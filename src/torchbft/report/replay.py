@@ -54,6 +54,7 @@ from torchbft.report.logs import LogRecord, wrong_transaction
 from torchbft.report.pruning import PayloadListing
 from torchbft.report.sets import Sets
 from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.recipe import Recipe
 from torchbft.tensors.state import AgreedState
@@ -351,10 +352,7 @@ class Models:
     def _advanced(
         self, before: AgreedState, ended: RoundState, accepted: Sequence[Accepted]
     ) -> AgreedState:
-        updates = []
-        for item in accepted:
-            data = self._payload(item)
-            updates.append((PeerId(item.author), self.recipe.codec.decode(data, before.layout)))
+        updates = [(PeerId(item.author), self._payload(item, before.layout)) for item in accepted]
         after, _ = advance(
             before,
             updates,
@@ -380,16 +378,16 @@ class Models:
         if path.stat().st_size != item.payload_length:
             return f"{path.stat().st_size} bytes where {item.payload_length} were opened"
         try:
-            self.recipe.codec.decode(path.read_bytes(), self.layout)
+            self.recipe.codec.open(path, self.layout)
         except DecodeError as error:
             return error.what
         return None
 
-    def _payload(self, item: Accepted) -> bytes:
-        data = self.payloads[item.payload_root].read_bytes()
-        if len(data) != item.payload_length:
+    def _payload(self, item: Accepted, layout: StateLayout) -> PayloadReader:
+        path = self.payloads[item.payload_root]
+        if path.stat().st_size != item.payload_length:
             raise DecodeError(f"the payload of {item.author} has another length than it opened")
-        return data
+        return self.recipe.codec.open(path, layout)
 
     def _from_checkpoint(self, number: int, signed: bytes) -> AgreedState | None:
         """The state after a round as a member saved it, if it has the signed root."""

@@ -14,12 +14,17 @@ momentum would drive it below zero. Each group is pooled per coordinate:
 * integers by the median (of an even number: the mean of the middle two, rounded down).
 
 Sums are taken in float64 in one order, values sorted first: the same bits on every CPU.
+
+In a version 2 state a tensor moves only if more than f updates contain it, so f members cannot move
+a tensor that the others froze. An update that lacks a moving tensor counts as having left it
+unchanged. A tensor that does not move keeps its values and loses its outer momentum.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -27,11 +32,18 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.exact import refuse_flushed_subnormals, sum_in_order
-from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.outer import OuterOptimizer
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
+from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
+from torchbft.tensors.outer import OuterOptimizer, OuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update, check
+from torchbft.tensors.tensor_file import evict_tensor
+from torchbft.tensors.update import WRONG_SHAPE, Update, check
+from torchbft.tensors.update_rows import UpdateRows, buffer_rows
+from torchbft.tensors.workspace import fresh
+
+STEP_VALUES = 1 << 17
+"""Values of one block of the outer step: its temporaries fit a core's cache."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +69,7 @@ class Advanced:
 
 def advance(
     state: AgreedState,
-    updates: Sequence[tuple[PeerId, Update]],
+    updates: Sequence[tuple[PeerId, Update | PayloadReader]],
     *,
     rule: Rule,
     f: int,
@@ -74,16 +86,22 @@ def advance(
     refuse_flushed_subnormals("advance")
     ordered = _ordered(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
-    updates_ND = [update.parameters_D for _, update in ordered]
+    rows = [(update, update.layout or state.layout) for _, update in ordered]
+    moving = _moving_part(state, [layout for _, layout in rows], f)
+    layout = moving.layout
     gradient_D, rule_state, info = rule.aggregate(
-        updates_ND, f, dict(state.rule_state), mode="deterministic"
+        UpdateRows(rows, layout),
+        f,
+        dict(moving.rule_state),
+        mode="deterministic",
+        out=fresh(layout.parameter_count, moving.parameters_D),
     )
-    parameters_D, momentum_D = outer.step(state.parameters_D, state.outer_momentum_D, gradient_D)
-    after = AgreedState(
-        state.layout,
+    parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
+    moved = AgreedState(
+        layout,
         parameters_D,
-        pool_float_buffers([update.float_buffers_B for _, update in ordered], state.layout, f),
-        integer_median(torch.stack([update.int_buffers_I for _, update in ordered])),
+        pool_float_buffers(list(buffer_rows("float_buffer", rows, moving)), layout, f),
+        integer_median(buffer_rows("int_buffer", rows, moving)),
         momentum_D,
         rule_state,
         ledger.round,
@@ -92,7 +110,9 @@ def advance(
         ledger.cursor,
         ledger.membership_digest,
         ledger.credit_digest,
+        state.initial_values,
     )
+    after = moved if moving is state else _with_resting(moved, state)
     return after, Advanced(
         dict(zip(peers, info.weights_N, strict=True)),
         tuple(peers[row] for row in info.refused_by_norm),
@@ -100,9 +120,54 @@ def advance(
     )
 
 
+def _moving_part(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:
+    """The state with only the tensors that move in this round."""
+    if state.layout.version == 1:
+        return state
+    senders = Counter(name for layout in layouts for name in layout.places)
+    return state.select({name for name, count in senders.items() if count > f})
+
+
+def _with_resting(moved: AgreedState, before: AgreedState) -> AgreedState:
+    """Add the tensors that were trained earlier and did not move in this round."""
+    resting = before.trained() - moved.layout.places.keys()
+    if not resting:
+        return moved
+    layout = moved.layout.select(resting | moved.layout.places.keys())
+    parameters_D, float_buffers_B, int_buffers_I = (
+        layout.gather(kind, lambda name: (before if name in resting else moved).value(name))
+        for kind in AGREED_DTYPES
+    )
+    return replace(
+        moved,
+        layout=layout,
+        parameters_D=parameters_D,
+        float_buffers_B=float_buffers_B,
+        int_buffers_I=int_buffers_I,
+        outer_momentum_D=layout.realign(moved.outer_momentum_D, moved.layout),
+        rule_state={k: layout.realign(v, moved.layout) for k, v in moved.rule_state.items()},
+    )
+
+
+def _outer_step(
+    state: AgreedState, gradient_D: Tensor, outer: OuterOptimizer
+) -> tuple[Tensor, Tensor]:
+    """New parameters and momentum. SGD is elementwise, so it runs in blocks and overwrites the
+    gradient with the parameters."""
+    if type(outer) is not OuterSGD:
+        return outer.step(state.parameters_D, state.outer_momentum_D, gradient_D)
+    momentum_D = fresh(len(gradient_D), gradient_D)
+    for span in spans(len(gradient_D), STEP_VALUES):
+        old = state.parameters_D[span], state.outer_momentum_D[span]
+        gradient_D[span], momentum_D[span] = outer.step(*old, gradient_D[span])
+        for block in old:
+            evict_tensor(block)
+    return gradient_D, momentum_D
+
+
 def _ordered(
-    updates: Sequence[tuple[PeerId, Update]], layout: StateLayout, f: int
-) -> list[tuple[PeerId, Update]]:
+    updates: Sequence[tuple[PeerId, Update | PayloadReader]], layout: StateLayout, f: int
+) -> list[tuple[PeerId, Update | PayloadReader]]:
     if f < 0 or len(updates) <= 2 * f:
         raise PreconditionError(
             f"{len(updates)} contributions cannot outvote f={f} liars: n > 2f is needed",
@@ -112,7 +177,9 @@ def _ordered(
     if len({peer for peer, _ in ordered}) != len(ordered):
         raise MisuseError("one peer contributes twice", where="advance")
     for peer, update in ordered:
-        reason = check(update, layout)
+        reason = check(update, layout) if isinstance(update, Update) else None
+        if update.layout is not None and update.layout.architecture != layout.architecture:
+            reason = WRONG_SHAPE
         if reason is not None:
             raise MisuseError(f"update of {peer} was let through: {reason}", where="advance")
     return ordered

@@ -5,21 +5,24 @@ V BatchNorm variances.
 
 Three groups are flattened apart, each in the order of its names:
 
-* parameters, trainable or frozen (so that later unfreezing changes no layout). What is agreed is a
-  float32 master, whatever the model's own precision;
+* parameters. What is agreed is a float32 master, whatever the model's own precision;
 * float buffers, as float32;
 * integer and boolean buffers, as int64, zero-dimensional ones (``num_batches_tracked``) included.
 
 A tensor that several names share (tied weights) is stored once, under the smallest of its names.
 ``torch.compile`` wrappers leave no trace in a name. Buffers that a module does not save
 (``persistent=False``) are not state.
+
+A version 1 layout stores every tensor. A version 2 layout knows the digest of each tensor's initial
+values, and may leave tensors out of the flat groups as ``frozen``. The layout of an update leaves
+out, in the same way, the tensors that the update does not contain.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
 from typing import Literal
@@ -30,8 +33,16 @@ from torch.nn.parameter import is_lazy
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
+from torchbft.tensors.workspace import zeros
 
 Kind = Literal["parameter", "float_buffer", "int_buffer"]
+
+AGREED_DTYPES: dict[Kind, torch.dtype] = {
+    "parameter": torch.float32,
+    "float_buffer": torch.float32,
+    "int_buffer": torch.int64,
+}
+"""The dtype in which each group is stored, sent and hashed."""
 
 FLOAT_DTYPES = {
     "float64": torch.float64,
@@ -75,6 +86,13 @@ class TensorSpec:
     def torch_dtype(self) -> torch.dtype:
         return (INT_DTYPES if self.kind == "int_buffer" else FLOAT_DTYPES)[self.dtype]
 
+    @property
+    def integer_range(self) -> tuple[int, int]:
+        """The smallest and the largest value of an integer or boolean tensor."""
+        if self.dtype == "bool":
+            return 0, 1
+        return torch.iinfo(self.torch_dtype).min, torch.iinfo(self.torch_dtype).max
+
 
 @dataclass(frozen=True)
 class FlatModel:
@@ -92,6 +110,10 @@ class StateLayout:
     tensors: tuple[TensorSpec, ...]
     aliases: tuple[tuple[str, str], ...] = ()
     """Pairs (further name, name that is stored), sorted."""
+    frozen: tuple[TensorSpec, ...] = ()
+    """The model's other tensors, which have no place in the flat groups."""
+    initial_digests: tuple[bytes, ...] | None = field(default=None, compare=False)
+    """Of the initial values of ``all_tensors``; None in version 1. Only ``digest`` covers them."""
 
     @staticmethod
     def from_module(model: nn.Module) -> StateLayout:
@@ -108,6 +130,70 @@ class StateLayout:
             specs.append(_spec(name, tensor, is_parameter=owner is None))
         return StateLayout(tuple(specs), tuple(aliases))
 
+    @property
+    def version(self) -> int:
+        return 1 if self.initial_digests is None else 2
+
+    @cached_property
+    def all_tensors(self) -> tuple[TensorSpec, ...]:
+        """Stored and frozen tensors, in order of name."""
+        return tuple(sorted((*self.tensors, *self.frozen), key=lambda spec: spec.name))
+
+    @cached_property
+    def architecture(self) -> StateLayout:
+        """The layout that ``from_module`` gives: equal for two states of one model."""
+        return StateLayout(self.all_tensors, self.aliases)
+
+    @cached_property
+    def specs(self) -> dict[str, TensorSpec]:
+        """``all_tensors`` by name."""
+        return {spec.name: spec for spec in self.all_tensors}
+
+    @cached_property
+    def places(self) -> dict[str, slice]:
+        """Where each stored tensor is in its flat group."""
+        return {spec.name: place for kind in AGREED_DTYPES for spec, place in self.group(kind)}
+
+    @cached_property
+    def initial_digest(self) -> dict[str, bytes]:
+        """``initial_digests`` by name."""
+        return dict(zip(self.specs, self.initial_digests or (), strict=False))
+
+    def is_initial(self, spec: TensorSpec, digest: bytes) -> bool:
+        """Whether ``digest`` is that of the tensor's initial values."""
+        return self.initial_digest.get(spec.name) == digest
+
+    def select(self, names: Collection[str]) -> StateLayout:
+        """Return the layout that stores exactly these tensors; this one if it does already."""
+        if self.places.keys() == set(names):
+            return self
+        return replace(
+            self,
+            tensors=tuple(spec for spec in self.all_tensors if spec.name in names),
+            frozen=tuple(spec for spec in self.all_tensors if spec.name not in names),
+        )
+
+    def gather(self, kind: Kind, tensor_of: Callable[[str], Tensor]) -> Tensor:
+        """Copy tensors, given by name and on any device, into one flat group on the CPU."""
+        flat = torch.empty(self.count(kind), dtype=AGREED_DTYPES[kind], device="cpu")
+        for spec, place in self.group(kind):
+            flat[place].copy_(tensor_of(spec.name).detach().reshape(-1))
+        return flat
+
+    def realign(self, values_D: Tensor, source: StateLayout) -> Tensor:
+        """Return per-parameter values of ``source`` in this layout; zero where it has none."""
+        if source.tensors == self.tensors:
+            return values_D
+        aligned_D = zeros(self.parameter_count)
+        for spec, place in self.group("parameter"):
+            if spec.name in source.places:
+                aligned_D[place] = values_D[source.places[spec.name]]
+        return aligned_D
+
+    def count(self, kind: Kind) -> int:
+        """The length of one flat group."""
+        return sum(spec.size for spec, _ in self.group(kind))
+
     def group(self, kind: Kind) -> Iterator[tuple[TensorSpec, slice]]:
         """The tensors of one group in order, with their places in the flat tensor."""
         start = 0
@@ -118,15 +204,15 @@ class StateLayout:
 
     @cached_property
     def parameter_count(self) -> int:
-        return sum(spec.size for spec, _ in self.group("parameter"))
+        return self.count("parameter")
 
     @cached_property
     def float_buffer_count(self) -> int:
-        return sum(spec.size for spec, _ in self.group("float_buffer"))
+        return self.count("float_buffer")
 
     @cached_property
     def int_buffer_count(self) -> int:
-        return sum(spec.size for spec, _ in self.group("int_buffer"))
+        return self.count("int_buffer")
 
     @cached_property
     def moments(self) -> tuple[Tensor, Tensor]:
@@ -148,24 +234,22 @@ class StateLayout:
         low_I = torch.zeros(self.int_buffer_count, dtype=torch.int64)
         high_I = torch.ones(self.int_buffer_count, dtype=torch.int64)
         for spec, place in self.group("int_buffer"):
-            if spec.dtype != "bool":
-                limits = torch.iinfo(spec.torch_dtype)
-                low_I[place], high_I[place] = limits.min, limits.max
+            low_I[place], high_I[place] = spec.integer_range
         return low_I, high_I
 
     def digest(self) -> bytes:
-        """32 bytes that name this layout."""
+        """32 bytes that name this layout, whichever tensors it stores."""
         return self._digest
 
     @cached_property
     def _digest(self) -> bytes:
         parts = [
             "\0".join((spec.kind, spec.dtype, ",".join(map(str, spec.shape)), spec.name)).encode()
-            for spec in self.tensors
+            for spec in self.all_tensors
         ]
         ties = ["\0".join(pair).encode() for pair in self.aliases]
         count = len(parts).to_bytes(8, "little")
-        return blake3_digest("state/layout", count, *parts, *ties)
+        return blake3_digest("state/layout", count, *parts, *ties, *(self.initial_digests or ()))
 
     def validate(self) -> None:
         """Check a layout that came from outside. Raises DecodeError at the first broken bound."""
@@ -193,9 +277,10 @@ class StateLayout:
     def tensors_of(self, model: nn.Module) -> dict[str, Tensor]:
         """The live tensors of ``model`` by stored name. Raises MisuseError on another layout."""
         found = StateLayout.from_module(model)
-        if found != self:
+        if found != self.architecture:
             raise MisuseError(
-                f"the model differs from the agreed layout: {_first_difference(self, found)}",
+                "the model differs from the agreed layout:"
+                f" {_first_difference(self.architecture, found)}",
                 hint="build the model exactly as when the run was joined",
             )
         return {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
@@ -203,30 +288,17 @@ class StateLayout:
     def flatten(self, model: nn.Module) -> FlatModel:
         """Copy the values of ``model`` to the CPU: float32 D, float32 B, int64 I."""
         live = self.tensors_of(model)
-
-        def gather(kind: Kind, dtype: torch.dtype) -> Tensor:
-            pieces = [live[spec.name].detach().reshape(-1) for spec, _ in self.group(kind)]
-            return _joined([piece.to("cpu", dtype) for piece in pieces], dtype)
-
-        return FlatModel(
-            gather("parameter", torch.float32),
-            gather("float_buffer", torch.float32),
-            gather("int_buffer", torch.int64),
-        )
+        return FlatModel(*(self.gather(kind, live.__getitem__) for kind in AGREED_DTYPES))
 
     def gradients(self, model: nn.Module) -> Tensor:
         """The gradients of ``model`` (float32 D); zero where a parameter has none."""
         live = self.tensors_of(model)
-        pieces = []
-        for spec, _ in self.group("parameter"):
-            gradient = live[spec.name].grad
-            flat = (
-                torch.zeros(spec.size, device="cpu")
-                if gradient is None
-                else gradient.detach().reshape(-1)
-            )
-            pieces.append(flat.to("cpu", torch.float32))
-        return _joined(pieces, torch.float32)
+
+        def gradient(name: str) -> Tensor:
+            found = live[name].grad
+            return zeros(live[name].numel()) if found is None else found
+
+        return self.gather("parameter", gradient)
 
     def rounded(self, parameters_D: Tensor) -> Tensor:
         """The master as the model sees it: each value rounded to its tensor's own dtype."""
@@ -234,10 +306,6 @@ class StateLayout:
         for spec, place in self.group("parameter"):
             seen_D[place] = seen_D[place].to(spec.torch_dtype).to(torch.float32)
         return seen_D
-
-
-def _joined(pieces: list[Tensor], dtype: torch.dtype) -> Tensor:
-    return torch.cat(pieces) if pieces else torch.zeros(0, dtype=dtype, device="cpu")
 
 
 def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None]]:

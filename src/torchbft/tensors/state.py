@@ -1,53 +1,55 @@
-"""The state that every honest peer holds bit for bit, its root and its file.
+"""The state that every honest peer holds bit for bit, and its root.
 
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values.
 
-``AgreedState`` lives on the CPU, whatever device trains. Its root (``root()``) covers every field;
-who trusts a state compares that root with a signed one: reading a file trusts nothing.
+``AgreedState`` lives on the CPU, whatever device trains. Its root covers every field; reading a
+file proves nothing until its root is compared with a signed one. ``state_file`` has the format.
 
-File: safetensors with the tensors ``parameters``, ``float_buffers``, ``int_buffers``,
-``outer_momentum`` and ``rule/<name>``, and one metadata entry ``torchbft`` (JSON: version, layout,
-counters, digests). Equal states give equal files.
+A version 2 state does not store frozen tensors, which still have their initial values. Its root
+does not depend on which tensors are stored, so members that froze different tensors of one model
+start from the same root.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
 import msgspec
 import torch
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import save as encode_tensors
+from blake3 import blake3
 from torch import Tensor, nn
 
 from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import CANNOT_TAKE, DecodeError, MisuseError, StorageError
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
+from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.layout import FlatModel, Kind, StateLayout, TensorSpec
+from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
+from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, START_FILE, Header
 from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
+from torchbft.tensors.tensor_file import Entry, stream
+from torchbft.tensors.workspace import zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]
 
-STATE_VERSION = 1
-NO_DIGEST = bytes(32)
-FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
-"""What a state file holds beside rule history, in the order of ``AgreedState``'s fields."""
 MAX_STATE_BYTES = 1 << 40
 """Default bound of a state file: 1 TiB, the largest model one machine would hold in memory."""
-MAX_RULE_TENSORS = 64
-"""Tensors of rule history: every rule at hand keeps at most three."""
-MAX_RULE_KEY_BYTES = 256
-"""One key of rule history: a rule's name and a field."""
-MAX_HEADER_BYTES = 1 << 26
-"""Safetensors header: 65,536 names of 1 KiB each; bounds what a foreign file costs."""
-RULE_DTYPES = ("F64", "F32", "I64")
-"""What rules keep, as safetensors names it."""
+
+_VALUES_KEY = blake3_digest("state/values")
+
+
+def values_digest(tensor: Tensor, dtype: torch.dtype) -> bytes:
+    """Return the 32-byte digest of a tensor's values as ``dtype``, for a tensor on any device."""
+    digest = blake3(key=_VALUES_KEY)
+    for block in stream(tensor, dtype):
+        digest.update(block)
+    return digest.digest()
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,10 +57,12 @@ class AgreedState:
     """The agreed model and everything else that decides the next round. Never changed in place.
 
     ``parameters_D``, ``outer_momentum_D`` and ``float_buffers_B`` are float32, ``int_buffers_I``
-    int64; all are contiguous CPU tensors. ``rule_state`` is the aggregation rule's history.
-    ``round`` counts the rounds applied, ``inner_step`` the inner steps scheduled so far,
-    ``pass_index`` the data epoch and ``cursor`` the samples consumed in it. The two digests are the
-    ledger's own (membership, credit), 32 bytes each.
+    int64; all are contiguous CPU tensors that hold ``layout.tensors``. ``rule_state`` is the
+    aggregation rule's history. ``round`` is the number of the round that follows, ``inner_step``
+    the inner steps of all rounds that counted, ``pass_index`` the data epoch and ``cursor`` the
+    samples consumed in it. The two digests are the ledger's own (membership, credit).
+    ``initial_values`` supplies frozen tensors by name; it comes from the start state, is checked
+    against the layout's digests when used, and is not part of the root.
     """
 
     layout: StateLayout
@@ -73,11 +77,17 @@ class AgreedState:
     cursor: int = 0
     membership_digest: bytes = NO_DIGEST
     credit_digest: bytes = NO_DIGEST
+    initial_values: Mapping[str, Tensor] = field(default_factory=dict, repr=False)
+    mapped: memoryview | None = field(default=None, init=False, repr=False)
+    """The mapped file that the tensors are views of, if they are."""
 
     def __post_init__(self) -> None:
-        reason = _shape_fault(self)
+        reason = _shape_error(self)
         if reason is not None:
             raise MisuseError(reason, where="AgreedState")
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "mapped": None}  # a memoryview cannot be copied
 
     @staticmethod
     def initial(
@@ -86,38 +96,115 @@ class AgreedState:
         rule: Rule | None = None,
         membership_digest: bytes = NO_DIGEST,
         credit_digest: bytes = NO_DIGEST,
+        version: int = 1,
+        directory: Path | None = None,
     ) -> AgreedState:
-        """The state before round 0: the values of ``model``, the history that ``rule`` starts
-        from, zero momentum, zero counters."""
+        """Return the state before round 0: the values of ``model``, zero momentum and counters.
+
+        Args:
+            rule: The aggregation rule, whose history starts here.
+            version: 2 leaves out parameters that do not require a gradient.
+            directory: Where a version 2 state keeps its snapshot of the model, in a file without
+                a name. By default the temporary directory.
+        """
         layout = StateLayout.from_module(model)
+        if version > 1:
+            header = Header(layout, (0, 0, 0, 0), membership_digest, credit_digest)
+            return _snapshot(model, header, list(rule.init(0)) if rule else [], directory)
         flat = layout.flatten(model)
         return AgreedState(
             layout,
             flat.parameters_D,
             flat.float_buffers_B,
             flat.int_buffers_I,
-            torch.zeros_like(flat.parameters_D),
+            zeros(layout.parameter_count),
             {} if rule is None else rule.init(layout.parameter_count),
             membership_digest=membership_digest,
             credit_digest=credit_digest,
         )
 
-    def load_into(self, model: nn.Module) -> None:
+    def flat(self, kind: Kind) -> Tensor:
+        """Return the stored values of one group."""
+        if kind == "parameter":
+            return self.parameters_D
+        return self.float_buffers_B if kind == "float_buffer" else self.int_buffers_I
+
+    def value(self, name: str) -> Tensor:
+        """Return the agreed values of one tensor, flat. Do not write to the result.
+
+        Raises:
+            MisuseError: The tensor is frozen, and its initial values are missing or differ.
+        """
+        spec = self.layout.specs[name]
+        if name in self.layout.places:
+            return self.flat(spec.kind)[self.layout.places[name]]
+        found = self.initial_values.get(name)
+        if found is None or not self.layout.is_initial(spec, _digest_of(spec, found)):
+            raise MisuseError(
+                f"the frozen tensor {name!r} does not have the values that the run started with",
+                hint="build the model from the same pretrained weights or seed as the other"
+                f" members, or keep the member's {START_FILE} beside the checkpoint",
+            )
+        return found.reshape(-1)
+
+    def state_dict(self, *, frozen: bool = True) -> dict[str, Tensor]:
+        """Return copies of the model's tensors by name, in the model's dtypes, tied names included.
+
+        Args:
+            frozen: Include the frozen tensors, which needs ``initial_values``.
+        """
+        specs = self.layout.all_tensors if frozen else self.layout.tensors
+        found = {
+            s.name: self.value(s.name).to(s.torch_dtype, copy=True).view(s.shape) for s in specs
+        }
+        return found | {alias: found[name] for alias, name in self.layout.aliases if name in found}
+
+    def load_into(self, model: nn.Module, *, skip: Collection[str] = ()) -> None:
         """Write the state into ``model`` in place: same storages, so ties and optimizers hold.
 
-        Each value is rounded to its tensor's dtype and copied to its device. Raises MisuseError
-        when the model has another layout; nothing is written then.
+        Each value is rounded to its tensor's dtype and copied to its device. A frozen tensor is
+        compared by digest, and restored only if it differs.
+
+        Args:
+            skip: Frozen tensors that the caller knows to be unchanged.
+
+        Raises:
+            MisuseError: The model has another layout, or a frozen tensor cannot be restored.
+                Nothing is written then.
         """
-        live = self.layout.tensors_of(model)
-        groups = (
-            ("parameter", self.parameters_D),
-            ("float_buffer", self.float_buffers_B),
-            ("int_buffer", self.int_buffers_I),
-        )
+        layout, live = self.layout, self.layout.tensors_of(model)
+        unknown = (spec for spec in layout.frozen if spec.name not in skip)
+        stale = [s for s in unknown if not layout.is_initial(s, _digest_of(s, live[s.name]))]
+        sources = [(spec, self.value(spec.name)) for spec in (*layout.tensors, *stale)]
         with torch.no_grad():
-            for kind, values in groups:
-                for spec, place in self.layout.group(kind):  # type: ignore[arg-type]
-                    live[spec.name].copy_(values[place].view(spec.shape))
+            for spec, values in sources:
+                live[spec.name].copy_(values.view(spec.shape))
+
+    def select(self, names: Collection[str]) -> AgreedState:
+        """Return this state with exactly these tensors stored; newly stored ones have no momentum.
+
+        The root stays the same if every tensor left out has its initial values and no momentum.
+        """
+        layout = self.layout.select(names)
+        if layout is self.layout:
+            return self
+        parameters_D, float_buffers_B, int_buffers_I = (
+            layout.gather(kind, self.value) for kind in AGREED_DTYPES
+        )
+        return replace(
+            self,
+            layout=layout,
+            parameters_D=parameters_D,
+            float_buffers_B=float_buffers_B,
+            int_buffers_I=int_buffers_I,
+            outer_momentum_D=layout.realign(self.outer_momentum_D, self.layout),
+            rule_state={k: layout.realign(v, self.layout) for k, v in self.rule_state.items()},
+        )
+
+    def trained(self) -> set[str]:
+        """Return the names of the tensors that differ from their initial values (version 2)."""
+        digests, layout = self._value_digests, self.layout
+        return {s.name for s in layout.tensors if not layout.is_initial(s, digests[s.name])}
 
     def root(self) -> bytes:
         """32 bytes that name this state: the root that validators sign. Computed once."""
@@ -125,75 +212,108 @@ class AgreedState:
 
     @cached_property
     def _root(self) -> bytes:
-        counters = (self.round, self.inner_step, self.pass_index, self.cursor)
+        leaves = self._leaves_v1() if self.layout.version == 1 else self._leaves_v2()
         return blake3_digest(
             "state/root",
-            STATE_VERSION.to_bytes(8, "little"),
+            self.layout.version.to_bytes(8, "little"),
             self.layout.digest(),
-            self._tensors_root(),
-            b"".join(count.to_bytes(8, "little") for count in counters),
+            merkle_root("state/tensors", list(leaves)),
+            b"".join(count.to_bytes(8, "little") for count in _counters(self)),
             self.membership_digest,
             self.credit_digest,
         )
 
-    def _tensors_root(self) -> bytes:
-        roots = [
-            root
-            for group, kind, values in (
-                ("parameters", "parameter", self.parameters_D),
-                ("outer_momentum", "parameter", self.outer_momentum_D),
-                ("float_buffers", "float_buffer", self.float_buffers_B),
-                ("int_buffers", "int_buffer", self.int_buffers_I),
-            )
-            for root in self._group_roots(group, kind, values)  # type: ignore[arg-type]
-        ]
-        history = [tensor_root(f"rule/{key}", self.rule_state[key]) for key in _keys(self)]
-        return merkle_root("state/tensors", roots + history)
+    def _leaves_v1(self) -> Iterator[bytes]:
+        groups: tuple[tuple[str, Kind, Tensor], ...] = (
+            ("parameters", "parameter", self.parameters_D),
+            ("outer_momentum", "parameter", self.outer_momentum_D),
+            ("float_buffers", "float_buffer", self.float_buffers_B),
+            ("int_buffers", "int_buffer", self.int_buffers_I),
+        )
+        for group, kind, values in groups:
+            flat, size = tensor_view(values), values.element_size()
+            for spec, place in self.layout.group(kind):
+                piece = flat[place.start * size : place.stop * size]
+                yield root_of_bytes(f"{group}/{spec.name}", piece, values.dtype, spec.shape)
+        for key in sorted(self.rule_state):
+            yield tensor_root(f"rule/{key}", self.rule_state[key])
 
-    def _group_roots(self, group: str, kind: Kind, values: Tensor) -> Iterator[bytes]:
-        flat, size, dtype = tensor_view(values), values.element_size(), values.dtype
-        for spec, place in self.layout.group(kind):
-            piece = flat[place.start * size : place.stop * size]
-            yield root_of_bytes(f"{group}/{spec.name}", piece, dtype, spec.shape)
+    def _leaves_v2(self) -> Iterator[bytes]:
+        keys = sorted(self.rule_state)
+        yield blake3_digest("state/rule", *(key.encode() for key in keys))
+        histories = (self.outer_momentum_D, *(self.rule_state[key] for key in keys))
+        for spec in self.layout.all_tensors:
+            place = self.layout.places.get(spec.name) if spec.kind == "parameter" else None
+            values = self._value_digests.get(spec.name) or self.layout.initial_digest[spec.name]
+            history = (_digest_unless_zero(h[place]) if place else NO_DIGEST for h in histories)
+            yield blake3_digest("state/tensor", values, *history)
+
+    @cached_property
+    def _value_digests(self) -> dict[str, bytes]:
+        return {spec.name: _digest_of(spec, self.value(spec.name)) for spec in self.layout.tensors}
+
+    def pieces(self, *, frozen: bool = True) -> Iterator[memoryview]:
+        """Yield the state's file piece by piece.
+
+        Args:
+            frozen: Include the frozen tensors if this is the start state.
+        """
+        fixed = (self.parameters_D, self.float_buffers_B, self.int_buffers_I, self.outer_momentum_D)
+        entries = {
+            name: Entry.of(values) for name, values in zip(FIXED_TENSORS, fixed, strict=True)
+        }
+        entries |= {state_file.RULE + key: Entry.of(v) for key, v in self.rule_state.items()}
+        for spec in self.layout.frozen if frozen and not self.inner_step else ():
+            values = map(self.value, [spec.name])
+            entries[state_file.FROZEN + spec.name] = Entry(spec.torch_dtype, spec.shape, values)
+        header = Header(self.layout, _counters(self), self.membership_digest, self.credit_digest)
+        return state_file.encode(header, entries)
 
     def encode(self) -> bytes:
         """The state as one safetensors file. Equal states give equal bytes."""
-        facts = _Facts(
-            STATE_VERSION,
-            tuple((t.name, t.shape, t.dtype, t.kind) for t in self.layout.tensors),
-            self.layout.aliases,
-            (self.round, self.inner_step, self.pass_index, self.cursor),
-            self.membership_digest.hex(),
-            self.credit_digest.hex(),
-        )
-        fixed = (
-            self.parameters_D,
-            self.float_buffers_B,
-            self.int_buffers_I,
-            self.outer_momentum_D,
-        )
-        tensors = {
-            **dict(zip(FIXED_TENSORS, fixed, strict=True)),
-            **{f"rule/{key}": self.rule_state[key].contiguous() for key in _keys(self)},
-        }
-        return encode_tensors(tensors, {"torchbft": msgspec.json.encode(facts).decode()})
+        return b"".join(self.pieces())
 
     @staticmethod
-    def decode(data: bytes | memoryview, layout: StateLayout | None = None) -> AgreedState:
-        """The state of ``encode``'s bytes, checked as ``load`` checks a file."""
-        size, memory = memoryview(data).nbytes, Path("/dev/shm")
-        fits = memory.is_dir() and shutil.disk_usage(memory).free > 2 * size  # containers: 64 MB
+    def decode(
+        data: bytes | memoryview,
+        layout: StateLayout | None = None,
+        *,
+        initial_values: Mapping[str, Tensor] | None = None,
+        trusted: bool = False,
+    ) -> AgreedState:
+        """Return the state of ``encode``'s bytes.
+
+        Args:
+            layout: The model that the state must be of.
+            initial_values: The source of frozen tensors, unless ``data`` holds them.
+            trusted: ``data`` is this member's own and never changes. A large state then stays a
+                view of it, and frozen tensors are not checked until they are used.
+
+        Raises:
+            DecodeError: The bytes are not a state, or not one of ``layout``.
+        """
+        view = memoryview(data).cast("B")
+        copied = view.readonly or view.nbytes < MIN_MAPPED_BYTES
         try:
-            with tempfile.NamedTemporaryFile(dir=memory if fits else None) as file:
-                file.write(data)
-                file.flush()
-                return AgreedState.load(file.name, layout)
-        except OSError as error:
-            raise StorageError(
-                f"{size} bytes of a model state could not be unpacked: {error.strerror}",
-                where=tempfile.gettempdir(),
-                hint="free space there, or set TMPDIR",
-            ) from error
+            content = state_file.decode(memoryview(bytearray(view)) if copied else view)
+            state = _from_content(content, initial_values or {}, clone=not (copied or trusted))
+            if not trusted and content.frozen:
+                for name in content.frozen:
+                    state.value(name)
+        except (msgspec.MsgspecError, MisuseError, *CANNOT_TAKE) as error:
+            raise DecodeError(f"not a model state: {error}") from error
+        if layout is not None and state.layout.architecture != layout.architecture:
+            raise DecodeError("the state has another layout than this model")
+        if trusted and not copied:
+            object.__setattr__(state, "mapped", view)
+        return state
+
+    def moved_to(self, path: Path, initial_values: Mapping[str, Tensor]) -> AgreedState:
+        """Return this state as a view of the file that it was saved to, which frees its memory."""
+        found = AgreedState.load(path, initial_values=initial_values, trusted=True)
+        for cached in {"_root", "_value_digests"} & vars(self).keys():
+            vars(found)[cached] = vars(self)[cached]
+        return found
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the file durably: whole under its name, or not at all. Raises StorageError."""
@@ -201,7 +321,7 @@ class AgreedState:
         draft = target.with_name(target.name + ".part")
         try:
             with draft.open("wb") as file:
-                file.write(self.encode())
+                file.writelines(self.pieces())
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(target)
@@ -214,7 +334,7 @@ class AgreedState:
             raise StorageError(
                 f"the model state could not be written: {error.strerror}",
                 where=str(target),
-                hint="free space on this disk or check the folder's permissions",
+                hint="free space on this disk or check the directory's permissions",
             ) from error
 
     @staticmethod
@@ -223,105 +343,135 @@ class AgreedState:
         layout: StateLayout | None = None,
         *,
         max_bytes: int = MAX_STATE_BYTES,
+        initial_values: Mapping[str, Tensor] | None = None,
+        trusted: bool = False,
     ) -> AgreedState:
         """Read a file that may come from anyone. It proves nothing: compare ``root()``.
 
-        Raises StorageError when the file cannot be read, DecodeError when it is larger than
-        ``max_bytes``, not a state, or of another layout than the ``layout`` expected.
+        The arguments are those of ``decode``. Without ``initial_values``, frozen tensors come from
+        a start state in the file's directory or the one above.
+
+        Raises:
+            StorageError: The file cannot be read.
+            DecodeError: It is larger than ``max_bytes``, not a state, or not one of ``layout``.
         """
         try:
-            with open(path, "rb") as file:
-                size = os.fstat(file.fileno()).st_size
-                header = int.from_bytes(file.read(8), "little")
+            data = map_file(path)
         except OSError as error:
             raise StorageError(
                 f"the model state could not be read: {error.strerror}", where=str(path)
             ) from error
-        if size > max_bytes or not 2 <= header <= min(size - 8, MAX_HEADER_BYTES):
-            raise DecodeError(f"{size} bytes are no state within {max_bytes}", where=str(path))
+        if data.nbytes > max_bytes:
+            raise DecodeError(
+                f"{data.nbytes} bytes are no state within {max_bytes}", where=str(path)
+            )
         try:
-            return _read(path, layout)
-        except OSError as error:
-            raise StorageError(str(error), where=str(path)) from error
-        except (SafetensorError, msgspec.MsgspecError, MisuseError, *CANNOT_TAKE) as error:
-            raise DecodeError(f"not a model state: {error}", where=str(path)) from error
+            state = AgreedState.decode(data, layout, initial_values=initial_values, trusted=trusted)
+        except DecodeError as error:
+            raise DecodeError(error.what, where=str(path)) from error
+        if initial_values is None and state.layout.version > 1 and state.inner_step:
+            object.__setattr__(state, "initial_values", _initial_values_near(Path(path)))
+        return state
 
 
-class _Facts(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
-    """The metadata entry of a state file."""
-
-    version: int
-    tensors: tuple[tuple[str, tuple[int, ...], str, Kind], ...]
-    aliases: tuple[tuple[str, str], ...]
-    counters: tuple[int, int, int, int]
-    membership: str
-    credit: str
+def _initial_values_near(checkpoint: Path) -> Mapping[str, Tensor]:
+    for directory in checkpoint.resolve().parents[:2]:
+        with suppress(StorageError, DecodeError):
+            start = AgreedState.load(directory / START_FILE, initial_values={}, trusted=True)
+            return start.initial_values
+    return {}
 
 
-def _keys(state: AgreedState) -> list[str]:
-    return sorted(state.rule_state)
+def _from_content(
+    content: state_file.Content, initial_values: Mapping[str, Tensor], *, clone: bool
+) -> AgreedState:
+    def own(values: Tensor) -> Tensor:
+        return values.clone() if clone else values  # another process may rewrite a mapped file
+
+    header, layout = content.header, content.header.layout
+    parameters_D, float_buffers_B, int_buffers_I, momentum_D = map(own, content.fixed)
+    state = AgreedState(
+        layout,
+        parameters_D,
+        float_buffers_B,
+        int_buffers_I,
+        momentum_D,
+        {key: own(values) for key, values in content.rule_state.items()},
+        *header.counters,
+        header.membership_digest,
+        header.credit_digest,
+        initial_values,
+    )
+    if state.inner_step and content.frozen:
+        raise DecodeError("only the start state holds frozen tensors")
+    if layout.version == 1 or state.inner_step:
+        return state
+    if layout.frozen and not (content.frozen or initial_values):
+        raise DecodeError("the start state lacks its frozen tensors")
+    stored = {spec.name: state.value(spec.name) for spec in layout.tensors}
+    return replace(state, initial_values={**initial_values, **stored, **content.frozen})
 
 
-def _shape_fault(state: AgreedState) -> str | None:
+def _snapshot(
+    model: nn.Module, header: Header, rule_keys: list[str], directory: Path | None
+) -> AgreedState:
+    """Stream the model into a version 2 start state on disk, without a copy in memory."""
+    whole, live = header.layout, header.layout.tensors_of(model)
+    digests = tuple(_digest_of(spec, live[spec.name]) for spec in whole.tensors)
+    frozen = {n for n, t in live.items() if isinstance(t, nn.Parameter) and not t.requires_grad}
+    layout = replace(whole, initial_digests=digests).select(whole.specs.keys() - frozen)
+    entries = {state_file.FROZEN + spec.name: Entry.of(live[spec.name]) for spec in layout.frozen}
+    for name, (kind, dtype) in zip(FIXED_TENSORS, AGREED_DTYPES.items(), strict=False):
+        parts = [live[spec.name] for spec, _ in layout.group(kind)]
+        entries[name] = Entry(dtype, (layout.count(kind),), parts)
+    for name in (FIXED_TENSORS[-1], *(state_file.RULE + key for key in rule_keys)):
+        entries[name] = Entry.of(zeros(layout.parameter_count))
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            file.writelines(state_file.encode(replace(header, layout=layout), entries))
+            file.flush()
+            return AgreedState.decode(map_file(file.fileno()), trusted=True)
+    except OSError as error:
+        raise StorageError(
+            f"the initial model could not be written: {error.strerror}",
+            where=str(directory or tempfile.gettempdir()),
+            hint="free space there" + ("" if directory else ", or set TMPDIR"),
+        ) from error
+
+
+def _digest_of(spec: TensorSpec, tensor: Tensor) -> bytes:
+    return values_digest(tensor, AGREED_DTYPES[spec.kind])
+
+
+def _digest_unless_zero(values: Tensor) -> bytes:
+    blocks = (torch.frombuffer(block, dtype=torch.uint8) for block in stream(values, torch.float32))
+    if any(block[:64].any() or block.numpy().any() for block in blocks):
+        return values_digest(values, torch.float32)
+    return NO_DIGEST
+
+
+def _counters(state: AgreedState) -> tuple[int, int, int, int]:
+    return state.round, state.inner_step, state.pass_index, state.cursor
+
+
+def _shape_error(state: AgreedState) -> str | None:
     layout = state.layout
-    expected = (
+    expected = [
         ("parameters_D", state.parameters_D, torch.float32, layout.parameter_count),
         ("outer_momentum_D", state.outer_momentum_D, torch.float32, layout.parameter_count),
         ("float_buffers_B", state.float_buffers_B, torch.float32, layout.float_buffer_count),
         ("int_buffers_I", state.int_buffers_I, torch.int64, layout.int_buffer_count),
-    )
+    ]
+    if layout.version > 1:  # the history is split by tensor, like the momentum
+        histories = state.rule_state.values()
+        expected += [("rule_state", h, torch.float32, layout.parameter_count) for h in histories]
     for name, values, dtype, size in expected:
         if values.dtype != dtype or tuple(values.shape) != (size,) or values.device.type != "cpu":
             return f"{name} is not a CPU tensor of {size} {dtype}"
     if any(tensor.device.type != "cpu" for tensor in state.rule_state.values()):
         return "rule_state is not on the CPU"
-    counters = (state.round, state.inner_step, state.pass_index, state.cursor)
-    if any(not 0 <= count < 1 << 63 for count in counters):
+    if any(not 0 <= count < 1 << 63 for count in _counters(state)):
         return "a counter is negative or beyond 63 bits"
     if len(state.membership_digest) != 32 or len(state.credit_digest) != 32:
         return "membership and credit are digests of 32 bytes"
     return None
-
-
-def _read(path: str | os.PathLike[str], expected: StateLayout | None) -> AgreedState:
-    with safe_open(path, framework="pt") as file:
-        facts = _facts(file.metadata())
-        layout = StateLayout(tuple(TensorSpec(*t) for t in facts.tensors), facts.aliases)
-        layout.validate()
-        if expected is not None and layout != expected:
-            raise DecodeError("the state has another layout than this model", where=str(path))
-        names = set(file.keys())
-        rule = sorted(name for name in names if name.startswith("rule/"))
-        if len(rule) > MAX_RULE_TENSORS or any(len(k.encode()) > MAX_RULE_KEY_BYTES for k in rule):
-            raise DecodeError("more rule history than any rule keeps", where=str(path))
-        if any(file.get_slice(name).get_dtype() not in RULE_DTYPES for name in rule):
-            raise DecodeError("rule history of an unknown dtype", where=str(path))
-        # Cloned: what safetensors hands out is the mapped file, which may change under us.
-        tensors = {name: file.get_tensor(name).clone() for name in sorted(names)}
-    if tensors.keys() != {*FIXED_TENSORS, *rule}:
-        raise DecodeError("a tensor is missing, or one that no state has", where=str(path))
-    return AgreedState(
-        layout,
-        parameters_D=tensors["parameters"],
-        float_buffers_B=tensors["float_buffers"],
-        int_buffers_I=tensors["int_buffers"],
-        outer_momentum_D=tensors["outer_momentum"],
-        rule_state={name.removeprefix("rule/"): tensors[name] for name in rule},
-        round=facts.counters[0],
-        inner_step=facts.counters[1],
-        pass_index=facts.counters[2],
-        cursor=facts.counters[3],
-        membership_digest=bytes.fromhex(facts.membership),
-        credit_digest=bytes.fromhex(facts.credit),
-    )
-
-
-def _facts(metadata: dict[str, str] | None) -> _Facts:
-    if metadata is None or metadata.keys() != {"torchbft"}:
-        raise DecodeError("no torchbft metadata")
-    facts = msgspec.json.decode(metadata["torchbft"], type=_Facts)
-    if msgspec.json.encode(facts).decode() != metadata["torchbft"]:
-        raise DecodeError("the metadata is not canonical")
-    if facts.version != STATE_VERSION:
-        raise DecodeError(f"state version {facts.version}; this program reads {STATE_VERSION}")
-    return facts

@@ -96,6 +96,11 @@ def fresh(elements: int, like: Tensor) -> Tensor:
     return torch.from_numpy(memory(elements * like.itemsize)).view(like.dtype)
 
 
+def zeros(elements: int) -> Tensor:
+    """Return float32 zeros on the CPU that take no memory until they are written to."""
+    return torch.from_numpy(np.zeros(elements, np.float32))
+
+
 def concatenate(pieces: Sequence[Tensor], into_D: Tensor | None = None) -> Tensor:
     """Return the parts of a vector as one, in memory of its own or in ``into_D``."""
     whole_D = fresh(sum(map(len, pieces)), pieces[0]) if into_D is None else into_D

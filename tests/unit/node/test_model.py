@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from torchbft.node import model
-from torchbft.node.model import MAX_CACHED_UPDATES, START
+from torchbft.node.model import START
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.tensors.state import AgreedState
@@ -130,17 +129,6 @@ def test_a_round_is_applied_once_from_the_state_it_names(started: Any) -> None:
     stale = started.keeper.apply(0, start, accepted, 1, started.fields(0))
     assert stale is None  # something took the place of that state
     assert started.keeper.current().root() == first
-
-
-def test_a_round_of_more_updates_than_are_cached_is_applied(
-    started: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Liars fill the cache with what the ledger never names."""
-    monkeypatch.setattr(model, "MAX_CACHED_UPDATES", 2)
-    start = started.keeper.current().root()
-    accepted = [(name, started.payload(0.1 * n)) for n, name in enumerate(NAMES)]
-    started.keeper.inspect(accepted[0][1])
-    assert started.keeper.apply(0, start, accepted, 1, started.fields(0)) is not None
 
 
 def test_applying_gives_what_every_peer_gets(peer: Any, initial: AgreedState) -> None:
@@ -285,9 +273,3 @@ def test_a01_one_poisoned_update_changes_nothing_that_the_others_agree_on(
     moved_D = started.keeper.current().parameters_D - initial.parameters_D
     assert bool(moved_D.isfinite().all())
     assert float(moved_D.abs().max()) < 2.0
-
-
-def test_decoded_updates_are_bounded_in_number(started: Any) -> None:
-    for index in range(MAX_CACHED_UPDATES + 5):
-        assert started.keeper.inspect(started.payload(float(index))) is None
-    assert len(started.keeper._updates) == MAX_CACHED_UPDATES

@@ -92,19 +92,14 @@ def test_who_does_not_hold_the_state_says_nothing(holder: Any) -> None:
     assert answers.received(C, encode(StateWanted(0, bytes(32)))) is None
 
 
-@pytest.mark.parametrize("fault", ["damaged", "full"])
 def test_a_question_that_the_disk_cannot_answer_stops_nobody(
-    behind: Any, initial: AgreedState, monkeypatch: pytest.MonkeyPatch, fault: str
+    behind: Any, initial: AgreedState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> bytes:
         raise StorageError("the disk is full")
 
     made, answers = behind
-    made.keeper._held = None
-    if fault == "damaged":
-        made.keeper._start.write_bytes(b"damaged")
-    else:
-        monkeypatch.setattr(made.store, "put", refuse)
+    monkeypatch.setattr(made.store, "put", refuse)
     assert answers.received(C, encode(StateWanted(0, initial.root()))) is None
 
 
@@ -115,10 +110,10 @@ def test_questions_for_roots_that_never_were_read_no_state_again(
     rich, answers = holder
     rich.keeper._run = msgspec.structs.replace(rich.keeper._run, task=Task())
     read, load = [], AgreedState.load
-    monkeypatch.setattr(AgreedState, "load", lambda path: read.append(path) or load(path))
+    monkeypatch.setattr(AgreedState, "load", lambda path, **_: read.append(path) or load(path))
     for index in range(9):
         assert answers.received(C, encode(StateWanted(0, bytes([index]) * 32))) is None
-    assert len(read) == 1
+    assert read == []
 
 
 @pytest.mark.parametrize("message", [b"", b"\x00", b"\xc1", b"\x93\x01\x02\x03", b"x" * 5000])

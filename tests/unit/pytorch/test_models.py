@@ -187,13 +187,10 @@ def test_frozen_parameters_stay_and_may_be_unfrozen_later(
 ) -> None:
     model[0].requires_grad_(False)  # type: ignore[index,operator]
     swarm, optimizer = solo_session(model)
-    first = swarm.state.parameters_D
-    frozen = [place for spec, place in swarm.state.layout.group("parameter") if spec.name[0] == "0"]
+    first = model[0].weight.detach().clone()  # type: ignore[index,union-attr]
     moved: list[bool] = []
     swarm.on_round(
-        lambda round: moved.append(
-            any(not torch.equal(swarm.state.parameters_D[p], first[p]) for p in frozen)
-        )
+        lambda _: moved.append(not torch.equal(swarm.state.state_dict()["0.weight"], first))
     )
     for x, y in swarm.batches(points):
         if swarm.round == 1:

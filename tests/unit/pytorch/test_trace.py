@@ -6,7 +6,6 @@ import torch
 from torch import nn
 
 from torchbft.pytorch.trace import RoundTrace, inner_root, model_root, residual_root
-from torchbft.tensors.layout import FlatModel
 
 A, B, C, D, E = (bytes([byte]) * 32 for byte in range(5))
 
@@ -40,16 +39,10 @@ def test_a_step_may_not_be_left_out() -> None:
     assert whole.finish(20, B, C, D, E) != short.finish(20, B, C, D, E)
 
 
-def flat(*values: float) -> FlatModel:
-    nothing = torch.zeros(0)
-    return FlatModel(torch.tensor(values), nothing, torch.zeros(0, dtype=torch.int64))
-
-
-def test_model_roots_follow_values_and_groups() -> None:
-    parameters, buffers = flat(1.0, 2.0), flat(1.0, 3.0)
-    assert model_root(parameters) == model_root(flat(1.0, 2.0))
-    moved = FlatModel(parameters.float_buffers_B, parameters.parameters_D, parameters.int_buffers_I)
-    assert len({model_root(parameters), model_root(buffers), model_root(moved)}) == 3
+def test_model_roots_follow_values_and_names() -> None:
+    one, other = torch.tensor([1.0, 2.0]), torch.tensor([1.0, 3.0])
+    assert model_root({"a": one}) == model_root({"a": one.clone()})
+    assert len({model_root({"a": one}), model_root({"a": other}), model_root({"b": one})}) == 3
     assert residual_root(torch.ones(2)) != residual_root(torch.zeros(2))
 
 

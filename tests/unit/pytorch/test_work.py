@@ -180,16 +180,6 @@ def test_leaves_come_every_sixteen_steps_whatever_is_accumulated(
         assert len(bench.work._trace.leaves) == 1 + 2 + 1
 
 
-def test_the_local_root_follows_the_inner_optimizer(
-    points: TensorDataset, model: nn.Module
-) -> None:
-    run = local_run(1, training={"inner_state": "keep"})
-    bench = Bench(model, run)
-    bench.optimizer.param_groups[0]["momentum"] = 0.9
-    roots = {bench.round(*halves(points)).local_root for _ in range(2)}
-    assert len(roots) == 2
-
-
 class Liar:
     """A test hook that says something else, and remembers what it was shown."""
 

@@ -7,6 +7,7 @@ from it, and no further.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from torchbft.node.storage.durable import replace_file, storage_error
@@ -50,8 +51,8 @@ class Checkpoints:
         names = (_NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return sorted(Round(int(match[1])) for match in names if match)
 
-    def save(self, round: Round, content: bytes) -> Path:
-        """Save a round's state, durably."""
+    def save(self, round: Round, content: bytes | Iterable[memoryview]) -> Path:
+        """Save a round's state, given whole or in pieces, durably."""
         path = self.path(round)
         replace_file(path, lambda temporary: _write(temporary, content))
         for old in self.rounds()[
@@ -61,5 +62,6 @@ class Checkpoints:
         return path
 
 
-def _write(path: Path, data: bytes) -> None:
-    path.write_bytes(data)
+def _write(path: Path, content: bytes | Iterable[memoryview]) -> None:
+    with path.open("wb") as file:
+        file.writelines([content] if isinstance(content, bytes) else content)

@@ -326,8 +326,10 @@ class PayloadStore:
     def chunks(self, root: bytes) -> list[bytes]:
         """Digests of the payload's 64 KiB chunks; from memory, or from one pass over the file."""
         known = self._chunks.get(root)
-        if known is not None:
-            return known
+        return self.check(root) if known is None else known
+
+    def check(self, root: bytes) -> list[bytes]:
+        """Hash the payload's file again and return its chunk digests; a damaged file raises."""
         path = self.path(root)
         try:
             length, chunks = digests_of(path)

@@ -8,7 +8,10 @@ it is elementwise arithmetic and integer selection only: equal inputs give equal
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
 
 import torch
 from torch import Tensor
@@ -16,12 +19,18 @@ from torch import Tensor
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.quantiser import QUANTISERS, Codes, Quantiser
+from torchbft.tensors.compression.reader import InFile, InMemory, PayloadReader
 from torchbft.tensors.compression.residual import PendingResidual, Residual
 from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK, padded
 from torchbft.tensors.compression.transform import Identity, Transform
-from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.update import Update, check
+from torchbft.tensors.exact import spans
+from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
+from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.update import Update
+from torchbft.tensors.workspace import zeros
 
+BLOCK_VALUES = 1 << 17
+"""Values that are encoded or decoded at once: the temporaries fit a core's cache."""
 CODEC_NAMES = ("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]")
 SPARSE_SAFE_RULES = frozenset({"norm_clipping+mean"})
 """Rules whose bound holds on raw sparse messages: called bounded, not robust (DESIGN §4)."""
@@ -53,18 +62,38 @@ class Codec:
                 "or f=0",
             )
 
-    def max_bytes(self, layout: StateLayout) -> int:
-        """Length of the longest payload for this layout; nothing longer is read from a peer."""
-        size, code = layout.parameter_count, self.quantiser.code_dtype.itemsize
-        if self.selector is not None:
-            scale = 1 if self.quantiser.row_width else 0
-            per_row = 2 + scale + self.selector.k * (2 + code)
-            parameters = self.selector.rows(size) * per_row
-        else:
-            width = self.quantiser.row_width
-            parameters = size * code + (-(-size // width) if width else 0)
+    @property
+    def lossless(self) -> bool:
+        """Whether the parameter section holds the float32 values themselves."""
+        return self.selector is None and self.quantiser.name == "float32"
+
+    @property
+    def row_width(self) -> int:
+        """The number of consecutive values that are encoded together."""
+        return self.selector.chunk if self.selector else self.quantiser.row_width or 1
+
+    @property
+    def block_values(self) -> int:
+        """The number of values that are encoded or decoded at once: whole rows."""
+        return max(BLOCK_VALUES // self.row_width, 1) * self.row_width
+
+    def payload_bytes(self, layout: StateLayout) -> int:
+        """Length of a payload of the tensors that ``layout`` stores; an upper bound if sparse."""
         buffers = 4 * layout.float_buffer_count + 8 * layout.int_buffer_count
-        return wire.HEADER.size + parameters + buffers
+        return wire.head_bytes(layout) + self._section_bytes(layout.parameter_count) + buffers
+
+    def max_bytes(self, layout: StateLayout) -> int:
+        """Length of the longest payload for this model, with every frozen tensor unfrozen; nothing
+        longer is read from a peer."""
+        mask = wire.max_head_bytes(layout) - wire.HEADER.size
+        return self.payload_bytes(layout.architecture) + mask
+
+    def _section_bytes(self, size: int) -> int:
+        rows, code = -(-size // self.row_width), self.quantiser.code_dtype.itemsize
+        scales = rows if self.quantiser.row_width else 0
+        if self.selector is None:
+            return scales + size * code
+        return scales + rows * (2 + self.selector.k * (2 + code))
 
     def encode(
         self, update: Update, residual: Residual | None = None
@@ -74,35 +103,78 @@ class Codec:
 
         Returns the payload and the residual that is pending until the block is final.
         """
-        before_D = torch.zeros_like(update.parameters_D) if residual is None else residual.values_D
-        if before_D.shape != update.parameters_D.shape:
+        size = wire.head_bytes(update.layout) + self._section_bytes(len(update.parameters_D))
+        size += update.float_buffers_B.nbytes + update.int_buffers_I.nbytes
+        payload, pending = self.encode_into(memoryview(bytearray(size)), update, residual)
+        return bytes(payload), pending
+
+    def values_in(self, buffer: memoryview, layout: StateLayout) -> Tensor:
+        """Return the place of the parameters in a lossless payload of ``layout`` (float32 D).
+
+        An update that is computed there is encoded in place by ``encode_into``.
+        """
+        return self._values_at(buffer, wire.head_bytes(layout), layout.parameter_count)
+
+    @staticmethod
+    def _values_at(buffer: memoryview, start: int, size: int) -> Tensor:
+        return wire.read(buffer[start : start + 4 * size], torch.float32)
+
+    def encode_into(
+        self, buffer: memoryview, update: Update, residual: Residual | None = None
+    ) -> tuple[memoryview, PendingResidual]:
+        """As ``encode``, block by block, into a buffer of ``payload_bytes`` bytes."""
+        update_D, size = update.parameters_D, len(update.parameters_D)
+        before_D = zeros(size) if residual is None else residual.values_D
+        if before_D.shape != update_D.shape:
             raise MisuseError("residual and update are of different models", where="codec")
-        section, sent_D = self._write(self.transform.forward(update.parameters_D + before_D))
-        payload = wire.join(wire.preamble(self.selector, self.quantiser), section, update)
-        pending = PendingResidual(before_D, update.parameters_D, self.transform.inverse(sent_D))
-        return payload, pending
+        start = wire.head_bytes(update.layout)
+        sent_D = self._values_at(buffer, start, size) if self.lossless else zeros(size)
+        # The codes of a dense section have a known place. All other columns wait until the end.
+        scales = -(-size // self.row_width) if self.quantiser.row_width else 0
+        end, columns = start + scales, []
+        for span in spans(size, self.block_values):
+            total_B = update_D[span] if residual is None else update_D[span] + before_D[span]
+            parts, sent_B = self._write(self.transform.forward(total_B))
+            if not self.lossless:
+                sent_D[span] = self.transform.inverse(sent_B)
+            if self.selector is None:
+                end, parts = _put(buffer, end, parts[-1:]), parts[:-1]
+            columns.append(parts)
+        end = max(end, _put(buffer, start, chain.from_iterable(zip(*columns, strict=True))))
+        _put(
+            buffer,
+            0,
+            [wire.head(wire.preamble(self.selector, self.quantiser), end - start, update)],
+        )
+        end = _put(buffer, end, map(tensor_view, (update.float_buffers_B, update.int_buffers_I)))
+        return buffer[:end], PendingResidual(before_D, update_D, sent_D)
 
     def decode(self, payload: bytes | bytearray | memoryview, layout: StateLayout) -> Update:
         """Read foreign bytes: an update that passes ``check``, or DecodeError with the reason.
 
         Canonical: no two byte strings give the same update. Memory is bounded by the layout.
         """
-        view = memoryview(payload).cast("B")
-        if view.nbytes > self.max_bytes(layout):
-            raise DecodeError(f"oversized: {view.nbytes} bytes, at most {self.max_bytes(layout)}")
-        sections = wire.split(view, wire.preamble(self.selector, self.quantiser), layout)
-        update = Update(
-            self.transform.inverse(self._read(sections.parameters, layout.parameter_count)),
-            wire.read(sections.float_buffers, torch.float32),
-            wire.read(sections.int_buffers, torch.int64),
+        reader = PayloadReader(self, InMemory(payload), layout)
+        reader.validate()
+        own = reader.layout
+        parameters_D, float_buffers_B, int_buffers_I = (
+            reader.read(kind, slice(0, own.count(kind))) for kind in AGREED_DTYPES
         )
-        reason = check(update, layout)
-        if reason is not None:
-            raise DecodeError(reason)
-        return update
+        return Update(parameters_D, float_buffers_B, int_buffers_I, own)
 
-    def _write(self, values_D: Tensor) -> tuple[bytes, Tensor]:
-        """The parameter section, and the values that it says (float32 D)."""
+    def open(self, path: Path, layout: StateLayout, *, validated: bool = False) -> PayloadReader:
+        """As ``decode``, for a payload that stays in its file. Raises StorageError as well.
+
+        Args:
+            validated: The same file was opened without error before; skip the pass over it.
+        """
+        reader = PayloadReader(self, InFile(path), layout)
+        if not validated:
+            reader.validate()
+        return reader
+
+    def _write(self, values_D: Tensor) -> tuple[tuple[memoryview, ...], Tensor]:
+        """The columns of a parameter section, and the values that it stands for (float32 D)."""
         size = len(values_D)
         if self.selector is None:
             codes = self.quantiser.codes(padded(values_D, self._width(size)))
@@ -111,22 +183,20 @@ class Codec:
         codes = self.quantiser.codes(values_RW)
         # A row that is not finite is NaN throughout, also where it is filled up with zeros.
         said_RW = torch.where(values_RW == 0, 0.0, self.quantiser.values(codes))
-        section = wire.write_sparse(codes, indices_RW, said_RW != 0)
-        return section, self.selector.scatter(said_RW, indices_RW, size)
+        columns = wire.write_sparse(codes, indices_RW, said_RW != 0)
+        return columns, self.selector.scatter(said_RW, indices_RW, size)
 
-    def _read(self, section: memoryview, size: int) -> Tensor:
+    def read_section(self, section: memoryview, size: int, *, check: bool) -> Tensor:
+        """Decode a parameter section of ``size`` values; ``check`` rejects non-canonical codes."""
         if self.selector is None:
             codes = wire.read_dense(section, self.quantiser, size)
-            self._refuse_fault(codes)
-            return self._dense(codes, size)
-        codes, indices_RW = wire.read_sparse(section, self.selector, self.quantiser, size)
-        self._refuse_fault(codes)
-        return self.selector.scatter(self.quantiser.values(codes), indices_RW, size)
-
-    def _refuse_fault(self, codes: Codes) -> None:
-        fault = self.quantiser.fault(codes)
-        if fault is not None:
+            values_D = self._dense(codes, size)
+        else:
+            codes, indices_RW = wire.read_sparse(section, self.selector, self.quantiser, size)
+            values_D = self.selector.scatter(self.quantiser.values(codes), indices_RW, size)
+        if check and (fault := self.quantiser.fault(codes)) is not None:
             raise DecodeError(f"not canonical: {fault}")
+        return self.transform.inverse(values_D)
 
     def _dense(self, codes: Codes, size: int) -> Tensor:
         """The values of codes that nobody else holds; a copy only where a row was filled up."""
@@ -135,6 +205,14 @@ class Codec:
 
     def _width(self, size: int) -> int:
         return self.quantiser.row_width or max(size, 1)
+
+
+def _put(buffer: memoryview, offset: int, parts: Iterable[bytes | memoryview]) -> int:
+    """Write parts one after the other; return where they end."""
+    for part in parts:
+        buffer[offset : offset + len(part)] = part
+        offset += len(part)
+    return offset
 
 
 def get_codec(name: str) -> Codec:

@@ -66,7 +66,7 @@ class Float32:
         return codes.codes_RW.view(torch.float32)
 
     def fault(self, codes: Codes) -> str | None:
-        negative_zero = bool((codes.codes_RW == -(2**31)).any())
+        negative_zero = codes.codes_RW.numpy().min(initial=0) == _SIGN  # the smallest int32
         return "a negative zero" if negative_zero else None
 
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from torchbft.tensors.exact import all_finite, row_norms
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.workspace import zeros
 
 
 @dataclass(frozen=True, eq=False)
@@ -23,7 +24,7 @@ class Residual:
 
     @staticmethod
     def zero(layout: StateLayout) -> Residual:
-        return Residual(torch.zeros(layout.parameter_count))
+        return Residual(zeros(layout.parameter_count))
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,7 +45,7 @@ class PendingResidual:
         """
         total_D = self.before_D + self.update_D
         if accepted:
-            kept_D = total_D - self.sent_D
+            kept_D = total_D.sub_(self.sent_D)
         elif again:
             kept_D = self.before_D
         else:

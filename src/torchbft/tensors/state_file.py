@@ -1,0 +1,133 @@
+"""The file format of the agreed state.
+
+A safetensors file with the flat tensors ``parameters``, ``float_buffers``, ``int_buffers``,
+``outer_momentum`` and ``rule/<name>``, and one metadata entry ``torchbft`` (JSON: version, layout,
+counters, digests). Equal states give equal files.
+
+In version 2 the flat tensors leave out frozen tensors, and the metadata has the digest of every
+tensor's initial values. The start state alone also holds each frozen tensor, in the model's own
+dtype, as ``frozen/<name>``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+import msgspec
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import DecodeError
+from torchbft.tensors import tensor_file
+from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
+from torchbft.tensors.tensor_file import Entry
+
+START_FILE = "start.safetensors"
+"""The state before round 0 in a member's directory."""
+FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
+"""What every state file holds, in the order of ``AgreedState``'s fields."""
+RULE, FROZEN = "rule/", "frozen/"
+MAX_RULE_TENSORS = 64
+"""Tensors of rule history: every built-in rule keeps at most three."""
+MAX_RULE_KEY_BYTES = 256
+RULE_DTYPES = (torch.float64, torch.float32, torch.int64)
+NO_DIGEST = bytes(32)
+
+
+@dataclass(frozen=True)
+class Header:
+    """Everything in a state file but the tensors."""
+
+    layout: StateLayout
+    counters: tuple[int, int, int, int] = (0, 0, 0, 0)
+    membership_digest: bytes = NO_DIGEST
+    credit_digest: bytes = NO_DIGEST
+
+
+@dataclass(frozen=True)
+class Content:
+    """A decoded state file. The tensors are views of its bytes; their sizes are unchecked."""
+
+    header: Header
+    fixed: tuple[Tensor, ...]
+    rule_state: dict[str, Tensor] = field(default_factory=dict)
+    frozen: dict[str, Tensor] = field(default_factory=dict)
+
+
+class _Metadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    version: int
+    tensors: tuple[tuple[str, tuple[int, ...], str, Kind], ...]
+    aliases: tuple[tuple[str, str], ...]
+    counters: tuple[int, int, int, int]
+    membership: str
+    credit: str
+
+
+class _MetadataV2(_Metadata, frozen=True):
+    initial: tuple[tuple[str, bool], ...]
+    """For each tensor: the digest of its initial values, and whether it is frozen."""
+
+
+def encode(header: Header, entries: Mapping[str, Entry]) -> Iterator[memoryview]:
+    """Yield a state file piece by piece."""
+    layout = header.layout
+    fields = (
+        layout.version,
+        tuple((t.name, t.shape, t.dtype, t.kind) for t in layout.all_tensors),
+        layout.aliases,
+        header.counters,
+        header.membership_digest.hex(),
+        header.credit_digest.hex(),
+    )
+    metadata = _Metadata(*fields)
+    if layout.version > 1:
+        digests = layout.initial_digest.items()
+        initial = tuple((digest.hex(), name not in layout.places) for name, digest in digests)
+        metadata = _MetadataV2(*fields, initial)
+    return tensor_file.encode(entries, {"torchbft": msgspec.json.encode(metadata).decode()})
+
+
+def decode(data: memoryview) -> Content:
+    """Parse untrusted bytes. Raises DecodeError, or ValueError for malformed metadata."""
+    tensors, metadata = tensor_file.decode(data)
+    if metadata.keys() != {"torchbft"}:
+        raise DecodeError("no torchbft metadata")
+    header = _header(metadata["torchbft"])
+    rule_state, frozen = _take(tensors, RULE), _take(tensors, FROZEN)
+    too_long = any(len((RULE + key).encode()) > MAX_RULE_KEY_BYTES for key in rule_state)
+    if len(rule_state) > MAX_RULE_TENSORS or too_long:
+        raise DecodeError("more rule history than any rule keeps")
+    if any(values.dtype not in RULE_DTYPES for values in rule_state.values()):
+        raise DecodeError("rule history of an unknown dtype")
+    found = {name: (values.dtype, tuple(values.shape)) for name, values in frozen.items()}
+    wanted = {spec.name: (spec.torch_dtype, spec.shape) for spec in header.layout.frozen}
+    if tensors.keys() != set(FIXED_TENSORS) or (frozen and found != wanted):
+        raise DecodeError("a tensor is missing, or one that no state has")
+    return Content(header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen)
+
+
+def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    names = sorted(name for name in tensors if name.startswith(prefix))
+    return {name.removeprefix(prefix): tensors.pop(name) for name in names}
+
+
+def _header(text: str) -> Header:
+    version = msgspec.json.decode(text, type=list[msgspec.Raw])[:1]
+    kind = _MetadataV2 if version == [msgspec.Raw(b"2")] else _Metadata
+    metadata = msgspec.json.decode(text, type=kind)
+    if msgspec.json.encode(metadata).decode() != text:
+        raise DecodeError("the metadata is not canonical")
+    if metadata.version not in (1, 2):
+        raise DecodeError(f"state version {metadata.version}; this torchbft reads 1 and 2")
+    layout = StateLayout(tuple(TensorSpec(*t) for t in metadata.tensors), metadata.aliases)
+    layout.validate()
+    if isinstance(metadata, _MetadataV2):
+        digests = tuple(bytes.fromhex(digest) for digest, _ in metadata.initial)
+        if len(digests) != len(layout.tensors) or any(len(digest) != 32 for digest in digests):
+            raise DecodeError("the metadata does not have one digest for each tensor")
+        pairs = zip(layout.tensors, metadata.initial, strict=True)
+        stored = {spec.name for spec, (_, frozen) in pairs if not frozen}
+        layout = StateLayout(layout.tensors, layout.aliases, (), digests).select(stored)
+    membership, credit = bytes.fromhex(metadata.membership), bytes.fromhex(metadata.credit)
+    return Header(layout, metadata.counters, membership, credit)

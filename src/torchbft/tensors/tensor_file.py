@@ -1,0 +1,133 @@
+"""The safetensors format, written as a stream and read without copying.
+
+The safetensors library builds a whole file in memory and reads only from paths. The files written
+here are byte for byte those that it writes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.filemap import evict
+from torchbft.tensors.state_root import tensor_view
+
+MAX_HEADER_BYTES = 1 << 26
+"""65,536 names of 1 KiB each; bounds what an untrusted file costs."""
+STREAMED_VALUES = 1 << 20
+"""Values that are converted, hashed or written at once."""
+
+_DTYPES = {
+    "I64": torch.int64,
+    "F64": torch.float64,
+    "F32": torch.float32,
+    "I32": torch.int32,
+    "BF16": torch.bfloat16,
+    "F16": torch.float16,
+    "I16": torch.int16,
+    "I8": torch.int8,
+    "U8": torch.uint8,
+    "BOOL": torch.bool,
+}
+"""In the order in which the library stores them: widest first, which keeps every tensor aligned."""
+_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+_METADATA = "__metadata__"
+_Size = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A tensor to write: the concatenation of ``parts``, converted to ``dtype``."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    parts: Iterable[Tensor]
+
+    @staticmethod
+    def of(tensor: Tensor) -> Entry:
+        return Entry(tensor.dtype, tuple(tensor.shape), (tensor,))
+
+
+class _Stored(msgspec.Struct, forbid_unknown_fields=True):
+    dtype: str
+    shape: Annotated[tuple[_Size, ...], msgspec.Meta(max_length=16)]
+    data_offsets: tuple[_Size, _Size]
+
+
+def stream(tensor: Tensor, dtype: torch.dtype) -> Iterator[memoryview]:
+    """Yield the bytes of a tensor on any device as ``dtype``, in blocks, in constant memory."""
+    flat = tensor.detach().reshape(-1)
+    for start in range(0, len(flat), STREAMED_VALUES):
+        block = flat[start : start + STREAMED_VALUES]
+        yield tensor_view(block.to("cpu", dtype))
+        evict_tensor(block)
+
+
+def evict_tensor(tensor: Tensor) -> None:
+    """Drop a contiguous tensor from resident memory if it is a view of a mapped file."""
+    if tensor.is_cpu:
+        evict(tensor.data_ptr(), tensor.numel() * tensor.element_size())
+
+
+def encode(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> Iterator[memoryview]:
+    """Yield a safetensors file piece by piece."""
+    order = list(_NAMES)
+    names = sorted(entries, key=lambda name: (order.index(entries[name].dtype), name))
+    header: dict[str, object] = {_METADATA: metadata}
+    offset = 0
+    for name in names:
+        entry = entries[name]
+        end = offset + math.prod(entry.shape) * entry.dtype.itemsize
+        header[name] = _Stored(_NAMES[entry.dtype], entry.shape, (offset, end))
+        offset = end
+    text = msgspec.json.encode(header)
+    text += b" " * (-len(text) % 8)
+    yield memoryview(len(text).to_bytes(8, "little") + text)
+    for name in names:
+        for part in entries[name].parts:
+            yield from stream(part, entries[name].dtype)
+
+
+def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors, as views of the writable buffer ``data``, and the metadata.
+
+    Raises:
+        DecodeError: ``data`` is not exactly one safetensors file.
+    """
+    size = int.from_bytes(data[:8], "little")
+    if not 2 <= size <= min(data.nbytes - 8, MAX_HEADER_BYTES):
+        raise DecodeError(f"{data.nbytes} bytes are not a safetensors file")
+    try:
+        header = msgspec.json.decode(data[8 : 8 + size], type=dict[str, msgspec.Raw])
+        metadata = msgspec.json.decode(header.pop(_METADATA, b"{}"), type=dict[str, str])
+        stored = {name: msgspec.json.decode(raw, type=_Stored) for name, raw in header.items()}
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise DecodeError(f"invalid safetensors header: {error}") from None
+    body, tensors, offset = data[8 + size :], {}, 0
+    for name, entry in sorted(stored.items(), key=lambda item: item[1].data_offsets):
+        dtype, count = _DTYPES.get(entry.dtype), math.prod(entry.shape)
+        if dtype is None:
+            raise DecodeError(f"tensor {name[:80]!r} has the unknown dtype {entry.dtype[:20]!r}")
+        end = offset + count * dtype.itemsize
+        if entry.data_offsets != (offset, end) or end > body.nbytes:
+            raise DecodeError(f"the offsets of tensor {name[:80]!r} do not match its shape")
+        tensors[name] = _view(body[offset:end], dtype, entry.shape)
+        offset = end
+    if offset != body.nbytes:
+        raise DecodeError(f"{body.nbytes - offset} bytes follow the last tensor")
+    return tensors, metadata
+
+
+def _view(data: memoryview, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+    if not data.nbytes:
+        return torch.zeros(shape, dtype=dtype, device="cpu")
+    raw = torch.frombuffer(data, dtype=torch.uint8)
+    aligned = raw.clone() if raw.data_ptr() % dtype.itemsize else raw
+    return aligned.view(dtype).view(shape)

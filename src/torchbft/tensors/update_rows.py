@@ -1,0 +1,91 @@
+"""The updates of one round as a matrix that a rule reads by blocks of columns.
+
+Shape suffixes: N updates, B columns of one block.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from torchbft.tensors.layout import Kind, StateLayout
+from torchbft.tensors.state import AgreedState
+
+
+class Readable(Protocol):
+    """An ``Update`` or a ``PayloadReader``."""
+
+    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor: ...
+
+
+class _Segment(NamedTuple):
+    """Columns that are consecutive in an update too, from ``source`` on; None if it lacks them."""
+
+    start: int
+    stop: int
+    source: int | None
+
+
+class UpdateRows:
+    """A ``RowSource`` over the parameters of ``layout``; a tensor that an update lacks is zero.
+
+    Args:
+        updates: Each with the layout of the tensors that it contains.
+    """
+
+    dtype, device = torch.float32, torch.device("cpu")
+
+    def __init__(
+        self, updates: Sequence[tuple[Readable, StateLayout]], layout: StateLayout
+    ) -> None:
+        self.shape = torch.Size((len(updates), layout.parameter_count))
+        self._rows = [(update, list(_segments(layout, own))) for update, own in updates]
+        self._block = torch.empty(0, dtype=self.dtype, device=self.device)
+
+    def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
+        """Return a block, which is valid until the next one is read."""
+        rows, (start, stop, _) = self._rows[at[0]], at[1].indices(self.shape[1])
+        size = len(rows) * (stop - start)
+        if len(self._block) < size:
+            self._block = self._block.new_empty(size)
+        block_NB = self._block[:size].view(len(rows), stop - start)
+        for (update, segments), row_B in zip(rows, block_NB, strict=True):
+            first = bisect_right(segments, start, key=lambda segment: segment.stop)
+            for segment in segments[first:]:
+                low, high = max(start, segment.start), min(stop, segment.stop)
+                if low >= high:
+                    break
+                into_B = row_B[low - start : high - start]
+                if segment.source is None:
+                    into_B.zero_()
+                else:
+                    shift = segment.source - segment.start
+                    update.read("parameter", slice(low + shift, high + shift), into_B)
+        return block_NB
+
+
+def buffer_rows(
+    kind: Kind, updates: Sequence[tuple[Readable, StateLayout]], state: AgreedState
+) -> Tensor:
+    """Return a row for each update with one group of the buffers that ``state`` stores. A buffer
+    that an update lacks has the values of ``state``."""
+    rows_NB = state.flat(kind).repeat(len(updates), 1)
+    for (update, own), row_B in zip(updates, rows_NB, strict=True):
+        for spec, place in state.layout.group(kind):
+            if spec.name in own.places:
+                update.read(kind, own.places[spec.name], row_B[place])
+    return rows_NB
+
+
+def _segments(layout: StateLayout, own: StateLayout) -> Iterator[_Segment]:
+    if own.tensors == layout.tensors:
+        yield _Segment(0, layout.parameter_count, 0)
+        return
+    for spec, place in layout.group("parameter"):
+        if spec.size:
+            source = own.places.get(spec.name)
+            yield _Segment(place.start, place.stop, source.start if source else None)
