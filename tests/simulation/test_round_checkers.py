@@ -1,8 +1,9 @@
 """Negative controls: each checker of rounds reports the one thing it is for, and is silent else."""
 
+import pytest
 from msgspec.structs import replace
 
-from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.evidence import Evidence, Fault, Outcome
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import WIRE_VERSION, encode
@@ -10,6 +11,7 @@ from torchbft.protocols.ledger.messages import FinalizedBlock
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockDone
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.messages import (
+    Abstention,
     Closing,
     Commitment,
     Opening,
@@ -22,6 +24,7 @@ from torchbft.protocols.round.messages import (
 )
 from torchbft.protocols.round.state import Accepted, Seat
 from torchbft.sim.checkers import Checker
+from torchbft.sim.ending_checkers import AbstainersAreNotBlamed, EndsAsAgreed
 from torchbft.sim.puppets import Puppets
 from torchbft.sim.round_checkers import (
     AcceptedPayloadsAreHeld,
@@ -336,3 +339,60 @@ def test_an_item_lost_in_a_void_round() -> None:
     window.close()
     window.checker.on_effect(B, done(events.RoundVoid(Round(0), "too few", ())))
     assert window.checker.violations == ["p0's commit of round 0 came in time, is lost"]
+
+
+# -- abstentions and the end of a run
+
+
+def test_a_halt_at_the_end_is_allowed_only_without_a_signed_root() -> None:
+    for signed in ((), (events.RootSigned(Round(0), bytes(32)),)):
+        checker = HaltsAfterVoidRounds()
+        checker.on_effect(A, done(*signed, events.RunFinished()))
+        checker.on_effect(A, interface.Halt("no round counted"))
+        assert len(checker.violations) == len(signed)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "height", "violations"),
+    [(Outcome.ABSTAINED, 2, 0), (Outcome.ABSENT, 1, 0), (Outcome.ABSENT, 2, 1)],
+)
+def test_an_abstainer_that_is_blamed(outcome: Outcome, height: int, violations: int) -> None:
+    checker = AbstainersAreNotBlamed(HONEST)
+    checker.on_block(B, block(2, Abstention(*head(A), "NaN")))
+    found = (events.MemberOutcome(A, outcome, "", ""),)
+    checker.on_effect(B, done(events.RoundFixed(Round(0), (), found), height=height))
+    assert len(checker.violations) == violations
+
+
+SIGNED = tuple(events.RootSigned(Round(number), bytes(32)) for number in range(2))
+STOP = events.RunStopped(Round(1), HONEST)
+
+
+@pytest.mark.parametrize(
+    ("version", "voters", "told", "finished", "is_sound"),
+    [
+        (2, (), SIGNED, interface.Finished(2), True),
+        (1, (), SIGNED[:1], interface.Finished(2), True),
+        (2, HONEST, (SIGNED[0], STOP), interface.Finished(1, "stopped"), True),
+        (1, (), (), interface.Finished(2), False),
+        (2, (), SIGNED[:1], interface.Finished(1), False),
+        (2, HONEST[:4], (SIGNED[0], STOP), interface.Finished(1, "stopped"), False),
+        (1, HONEST, (SIGNED[0], STOP), interface.Finished(1, "stopped"), False),
+        (2, HONEST, (SIGNED[0], STOP), interface.Finished(1), False),
+        (2, HONEST, (SIGNED[0], STOP), interface.Finished(2, "stopped"), False),
+        (
+            2,
+            HONEST,
+            (SIGNED[0], STOP, events.RoundVoid(Round(1), "why", ())),
+            interface.Finished(1, "stopped"),
+            False,
+        ),
+    ],
+)
+def test_a_run_that_does_not_end_as_agreed(
+    version: int, voters: tuple, told: tuple, finished: interface.Finished, is_sound: bool
+) -> None:
+    checker = EndsAsAgreed(version, 2, lambda number: SEATS, voters)
+    checker.on_effect(A, done(*told))
+    checker.on_effect(A, finished)
+    assert (checker.violations == []) == is_sound

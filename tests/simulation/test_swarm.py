@@ -4,6 +4,7 @@ seed, and mutants of ledger and round that it must catch."""
 import subprocess
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -52,6 +53,24 @@ def test_a_swarm_whose_membership_changes_under_faults(monkeypatch: pytest.Monke
     assert result.epoch >= 3
 
 
+def test_a_swarm_with_abstentions_and_a_pause_stops_by_vote(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    drawn = replace(
+        Parameters.drawn(Random(0), 1),
+        liars=("quitter",),
+        rounds=64,
+        version=2,
+        abstention_rate=0.1,
+        pause=15.0,
+        stop_share=1.0,
+    )
+    monkeypatch.setattr(Parameters, "drawn", classmethod(lambda cls, *_: drawn))
+    result = run(0, 4, 1)
+    assert (result.safety_violations, result.liveness_failures) == ([], [])
+    assert result.stopped
+
+
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     """Also under another hash seed: no order of a set may reach the trace."""
     code = "from torchbft.sim.swarm import run; print(run(11, 4, 1).trace_hash)"
@@ -72,6 +91,7 @@ def test_seeds_draw_every_liar_and_kind_of_network() -> None:
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.2}
     assert {p.rounds for p in drawn} == {4, 6, 64}
     assert {p.changes for p in drawn} == set(swarm.STORIES)
+    assert {p.version for p in drawn} == {1, 2}
     assert len({p.line() for p in drawn}) == 200
 
 

@@ -104,6 +104,7 @@ def summary(results: Sequence[SimResult], peers: int, byzantine: int) -> dict[st
         "rounds_signed": sum(r.signed for r in results),
         "rounds_void": sum(r.void for r in results),
         "runs_halted": sum(r.halted for r in results),
+        "runs_stopped": sum(r.stopped for r in results),
         "messages": sum(r.messages for r in results),
         "virtual_seconds": sum(r.seconds for r in results),
         "failures": failures,

@@ -25,7 +25,14 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import LEDGER, ROUND
 from torchbft.protocols.round.application import Application
 from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import Attestation, RootVote, Status
+from torchbft.protocols.round.messages import (
+    Abstention,
+    Attestation,
+    Commitment,
+    RootVote,
+    Status,
+    StopVote,
+)
 from torchbft.sim import byzantine
 from torchbft.sim.cluster import Machine
 
@@ -164,6 +171,23 @@ class RootLiar(Agent):
         return self.split(first, second)
 
 
+class Quitter(Agent):
+    """Votes to stop, and abstains towards one half of the others while it commits to the rest."""
+
+    name = "quitter"
+    leaves = Leaves.NOTHING
+    expected = Expectation(named=False, suspected=False, downweighted=False)
+
+    def says(self, effect: Effect, now: float) -> list[Effect]:
+        parsed = self.mine(effect)
+        if parsed is None or not isinstance(parsed.statement, Commitment):
+            return [effect]
+        said = parsed.statement
+        head = (said.version, said.run_id, said.epoch, said.round, said.author)
+        two_faces = self.split(self.signed(Abstention(*head, "")), self.signed(said))
+        return [Broadcast(self.signed(StopVote(*head))), *two_faces]
+
+
 class Twins:
     """Two honest peers with one key and different secrets, each heard by one half of the others:
     they vote, lead, commit, open and attest against each other (Bano et al., 2021)."""
@@ -283,6 +307,7 @@ LIARS: dict[str, BuildLiar] = {
     **{f"ledger/{name}": _ledger_liar(kind) for name, kind in _LEDGER_KINDS.items()},
     Perjurer.name: agent(Perjurer),
     RootLiar.name: agent(RootLiar),
+    Quitter.name: agent(Quitter),
     "twins": _twins,
     "deaf": _deaf,
     MALFORMED: _honest,

@@ -54,6 +54,7 @@ from torchbft.sim.checkers import (
 )
 from torchbft.sim.cluster import Cluster, Machine, Records, Watcher
 from torchbft.sim.dataplane import DataPlane
+from torchbft.sim.ending_checkers import AbstainersAreNotBlamed, EndsAsAgreed
 from torchbft.sim.liars import BuildMachine, Liar, Twins
 from torchbft.sim.network import Conditions, Network
 from torchbft.sim.round_checkers import (
@@ -132,9 +133,11 @@ def run_of(
     rounds: int,
     timing: Timing | None = None,
     ledger: Ledger | None = None,
+    version: int = 1,
 ) -> RunSpec:
     """A run of these peers; all validate and contribute."""
     run = RunSpec(
+        version=version,
         name="simulated",
         seed="07" * 32,
         members=tuple(new_member(name, identity_of(name), key_of(name)) for name in sorted(names)),
@@ -188,6 +191,11 @@ class Peers(Watcher):
         self._rings = {name: KeyRing(key_of(name)) for name in self.names}
         self.slips: dict[PeerId, int] = {}
         """Peers that compute one wrong state, and in which round at the earliest."""
+        self.abstention_rate = 0.0
+        """Probability that a trainer has no update at the end of a round."""
+        self.pauses: dict[int, float] = {}
+        """Seconds by which all trainers take longer in a round, as for an evaluation."""
+        self._stoppers = set(self.liars)
         self._unreadable: set[bytes] = set()
         self._seen = b""
         self.cluster = Cluster(
@@ -210,6 +218,10 @@ class Peers(Watcher):
         self.accusations = HonestAreNotNamed(self.honest)
         self.items = NothingInTimeIsLost(seating.seats, self.honest, self.round_of)
         self._certificates = CertificatesAreValid(self.run.run_id, seating.validators)
+        self.halts = HaltsAfterVoidRounds()
+        self.ending = EndsAsAgreed(
+            self.run.version, self.run.training.rounds, seating.seats, self._stoppers
+        )
         self.checkers: list[Checker] = [
             OneBlockPerHeight(),
             HeightsInOrder(),
@@ -220,7 +232,9 @@ class Peers(Watcher):
             OpensAfterTheWindow(self.opens),
             self.sets,
             self.roots,
-            HaltsAfterVoidRounds(),
+            self.halts,
+            self.ending,
+            AbstainersAreNotBlamed(self.honest),
             RootsAreComputed(seating.seats, self.liars),
             TrainsFromSignedRoots(START_ROOT),
             AcceptedPayloadsAreHeld(self.honest, self.plane.holders),
@@ -256,6 +270,11 @@ class Peers(Watcher):
         self.wanted = changes
         for name in self.honest:
             self.cluster.feed(name, rounds.Want(changes))
+
+    def request_stop(self, name: PeerId) -> None:
+        """Let a peer's user vote to stop the run. A peer that is down does not hear it."""
+        self._stoppers.add(name)
+        self.cluster.feed(name, rounds.StopRequested())
 
     def new_key(self, name: PeerId, tag: str) -> Rotate:
         """Give a peer a further voting key; returns the change that puts it in force."""
@@ -375,7 +394,10 @@ class Peers(Watcher):
 
     def _train(self, peer: PeerId, effect: rounds.StartTraining) -> None:
         seconds = self.trainer.seconds + self.random.random() * self.trainer.spread
-        self.later(peer, seconds, partial(self._trained, peer, effect.round, effect.from_root))
+        done = partial(self._trained, peer, effect.round, effect.from_root)
+        if self.abstention_rate and self.random.random() < self.abstention_rate:
+            done = partial(self.cluster.feed, peer, rounds.Abstained(effect.round, "simulated"))
+        self.later(peer, seconds + self.pauses.get(effect.round, 0.0), done)
 
     def _trained(self, peer: PeerId, number: Round, from_root: bytes) -> None:
         """Training again after a restart need not give the same bytes: hence the life."""

@@ -18,6 +18,7 @@ from torchbft.protocols.ledger.messages import FinalizedBlock
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockDone
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.messages import (
+    Abstention,
     Closing,
     Opening,
     Parsed,
@@ -114,19 +115,24 @@ class OneSetPerRound(Checker):
 
 
 class HaltsAfterVoidRounds(Checker):
-    """With at most f liars an honest peer halts only once so many rounds in a row are void."""
+    """With at most f liars an honest peer halts only once so many rounds in a row are void, or the
+    run is over without a signed root."""
 
     ROUNDS = 5
 
     def __init__(self) -> None:
         super().__init__()
         self._void: set[int] = set()
+        self._signed = False
+        self.ended_untrained = False
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         for event in events_in(effect):
             if isinstance(event, events.RoundVoid):
                 self._void.add(event.round)
-        if isinstance(effect, interface.Halt):
+            self._signed |= isinstance(event, events.RootSigned)
+            self.ended_untrained |= isinstance(event, events.RunFinished) and not self._signed
+        if isinstance(effect, interface.Halt) and not self.ended_untrained:
             last = max(self._void, default=0)
             if not self._void.issuperset(range(last - self.ROUNDS + 1, last + 1)):
                 self.violations.append(f"{peer} halted: {effect.reason}")
@@ -247,6 +253,8 @@ class _Window:
     """Author to the honest validators that closed without its item in that life."""
     on_ledger: dict[str, Height] = field(default_factory=dict)
     """Author to the height of its item."""
+    abstained: dict[str, Height] = field(default_factory=dict)
+    """Author to the height of its abstention, which a closing may list like a commitment."""
     closings: dict[str, tuple[Height, Closing]] = field(default_factory=dict)
     is_judged: bool = False
 
@@ -322,6 +330,8 @@ class NothingInTimeIsLost(Checker):
             if message.slot in CONTRIBUTIONS:
                 window = self._window(said.round, message.slot)
                 window.on_ledger.setdefault(said.author, height)
+            elif isinstance(said, Abstention):
+                self._window(said.round, "commit").abstained.setdefault(said.author, height)
             elif isinstance(said, Closing):
                 window = self._window(said.round, said.window)
                 window.closings.setdefault(said.author, (height, said))
@@ -350,7 +360,8 @@ class NothingInTimeIsLost(Checker):
         window.is_judged = True
         here = {author for author, at in window.on_ledger.items() if at <= height}
         closings = [closing for at, closing in window.closings.values() if at <= height]
-        closed = {closing.author for closing in closings if self._counts(closing, here)}
+        answered = here | {author for author, at in window.abstained.items() if at <= height}
+        closed = {closing.author for closing in closings if self._counts(closing, answered)}
         seats = self._seats(number)
         if power(seats, closed) < quorum(seats):
             return

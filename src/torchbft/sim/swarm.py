@@ -78,6 +78,14 @@ class Parameters:
     train_spread: float
     changes: tuple[str, ...] = ()
     """Of the membership, wanted one after the other: ``join``, ``rotate``, ``leave``."""
+    version: int = 1
+    """Of the run file."""
+    abstention_rate: float = 0.0
+    """Probability that a trainer has no update for a round of phase one."""
+    pause: float = 0.0
+    """Seconds by which one round takes longer at all trainers."""
+    stop_share: float = 0.0
+    """Probability that an honest peer's user votes to stop after one of the first rounds."""
 
     @classmethod
     def drawn(cls, random: Random, byzantine: int, spare: int = 0) -> Parameters:
@@ -105,6 +113,10 @@ class Parameters:
             train_seconds=random.choice([0.1, 1.0]),
             train_spread=random.choice([0.0, 0.5]),
             changes=random.choice(STORIES),
+            version=random.choice([1, 2, 2]),
+            abstention_rate=random.choice([0.0, 0.0, 0.1, 0.4]),
+            pause=random.choice([0.0, 0.0, 15.0]),
+            stop_share=random.choice([0.0, 0.0, 0.5, 1.0]),
         )
 
     def line(self) -> str:
@@ -118,7 +130,8 @@ class Parameters:
             f" isolation {self.isolation:g}, sync {self.sync_seconds:g} s;"
             f" latency {net.latency:g}+{net.jitter:g} s,"
             f" {net.bandwidth:g} B/s, loss {net.loss:g}, duplicate {net.duplicate:g}, reorder"
-            f" {net.reorder:g}"
+            f" {net.reorder:g}; version {self.version}, abstention rate {self.abstention_rate:g},"
+            f" pause {self.pause:g} s, stop share {self.stop_share:g}"
         )
 
 
@@ -136,7 +149,7 @@ class SimResult:
     void: int
     """Rounds that were void."""
     halted: bool
-    """Whether so many rounds in a row were void that the run stopped, as it should."""
+    """Whether the run halted as it should: over void rounds in a row, or with none that counted."""
     named: tuple[str, ...]
     """Liars that honest peers named with evidence."""
     epoch: int
@@ -146,6 +159,8 @@ class SimResult:
     seconds: float
     """Virtual time that passed."""
     messages: int
+    stopped: bool = False
+    """Whether votes ended the run early."""
 
 
 def peer_names(peers: int) -> tuple[PeerId, ...]:
@@ -170,6 +185,7 @@ class _Swarm:
                 names,
                 rounds=drawn.rounds,
                 timing=QUICK if drawn.timing == "quick" else Timing(),
+                version=drawn.version,
             ),
             seed=seed,
             liars={name: LIARS[kind](attack, seats) for name, kind in kinds.items()},
@@ -191,6 +207,13 @@ class _Swarm:
         self.story = list(drawn.changes)
         self.wanted: Change | None = None
         self.epoch = 0
+        self.peers.abstention_rate = drawn.abstention_rate
+        self.peers.pauses[self.random.randrange(SAFETY_ROUNDS)] = drawn.pause
+        self.stop_after = {
+            name: self.random.randrange(SAFETY_ROUNDS)
+            for name in self.peers.honest
+            if self.random.random() < drawn.stop_share
+        }
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         """Note signed rounds; cut off who is first to know something, if this seed does so."""
@@ -198,6 +221,8 @@ class _Swarm:
         if isinstance(effect, RootAgreed):
             self.seen[peer].add(effect.round)
             number = max(number, effect.round)
+            if effect.round >= self.stop_after.get(peer, effect.round + 1):
+                self.peers.request_stop(peer)
         elif isinstance(effect, BlockDone):
             height = max(height, effect.height)
             self.on_block(peer, effect)
@@ -275,23 +300,27 @@ class _Swarm:
         least = len(honest) if all_of_them else self.quorum
         core = sorted(self.random.sample(honest, self.random.randint(least, len(honest))))
         host.slips.clear()
+        host.abstention_rate = 0.0
         was_over = bool(host.halted)
         self.chaos.heal(core)
         before = self.newest[1]
         done = self.cluster.run(LIVENESS_SECONDS, lambda: self.progressed(core, before))
         stopped = [f"{name} halted: {host.halted[name]}" for name in core if name in host.halted]
-        if stopped and not was_over:
+        if stopped and not was_over and not host.halts.ended_untrained:
             return stopped
         return [] if done else [self.stuck(core, before)]
 
     def progressed(self, core: Sequence[PeerId], before: int) -> bool:
-        """Whether each of the core saw enough rounds signed and holds one's state, or is done."""
-        host = self.peers
-        return all(
+        """Whether each of the core saw enough rounds signed and holds one's state, or is done.
+        If all honest peers vote to stop a version 2 run, only its end counts."""
+        host, drawn = self.peers, self.parameters
+        must_end = drawn.version > 1 and drawn.stop_share == 1.0
+        return host.halts.ended_untrained or all(
             name in host.finished
             or name in host.halted
             or (
-                self.wanted is None
+                not must_end
+                and self.wanted is None
                 and sum(number > before for number in self.seen[name]) >= MORE_ROUNDS
                 and host.homes[name].number > before
             )
@@ -339,4 +368,5 @@ def run(seed: int, peers: int = 7, byzantine: int = 2) -> SimResult:
         host.items.decided,
         host.cluster.clock.now,
         host.cluster.messages,
+        host.ending.dropped is not None,
     )
