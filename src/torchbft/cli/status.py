@@ -59,7 +59,8 @@ def summary(view: Any, now: float) -> dict[str, Any]:
         "phase": phase,
         "waiting_for": waiting,
         "seconds_left": None if until is None else max(0.0, until - now),
-        "rounds": view.last_round + 1,
+        "rounds": view.rounds_used(),
+        "rounds_void": sum(one.void for one in view.rounds()),
         "total_rounds": total_rounds(view),
         "members": view.members_of(ended),
         "votes": view.votes,
@@ -75,12 +76,13 @@ def summary(view: Any, now: float) -> dict[str, Any]:
 
 def _peer(peer: Any) -> dict[str, Any]:
     latest = peer.evaluations[max(peer.evaluations)] if peer.evaluations else None
+    roots = [ended.root for _, ended in sorted(peer.rounds.items()) if ended.root]
     return {
         "rounds": len(peer.rounds),
         "height": max(peer.blocks, default=0),
         "loss": latest.loss if latest else None,
         "accuracy": latest.accuracy if latest else None,
-        "root": peer.rounds[max(peer.rounds)].root if peer.rounds else "",
+        "root": roots[-1] if roots else "",
         "last_seen": peer.last_at,
         "status": peer.status,
     }

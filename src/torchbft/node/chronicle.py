@@ -29,8 +29,11 @@ from torchbft.protocols.round.events import (
     OpeningsClosed,
     RoundFixed,
     RoundVoid,
+    RunStopped,
 )
 from torchbft.protocols.round.interface import Waiting
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention
+from torchbft.protocols.round.outcomes import outcomes
 from torchbft.protocols.round.state import RoundState
 from torchbft.tensors.advance import Advanced
 
@@ -38,6 +41,10 @@ STATUS_SECONDS = 0.25
 """The status file is rewritten at most so often."""
 ROUNDS_KEPT = 4
 """Open accounts of rounds: the last, the current and the next, and a spare."""
+RESULTS_KEPT = 1024
+"""Rounds whose result is kept for the trainer: a slow one asks about a round long past."""
+RUN_STOPPED = "run-stopped"
+"""Reason code for the round that an early stop dropped."""
 MAX_ACCUSATIONS = 4096
 """Accusations remembered as told: 64 members with 8 faults in 8 rounds."""
 
@@ -90,6 +97,14 @@ class _Account:
         return spans
 
 
+@dataclass(frozen=True, slots=True)
+class _Result:
+    """Who counted in a round, and the reason codes of those who did not."""
+
+    accepted: tuple[str, ...]
+    reasons: Mapping[str, str]
+
+
 class Chronicle:
     """Writes ``trace.jsonl`` and ``status.json`` of one peer."""
 
@@ -100,6 +115,7 @@ class Chronicle:
         self.metrics = Metrics(meter)
         self._status_path, self._peer, self._meter = folder / "status.json", peer, meter
         self._accounts: dict[int, _Account] = {}
+        self._results: dict[int, _Result] = {}
         self._accusations: set[tuple[str, str, int]] = set()
         self._evaluation = 0.0
         self._before = (Traffic(), Traffic())
@@ -243,8 +259,21 @@ class Chronicle:
                 account = self._account(event.round)
                 account.accepted = tuple(item.author for item in event.accepted)
                 account.outcomes = event.outcomes
+                self._keep_result(event.round, account.accepted, event.outcomes)
             elif isinstance(event, RoundVoid):
                 self._account(event.round).outcomes = event.outcomes
+                self._keep_result(event.round, (), event.outcomes)
+            elif isinstance(event, RunStopped):
+                self._results[event.round] = _Result((), {self._peer: RUN_STOPPED})
+                self.notice(f"{', '.join(event.voters)} voted to stop: the run ends early")
+
+    def _keep_result(
+        self, round_: int, accepted: tuple[str, ...], found: Iterable[MemberOutcome]
+    ) -> None:
+        reasons = {str(one.peer): one.reason for one in found if one.reason}
+        self._results[round_] = _Result(accepted, reasons)
+        if len(self._results) > RESULTS_KEPT:
+            del self._results[min(self._results)]
 
     def certified(self, height: int, view: int) -> None:
         """An engine outside told a block's certificate: so many leaders failed before."""
@@ -258,19 +287,26 @@ class Chronicle:
             account = self._account(known.number)
             account.known = known
             account.accepted = account.accepted or tuple(item.author for item in known.accepted)
+            if known.accepted and known.number not in self._results:
+                found = outcomes(known, attested=True, fixed=True)
+                self._keep_result(known.number, account.accepted, found)
 
     def aggregated(self, round_: int, advanced: Advanced) -> None:
         self._account(round_).advanced = advanced
 
     def accepted(self, round_: int) -> tuple[str, ...]:
         """The members whose contributions counted in a round."""
-        return self._account(round_).accepted
+        return self._results[round_].accepted if round_ in self._results else ()
 
     def outcome(self, round_: int, peer: str) -> tuple[bool, str]:
-        """Whether a peer's contribution counted, and the reason code."""
-        account = self._account(round_)
-        found = next((o for o in account.outcomes if o.peer == peer), None)
-        return peer in account.accepted, found.reason if found is not None else ""
+        """Return whether a peer's contribution counted, and the reason code if it did not.
+
+        A round that is no longer known was decided long ago, so a commitment to it is late.
+        """
+        result = self._results.get(round_)
+        if result is None:
+            return False, "late-commitment"
+        return peer in result.accepted, result.reasons.get(peer, "")
 
     def round_ended(self, round_: int, now: float, *, root: bytes = b"", void: str = "") -> None:
         """Write a round's record, once."""
@@ -336,9 +372,18 @@ class Chronicle:
         self._writer.close()
 
 
+def _reason(known: RoundState | None, outcome: MemberOutcome) -> str:
+    """Return an outcome's reason code; for an abstention, the reason that its author signed."""
+    if known is not None and outcome.outcome == Outcome.ABSTAINED:
+        slot = known.slot(ABSTAIN_SLOT, outcome.peer)
+        if slot is not None and isinstance(said := slot.first.statement, Abstention):
+            return said.reason
+    return outcome.reason
+
+
 def _refusals(account: _Account) -> tuple[trace.Refusal, ...]:
     by_ledger = [
-        trace.Refusal(o.peer, str(o.outcome), o.reason, o.proof)
+        trace.Refusal(o.peer, str(o.outcome), _reason(account.known, o), o.proof)
         for o in account.outcomes
         if o.outcome != Outcome.ACCEPTED
     ]

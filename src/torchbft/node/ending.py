@@ -10,6 +10,7 @@ from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.node.transports.control import ControlChannel
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.deadlines import SLOWEST_LINK
 from torchbft.protocols.round.state import Phase
 
 SPAN = 20.0
@@ -17,7 +18,7 @@ SPAN = 20.0
 stop before: once, and once more after the last late member has come."""
 LATE_SECONDS = 3600.0
 """How long a finished node serves on for members that have not said that they finished: without it
-they would never get the model."""
+they would never get the model. The time to copy it over a slow link is added."""
 FINISHED = b"\x05"
 """A control message: its sender holds the last agreed state."""
 
@@ -77,6 +78,12 @@ class Ending:
             gone |= {PeerId(item.author) for item in state.current.accepted}
         return sorted({*self._control.endpoint.roster} - gone - self._finished - {self._me})
 
+    def _patience(self) -> float:
+        """Seconds to serve members that are behind, who may need the last round's payloads."""
+        state = self._application.state
+        last = state.current.accepted or (state.previous.accepted if state.previous else ())
+        return LATE_SECONDS + sum(item.payload_length for item in last) / SLOWEST_LINK
+
     def _serve(self, spans: int) -> None:
         late = self._lacking()
         if self._me in self._finished:
@@ -85,10 +92,11 @@ class Ending:
         if late and spans == 1:
             self._chronicle.notice(
                 f"{', '.join(late)} did not say that they have the last model: this node"
-                " serves on until they have it, an hour at most, or torchbft leave"
+                f" serves on until they have it, {self._patience() / 60:.0f} minutes at most,"
+                " or torchbft leave"
             )
         loop = asyncio.get_running_loop()
-        if late and spans * SPAN < LATE_SECONDS:
+        if late and spans * SPAN < self._patience():
             self._timer = loop.call_later(SPAN, self._serve, spans + 1)
         else:
             self._timer = loop.call_later(SPAN, self._end, self.code or EXIT_FINISHED)

@@ -140,13 +140,13 @@ class RunEnded(Record, frozen=True, tag="end"):
 
 
 class VoteCount(msgspec.Struct, frozen=True):
-    """How a change of the members stands that some of them are for: votes in units of power."""
+    """Votes for a membership change, in units of power, or for an early stop, in contributors."""
 
     change: str
     votes: int
     needed: int
     missing: tuple[str, ...]
-    """Validators that did not vote for it."""
+    """Members that may vote for it and have not."""
 
     def __str__(self) -> str:
         count = f"{self.change}: {self.votes} of {self.needed} needed votes"

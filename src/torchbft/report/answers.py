@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from html import escape
 
 from torchbft.primitives.errors import PreconditionError
+from torchbft.primitives.evidence import Outcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.report.findings import Verdict
 from torchbft.report.gather import AGREEMENT, VOID, Cell, RoundCost, RunView
@@ -232,7 +233,8 @@ def _phase_table(costs: list[RoundCost]) -> str:
 
 def refusals(view: RunView, verdict: Verdict | None = None) -> str:
     """How each refused contribution was told from a merely different one."""
-    return _refused(view, _details(verdict)) + _weights(view) + _rule(view) + _accused(view)
+    refused = _refused(view, _details(verdict)) + _abstentions(view)
+    return refused + _weights(view) + _rule(view) + _accused(view)
 
 
 _Details = dict[tuple[str, int], str]
@@ -248,7 +250,7 @@ def _refused(view: RunView, details: _Details) -> str:
     groups: dict[tuple[str, str, str], list[tuple[int, Cell]]] = {}
     for name, row in view.matrix().items():
         for number, cell in row.items():
-            if not cell.accepted and cell.outcome != VOID:
+            if not cell.accepted and cell.outcome not in (VOID, Outcome.ABSTAINED):
                 groups.setdefault((name, cell.outcome, cell.evidence), []).append((number, cell))
     if not groups:
         return paragraph(
@@ -264,6 +266,21 @@ def _refused(view: RunView, details: _Details) -> str:
         " accepted, however far it lies from the others; the rule may then give it little weight"
         " or none. What set the refused ones apart:"
     ) + table(("peer", "outcome", "rounds", "what was seen", "how it was told apart"), rows)
+
+
+def _abstentions(view: RunView) -> str:
+    rows = []
+    for name, row in view.matrix().items():
+        given = {n: cell.reason for n, cell in row.items() if cell.outcome == Outcome.ABSTAINED}
+        if given:
+            reasons = "; ".join(list(dict.fromkeys(given.values()))[:3])
+            rows.append((escape(name), escape(span(tuple(given))), escape(reasons)))
+    if not rows:
+        return ""
+    return paragraph(
+        "<strong>Abstentions.</strong> These members signed that they had no update, for example"
+        " because it contained NaN. That is not a fault."
+    ) + table(("peer", "rounds", "reason given"), rows)
 
 
 def _refused_row(

@@ -268,6 +268,18 @@ class RunView:
     def last_round(self) -> int:
         return max((r for peer in self.peers.values() for r in peer.rounds), default=-1)
 
+    def rounds_used(self, last: int | None = None) -> int:
+        """Return how much of ``training.rounds`` is used up, after round ``last`` if given.
+
+        Void rounds use it up only in version 1. A round that no trace records is taken to count.
+        """
+        last = self.last_round if last is None else last
+        if self.spec is None or self.spec.version == 1:
+            return last + 1
+        recorded = {n for peer in self.peers.values() for n, r in peer.rounds.items() if r.void}
+        void = sum(n <= last and bool((ended := self.agreed(n)) and ended.void) for n in recorded)
+        return min(last + 1 - void, self.spec.training.rounds)
+
     def agreed(self, number: int) -> RoundEnded | None:
         """A round as most traces tell it."""
         told = [peer.rounds[number] for peer in self.peers.values() if number in peer.rounds]

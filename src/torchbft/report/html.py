@@ -118,6 +118,8 @@ def _status_tile(view: RunView) -> str:
     void = sum(ended.void for ended in rounds)
     status = end.status if end else "unfinished"
     note = f"{len(rounds)} rounds" + (f", {void} void" if void else ", none void")
+    if view.spec and view.spec.version > 1:
+        note = f"{view.rounds_used()} of {view.spec.training.rounds} rounds counted, {void} void"
     if end and end.reason:
         note += f": {end.reason}"
     return _tile("run", status, note, bad=status == "halted")

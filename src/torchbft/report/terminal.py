@@ -168,11 +168,14 @@ def phase_of(view: RunView) -> tuple[str, tuple[str, ...], float | None]:
 
 def _headline(view: RunView, total: int, now: float) -> Text:
     name = view.spec.name if view.spec else (view.started.name if view.started else "run")
-    done, total = view.last_round + 1, total_rounds(view, total)
+    done, total = view.rounds_used(), total_rounds(view, total)
     phase, waiting, until = phase_of(view)
     line = Text.assemble(("torchbft ", "bold cyan"), (printable(name), "bold"), "   ")
-    line.append(f"{done}/{total or '?'} rounds   ")
+    void = sum(ended.void for ended in view.rounds())
+    line.append(f"{done}/{total or '?'} rounds" + (f" ({void} void)   " if void else "   "))
     line.append(printable(phase), "bold")
+    if (end := view.end) and end.status == "finished" and end.reason:
+        line.append(printable(f" ({end.reason})"))
     if until is not None and now:
         line.append(f" (waits at most {max(0.0, until - now):.0f} s)")
     if waiting:
@@ -389,7 +392,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     """One round as one line of text."""
     faults = view.faults_of(ended)
     n = faults.n if faults else len(view.members)
-    parts = [f"round {ended.round} ({ended.round + 1}/{total or '?'})"]
+    parts = [f"round {ended.round} ({view.rounds_used(ended.round)}/{total or '?'})"]
     parts.append(f"void: {ended.reason}" if ended.void else f"accepted {len(ended.accepted)}/{n}")
     found = [p.evaluations[ended.round] for p in view.peers.values()
              if ended.round in p.evaluations]  # fmt: skip
@@ -399,8 +402,10 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
         parts += [f"accuracy {percent(statistics.median(right))}"] if right else []
     cost = view.cost(ended.round)
     parts.append(f"consensus {seconds(cost.consensus if cost else None)}")
-    refused = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome != Outcome.ABSENT]
-    absent = [r.peer for r in ended.refusals if r.outcome == Outcome.ABSENT]
+    without_update = (Outcome.ABSENT, Outcome.ABSTAINED)
+    refused = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"refused {', '.join(refused)}"] if refused else []
-    parts += [f"absent {', '.join(absent)}"] if absent else []
+    for outcome in without_update:
+        names = [r.peer for r in ended.refusals if r.outcome == outcome]
+        parts += [f"{outcome} {', '.join(names)}"] if names else []
     return "  ".join(parts)

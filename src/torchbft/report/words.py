@@ -35,6 +35,7 @@ NOTHING = Look(" ", " ", "not a contributor", "nothing was expected", "none")
 
 _REFUSED = {
     Outcome.ABSENT: Look("·", ".", "absent", "no commitment in the window", "idle"),
+    Outcome.ABSTAINED: Look("A", "A", "abstained", "had no update and said so: no fault", "idle"),
     Outcome.LATE: Look("L", "L", "late", "its item came after the window closed", "idle"),
     Outcome.UNOPENED: Look("U", "U", "unopened", "committed, then did not open", "warn"),
     Outcome.MISSING: Look("W", "W", "missing", "opened, but too few hold its payload", "warn"),

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.node.chronicle import MARKS, ROUNDS_KEPT, Chronicle
+from torchbft.node.chronicle import MARKS, ROUNDS_KEPT, RUN_STOPPED, Chronicle
 from torchbft.node.transports.metering import Meter
 from torchbft.primitives import trace
 from torchbft.primitives.evidence import Outcome
@@ -22,6 +22,7 @@ from torchbft.protocols.round.events import (
     OpeningsClosed,
     RoundFixed,
     RoundVoid,
+    RunStopped,
 )
 from torchbft.protocols.round.state import Accepted, RoundState, Seat
 from torchbft.tensors.advance import Advanced
@@ -201,8 +202,21 @@ def test_a_trainer_that_comes_many_rounds_late_is_answered(chronicle: Chronicle)
         chronicle.mark(number, "start", float(number))
     chronicle.mark(3, "trained", 30.0)
     chronicle.contributed(3, 17, 0.0)
-    assert chronicle.outcome(3, "peer-a") == (False, "")
+    assert chronicle.outcome(3, "peer-a") == (False, "late-commitment")
     assert sorted(chronicle._accounts) == [26, 27, 28, 29]
+
+
+def test_a_slow_trainer_learns_the_result_of_a_round_long_past(chronicle: Chronicle) -> None:
+    absent = MemberOutcome(A, Outcome.ABSENT, "no-commitment", "")
+    chronicle.block(block(RoundFixed(Round(0), (item(B), item(C)), (absent,))), 0, None, 1.0)
+    for number in range(1, 10 * ROUNDS_KEPT):
+        chronicle.block(block(fixed(number)), number, None, 1.0)
+    assert (chronicle.outcome(0, A), chronicle.accepted(0)) == ((False, "no-commitment"), (B, C))
+
+
+def test_the_round_that_a_stop_drops_has_a_reason_code_of_its_own(chronicle: Chronicle) -> None:
+    chronicle.block(block(RunStopped(Round(3), (A, B))), 3, None, 1.0)
+    assert chronicle.outcome(3, A) == (False, RUN_STOPPED)
 
 
 def test_accounts_do_not_grow_with_the_run(chronicle: Chronicle) -> None:

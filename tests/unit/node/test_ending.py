@@ -25,7 +25,7 @@ def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
     late: list[list[PeerId]] = []
 
     async def story() -> None:
-        accepted = [SimpleNamespace(author=name) for name in (A, B, C)]
+        accepted = [SimpleNamespace(author=name, payload_length=8) for name in (A, B, C)]
         round_ = SimpleNamespace(accepted=accepted)
         state = SimpleNamespace(phase=Phase.ROOT, current=round_, members=())
         control: Any = SimpleNamespace(

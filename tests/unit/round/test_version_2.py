@@ -16,6 +16,7 @@ from torchbft.protocols.round.admissible import admissible
 from torchbft.protocols.round.application import Application, proposal_complete
 from torchbft.protocols.round.changes import Remove
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
+from torchbft.protocols.round.membership import vote_counts
 from torchbft.protocols.round.state import Phase, decode_genesis, decode_state
 
 A, B, C, D = NAMES = World().names
@@ -284,6 +285,7 @@ def test_votes_outlive_an_epoch_but_not_their_authors_membership() -> None:
     world.play_round(1)
     assert admissible(world.stop(A), world.state) is not None
     assert not world.block(world.stop(B)).events
+    assert [(c.votes, c.needed, c.missing) for c in vote_counts(world.state)] == [(2, 3, (C, D))]
     assert isinstance(world.block(world.stop(C)).events[0], ev.RunStopped)
 
 

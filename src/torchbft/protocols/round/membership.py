@@ -25,6 +25,7 @@ from torchbft.protocols.round.changes import (
     is_certified,
 )
 from torchbft.protocols.round.messages import MEMBER_SLOT, MembershipVote
+from torchbft.protocols.round.progress import stop_count
 from torchbft.protocols.round.state import (
     MAX_NAMES,
     MAX_RETIRED_KEYS,
@@ -233,7 +234,7 @@ def newly_passed(state: LedgerState) -> tuple[Change, ...]:
 
 
 def vote_counts(state: LedgerState) -> tuple[VoteCount, ...]:
-    """How each change stands that members are for and that is not in force yet.
+    """How each change stands that members are for and that is not in force yet, and a vote to stop.
 
     Members vote anew in each round: until as many did in the current one, the count is that of the
     round before, in which it was too few.
@@ -247,7 +248,8 @@ def vote_counts(state: LedgerState) -> tuple[VoteCount, ...]:
         if names and not in_force(state, change):
             missing = tuple(seat.name for seat in current.validators if seat.name not in names)
             counts.append(VoteCount(described(change), current.power(names), quorum, missing))
-    return tuple(counts)
+    stop = stop_count(state)
+    return (*counts, stop) if stop is not None else tuple(counts)
 
 
 def planned(state: LedgerState) -> tuple[Roll, tuple[tuple[Change, str], ...]]:

@@ -7,7 +7,9 @@ voted to stop. See ``docs/rounds.md``.
 
 from __future__ import annotations
 
+from torchbft.primitives.trace import VoteCount
 from torchbft.protocols.round.messages import STOP_SLOT
+from torchbft.protocols.round.questions import need
 from torchbft.protocols.round.state import (
     CountedRounds,
     LedgerState,
@@ -55,13 +57,20 @@ def collect_stop_votes(state: LedgerState) -> LedgerState:
     return with_extension(state, StopVoters(tuple(sorted(new.union(known))))) if new else state
 
 
+def stop_count(state: LedgerState) -> VoteCount | None:
+    """Return the tally of stop votes, or None if there are none or the run is ending anyway."""
+    voters, current = stop_voters(state), state.current
+    if not voters or state.phase in (Phase.ROOT, Phase.FINISHED):
+        return None
+    missing = tuple(seat.name for seat in current.contributors if seat.name not in voters)
+    votes = len(current.contributors) - len(missing)
+    return VoteCount("stop the run early", votes, need(current), missing)
+
+
 def has_stop_quorum(state: LedgerState) -> bool:
     """Return whether n - f of the current round's contributors have voted to stop."""
-    voters, current = stop_voters(state), state.current
-    if not voters:
-        return False
-    votes = sum(seat.name in voters for seat in current.contributors)
-    return votes >= max(len(current.contributors) - current.f, 1)
+    count = stop_count(state)
+    return count is not None and count.votes >= count.needed
 
 
 def is_stopped(state: LedgerState) -> bool:

@@ -1,0 +1,75 @@
+"""Status, the live view and the report with void rounds, abstentions and an early stop."""
+
+import io
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from rich.console import Console
+
+from torchbft.cli.status import summary
+from torchbft.primitives.runspec import dump_run
+from torchbft.primitives.trace import Refusal, RoundEnded, RunEnded, TraceWriter
+from torchbft.report.gather import RunView, gather
+from torchbft.report.html import render
+from torchbft.report.terminal import picture, round_line
+from torchbft.sim.peers import run_of
+
+NAMES = ("a", "b", "c", "d")
+STOPPED = "stopped early by vote"
+
+
+def view_of(run_dir: Path, version: int, total: int, rounds: str, reason: str = "") -> RunView:
+    """``rounds`` has a letter per round: counted, void, or counted while d abstained."""
+    (run_dir / "run.toml").write_text(dump_run(run_of(NAMES, rounds=total, version=version)))
+    for name in NAMES:
+        (run_dir / "peers" / name).mkdir(parents=True)
+        writer = TraceWriter(run_dir / "peers" / name / "trace.jsonl")
+        for number, kind in enumerate(rounds):
+            ended = RoundEnded(at=1.0, round=number, void=False, accepted=NAMES, root="ab")
+            if kind == "v":
+                ended = replace(ended, void=True, accepted=(), root="")
+            elif kind == "a":
+                refusal = Refusal("d", "abstained", "<NaN> in fc.weight")
+                ended = replace(ended, accepted=NAMES[:3], refusals=(refusal,))
+            writer.write(ended)
+        writer.write(RunEnded(at=2.0, status="finished", reason=reason, root="ab"))
+        writer.close()
+    return gather(run_dir)
+
+
+def shown(view: RunView) -> str:
+    stream = io.StringIO()
+    Console(file=stream, width=120).print(picture(view))
+    return stream.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("version", "total", "used"), [(1, 5, [1, 2, 3, 4, 5]), (2, 3, [1, 1, 1, 2, 3])]
+)
+def test_void_rounds_are_progress_only_in_version_1(
+    tmp_path: Path, version: int, total: int, used: list[int]
+) -> None:
+    view = view_of(tmp_path, version, total, "cvvcc")
+    assert f"{total}/{total} rounds (2 void)" in shown(view)
+    assert [summary(view, 0.0)[key] for key in ("rounds", "rounds_void")] == [total, 2]
+    for ended, done in zip(view.rounds(), used, strict=True):
+        assert f"({done}/{total})" in round_line(view, ended, total)
+
+
+def test_an_early_stop_is_shown_with_the_rounds_that_counted(tmp_path: Path) -> None:
+    view = view_of(tmp_path, 2, 40, "cccv", STOPPED)
+    assert f"3/40 rounds (1 void)   finished ({STOPPED})" in shown(view)
+    assert f"3 of 40 rounds counted, 1 void: {STOPPED}" in render(view)
+    assert summary(view, 0.0)["peers"]["a"]["root"] == "ab"
+
+
+def test_an_abstention_is_shown_with_its_reason_and_is_no_refusal(tmp_path: Path) -> None:
+    view = view_of(tmp_path, 2, 3, "cac")
+    assert "d: abstained, <NaN> in fc.weight (round 1)" in shown(view)
+    line, page = round_line(view, view.rounds()[1], 3), render(view)
+    assert line.endswith("abstained d")
+    assert "refused" not in line
+    assert "No contribution was refused" in page
+    assert "&lt;NaN&gt; in fc.weight" in page
+    assert "<NaN>" not in page
