@@ -34,6 +34,7 @@ from torchbft.primitives.runspec import (
     EngineName,
     Ledger,
     RunSpec,
+    Storage,
     Training,
     Transport,
     dump_run,
@@ -182,6 +183,7 @@ def _run_of(plan: Plan, members: tuple[Any, ...]) -> RunSpec:
         aggregation=Aggregation(rule=rule, codec=plan.codec),
         ledger=Ledger(kind=plan.kind),
         transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
+        storage=Storage(),
     )
 
 
@@ -259,6 +261,7 @@ def supervisor(local: Local) -> Supervisor:
             peer=name,
             adversary=local.hooks.get(name),
             train_set=local.shards[name] if local.shards else None,
+            folder=local.folder(name),
         )
         return 0 if over.status == "finished" else 1
 

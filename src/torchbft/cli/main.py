@@ -36,6 +36,7 @@ COMMANDS = (
     "void",
     "report",
     "verify",
+    "export",
     "sim",
     "bench",
     "calibrate",

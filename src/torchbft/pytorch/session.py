@@ -40,6 +40,7 @@ from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.member_data import MemberData, RoundReader
 from torchbft.pytorch.model_checks import check_model
+from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
@@ -552,6 +553,8 @@ def join(
             metrics=metrics,
         )
         failed.pop_all()
+    if own is not None:
+        save_model_config(swarm.model, own)
     return swarm
 
 

@@ -12,6 +12,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch import connection
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate, source_digest
 
@@ -48,6 +49,7 @@ def train(
         train_set=train_set,
         threads=threads,
         evaluate_every=evaluate_every,
+        folder=place,
     )
 
 
@@ -61,11 +63,13 @@ def train_with(
     train_set: MapStyle | None = None,
     threads: int = PEER_THREADS,
     evaluate_every: int = 1,
+    folder: Path | None = None,
 ) -> RunOver:
     """``train`` over a link that is already there. ``adversary``: a demonstration's test hook.
 
     ``evaluate_every``: rounds between evaluations of the agreed model; 0 never evaluates, and the
-    last round is always evaluated otherwise.
+    last round is always evaluated otherwise. ``folder``: the member's directory, in which the
+    model's config is stored for ``torchbft export``.
     """
     with ExitStack() as failed:
         failed.callback(link.leave)
@@ -77,6 +81,8 @@ def train_with(
     with Swarm(
         run, link, model, [optimizer], private=private, peer=peer, hook=adversary, replayable=True
     ) as swarm:
+        if folder is not None:
+            save_model_config(model, folder)
         evaluated_step = swarm.state.inner_step
 
         def measure(round: int) -> tuple[float, float | None] | None:

@@ -1,0 +1,165 @@
+"""``torchbft export``: write the agreed model as named safetensors."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from torchbft.cli.output import Json, RunFolder, emit, patience, say
+from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from torchbft.pytorch.model_config import ModelConfig
+    from torchbft.tensors.state import AgreedState
+
+_LOAD_WITH = {
+    "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
+    "transformers": "from_pretrained({folder!r}) of the model's class",
+    "peft": "peft.PeftModel.from_pretrained(base_model, {folder!r})",
+}
+
+
+def export(
+    run_dir: RunFolder = Path(),
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            help="Directory to write (default: DIR/export), or a .safetensors file for the"
+            " weights alone."
+        ),
+    ] = None,
+    name: Annotated[str, typer.Option(help="Use only this member's checkpoints and config.")] = "",
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Write the agreed model as safetensors for PyTorch, transformers or peft.
+
+    Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
+    adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
+    config.json, and any other model a model.safetensors for load_state_dict.
+
+    Example: torchbft export runs/demo --out adapter
+    """
+    with patience("checking the ledger and the checkpoint"):
+        from torchbft.report.signed import member_folders, signed_checkpoint
+
+        found = signed_checkpoint(run_dir, name)
+    for reason in found.skipped:
+        say(f"warning: {reason}")
+    config = _common_config([found.folder] if name else member_folders(run_dir))
+    kind = config.library if config else "state_dict"
+    weights, texts = _targets(out or run_dir / "export", config)
+    if not force and (taken := [path for path in (weights, *texts) if path.exists()]):
+        raise ConfigError(
+            "exists already", where=str(taken[0]), hint="choose another --out, or add --force"
+        )
+    with patience(f"writing {weights}"):
+        try:
+            tensors = _tensors(found.state, config)
+        except MisuseError as error:
+            raise StorageError(
+                error.what,
+                where=str(found.folder),
+                hint="its start.safetensors is missing or damaged; pick another member with --name",
+            ) from error
+        root = found.state.root().hex()
+        _write(weights, tensors, texts, {"run_id": found.run.run_id.hex(), "root": root})
+    if not found.is_final:
+        say("warning: this is not the final model of a finished run")
+    result = {
+        "format": kind,
+        "weights": str(weights),
+        "files": [str(path) for path in (weights, *texts)],
+        "tensors": len(tensors),
+        "run_id": found.run.run_id.hex(),
+        "round": found.state.round,
+        "root": root,
+        "final": found.is_final,
+        "member": found.folder.name,
+    }
+    text = f"wrote {weights}: the model after round {found.state.round}, signed root {root}"
+    if texts or config is None:
+        usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
+        text += f"\nload it with {usage}"
+    emit(result, as_json=as_json, text=text)
+
+
+def _common_config(folders: list[Path]) -> ModelConfig | None:
+    """Return the config that most members stored. Unlike the weights, it is not signed."""
+    from torchbft.pytorch.model_config import load_model_config
+
+    configs = []
+    for folder in folders:
+        try:
+            if (config := load_model_config(folder)) is not None:
+                configs.append(config)
+        except DecodeError as error:
+            say(f"warning: {error}")
+    if any(config != configs[0] for config in configs):
+        say("warning: the members' model configs differ; using the most common (--name picks one)")
+    return max(configs, key=configs.count, default=None)
+
+
+def _targets(out: Path, config: ModelConfig | None) -> tuple[Path, dict[Path, str]]:
+    """Return the path of the weights, and the content of each config file by its path."""
+    if out.suffix == ".safetensors" and not out.is_dir():
+        return out, {}
+    if out.exists() and not out.is_dir():
+        raise ConfigError(
+            "is not a directory", where=str(out), hint="--out is a directory or a .safetensors file"
+        )
+    if config is None:
+        return out / "model.safetensors", {}
+    weights = "adapter_model.safetensors" if config.library == "peft" else "model.safetensors"
+    return out / weights, {out / name: content for name, content in config.files.items()}
+
+
+def _tensors(state: AgreedState, config: ModelConfig | None) -> dict[str, Tensor]:
+    """Return the tensors to write, under the keys that the library expects."""
+    if config is None or config.library != "peft":
+        return state.state_dict()
+    tensors = state.state_dict(frozen=False)
+    adapter = set(config.adapter_keys.values())
+    # Base weights that were trained beside the adapter are part of the result; peft loads them.
+    others = {config.key_prefix + name: name for name in tensors.keys() - adapter}
+    if not adapter <= tensors.keys():  # only then is the frozen base model read
+        tensors = state.state_dict()
+    if unknown := sorted(adapter - tensors.keys()):
+        raise DecodeError(
+            f"the stored adapter config names {unknown[0]!r}, which the agreed model lacks",
+            hint="use another member's config (--name), or delete model_config.json in peers/*/",
+        )
+    return {key: tensors[name] for key, name in (others | config.adapter_keys).items()}
+
+
+def _write(
+    weights: Path, tensors: Mapping[str, Tensor], texts: Mapping[Path, str], origin: dict[str, str]
+) -> None:
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
+
+    from torchbft.node.storage.durable import replace_file
+
+    # safetensors rejects shared memory, and a strict load needs every name of a tied weight.
+    storages: set[int] = set()
+    separate = {}
+    for key, tensor in tensors.items():
+        address = tensor.untyped_storage().data_ptr()
+        separate[key] = (tensor.clone() if address in storages else tensor).contiguous()
+        storages.add(address)
+    metadata = {"format": "pt", **{f"torchbft_{key}": value for key, value in origin.items()}}
+    weights.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        replace_file(weights, partial(save_file, separate, metadata=metadata))
+    except SafetensorError as error:
+        raise StorageError(
+            f"cannot be written: {error}", where=str(weights), hint="check free space and access"
+        ) from error
+    for path, content in texts.items():
+        path.write_text(content, encoding="utf-8")
