@@ -196,7 +196,7 @@ def _extra_state(model: nn.Module) -> Iterator[str]:
         if kind.get_extra_state is not nn.Module.get_extra_state:
             saved["_extra_state"] = None
         elif kind._save_to_state_dict is not nn.Module._save_to_state_dict:
-            module._save_to_state_dict(saved, "", True)  # type: ignore[no-untyped-call]
+            module._save_to_state_dict(saved, "", True)
         for key in saved:
             if key not in module._parameters and key not in module._buffers:
                 yield f"{prefix}.{key}".lstrip(".")
