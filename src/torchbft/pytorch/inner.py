@@ -69,7 +69,10 @@ class InnerState:
         )
         self._unseen = 0
         """Rounds whose metrics the plateau schedulers missed, and that were not yet reported."""
-        self._restarted = False
+        self._restarted = self._awaiting_step = False
+        for scheduler in self._plateaus:
+            if (target := hookable(scheduler.optimizer)) is not None:
+                target.register_step_pre_hook(self._before_step)
         self._agreed_step = 0
         self._start: list[_Position] = []
         self._per_round = _read(habits, len(self.schedulers)) or [
@@ -106,8 +109,8 @@ class InnerState:
         self._catch_up(state.inner_step)
         self._start = self._positions()
         self._report_unseen()
-        if self._plateau_file is not None:
-            plateau.save_plateaus(self._plateau_file, state.inner_step, self._plateaus)
+        self._save_plateaus()
+        self._awaiting_step = True
 
     def end(self, *, void: bool) -> None:
         """After a round in which this peer trained. What the agreed state gained beyond that one
@@ -138,6 +141,16 @@ class InnerState:
             if not state.is_finite():
                 _log.warning("the state of %s contains NaN or Inf and was reset", state.name)
                 state.reset()
+
+    def _save_plateaus(self) -> None:
+        if self._plateau_file is not None:
+            plateau.save_plateaus(self._plateau_file, self._agreed_step, self._plateaus)
+
+    def _before_step(self, *_: Any) -> None:
+        """Frameworks validate, and step on the metric, after the next round has begun."""
+        is_first, self._awaiting_step = self._awaiting_step, False
+        if is_first and self._start and self._counts() != [each.count for each in self._start]:
+            self._save_plateaus()
 
     def _restore_plateaus(self, inner_step: int) -> None:
         file = self._plateau_file

@@ -35,8 +35,13 @@ def greedy(optimizer: torch.optim.Optimizer) -> list[Any]:
     return [GreedyLR(optimizer, factor=0.5, patience=1, min_lr=1e-6)]
 
 
-def rates(build: Build, directory: Path, rounds: range, lr: Any = 0.5) -> list[float]:
-    """The learning rate at the start of each round, in a process that is killed in the last."""
+def rates(
+    build: Build, directory: Path, rounds: range, lr: Any = 0.5, *, late: bool = False
+) -> list[float]:
+    """The learning rate at the start of each round, in a process that is killed in the last.
+
+    ``late``: step on a round's metric after the next round has begun, as a ``step`` loop does.
+    """
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     schedulers = build(optimizer)
@@ -46,13 +51,16 @@ def rates(build: Build, directory: Path, rounds: range, lr: Any = 0.5) -> list[f
     inner.resume(dataclasses.replace(first, inner_step=rounds[0] * STEPS))
     for round in rounds:
         inner.begin(dataclasses.replace(first, inner_step=round * STEPS))
+        if late and round != rounds[0]:
+            schedulers[0].step(LOSSES[round - 1])
         seen.append(float(optimizer.param_groups[0]["lr"]))
         for _ in range(STEPS):
             optimizer.step()
             for scheduler in schedulers[1:]:
                 scheduler.step()
         inner.end(void=False)
-        schedulers[0].step(LOSSES[round])
+        if not late:
+            schedulers[0].step(LOSSES[round])
     return seen
 
 
@@ -66,6 +74,12 @@ def test_a_restart_continues_the_schedule(
     assert rates(build, tmp_path, range(killed_in + 1)) == whole[: killed_in + 1]
     assert rates(build, tmp_path, range(killed_in, 10)) == pytest.approx(whole[killed_in:])
     assert not caplog.records
+
+
+def test_a_step_after_the_next_round_began_is_saved_too(tmp_path: Path) -> None:
+    whole = rates(plateau, tmp_path, range(10))
+    rates(plateau, tmp_path, range(5), late=True)
+    assert rates(plateau, tmp_path, range(4, 10), late=True) == whole[4:]
 
 
 def test_a_tensor_learning_rate_is_restored(tmp_path: Path) -> None:
