@@ -63,6 +63,13 @@ def test_the_plain_loop_learns_alone(run: Callable[..., tuple[str, int]]) -> Non
     assert "finished; agreed root" in printed
 
 
+def test_the_accelerate_loop_learns_alone(run: Callable[..., tuple[str, int]]) -> None:
+    printed, _ = run("accelerate_loop.py")
+    found = re.search(r"finished; accuracy (\S+);", printed)
+    assert found, printed
+    assert float(found[1]) > 0.9
+
+
 @pytest.mark.skipif(not fashion_mnist.FOLDER.exists(), reason="dataset-fashion-mnist is missing")
 def test_the_cnn_trains_alone(run: Callable[..., tuple[str, int]]) -> None:
     printed, code = run("train_cnn.py", "--rounds", "1", "--inner-steps", "3")

@@ -1,0 +1,65 @@
+"""An Accelerate loop with gradient accumulation as a member of a run.
+
+python examples/accelerate_loop.py                             # alone, in this process
+accelerate launch examples/accelerate_loop.py run.toml [NAME]  # a member of the run in run.toml
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import torch
+from accelerate import Accelerator
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader
+
+import torchbft
+from torchbft.primitives.runspec import load_run
+from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.tasks import get_task
+
+torch.manual_seed(0)
+torch.set_num_threads(1)
+digits = get_task("digits")
+train_set, test_set = digits.train_set, digits.test_set
+
+run, name, link = (*sys.argv[1:], None, None, None)[:3]
+if run is None:
+    run = local_run(training={"rounds": 10, "batch_size": 16, "accumulate": 2})
+    link = SoloNode(run, samples=len(train_set))
+training = (run if link else load_run(Path(run))).training
+
+accelerator = Accelerator(gradient_accumulation_steps=training.accumulate)
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+steps = training.rounds * training.inner_steps
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps)
+model, optimizer = accelerator.prepare(model, optimizer)
+
+# All processes of one launch are one member.
+group = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
+swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name, process_group=group)
+
+# The sampler already gives each process its share, so the loader is not passed to prepare().
+loader = DataLoader(train_set, batch_sampler=swarm.batch_sampler(train_set))
+
+with swarm:
+    while not swarm.over:
+        for x, y in loader:  # one pass is one round
+            with accelerator.accumulate(model):
+                loss = cross_entropy(model(x.to(accelerator.device)), y.to(accelerator.device))
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                scheduler.step()
+                if not swarm.step(loss):
+                    break
+
+with torch.no_grad():
+    x, y = (tensor.to(accelerator.device) for tensor in test_set.tensors)
+    accuracy = (accelerator.unwrap_model(model)(x).argmax(1) == y).float().mean().item()
+accelerator.print(
+    f"{swarm.over.status}; accuracy {accuracy:.3f}; agreed root {swarm.state.root().hex()[:16]}"
+)

@@ -1,0 +1,179 @@
+"""What the callbacks of all frameworks share: joining, batch settings and one epoch per round."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchbft.integrations import loaders
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.pytorch.rounds import Measured
+from torchbft.pytorch.session import Swarm, join
+
+SHARDED_HINT = "each process needs the whole model: train on one device or with DDP"
+RESUME_HINT = (
+    "remove it: a member resumes from the agreed model in its own directory. To start a new run"
+    " from a checkpoint, load its weights into the model first"
+)
+
+_log = logging.getLogger("torchbft")
+
+
+def missing_extra(extra: str, error: ImportError) -> ImportError:
+    """Return the error for an integration whose framework is not installed."""
+    return ImportError(
+        f"torchbft.integrations.{extra} needs the {extra!r} extra ({error}). Install it with"
+        f" pip install '.[{extra}]' in a checkout of torchbft",
+        name=error.name,
+    )
+
+
+def reject_conflicts(conflicts: Sequence[tuple[object, str, str]]) -> None:
+    """Raise ConfigError for the first (is set, setting, hint) whose setting is in use."""
+    for is_set, setting, hint in conflicts:
+        if is_set:
+            raise ConfigError(
+                f"{setting} cannot be used in a torchbft run", where="SwarmCallback", hint=hint
+            )
+
+
+class BaseSwarmCallback:
+    """The framework-independent half of a ``SwarmCallback``.
+
+    Args:
+        run: Path of the run file. With ``link``, also a RunSpec.
+        **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
+            ``private`` defaults to the run file's data mode, and ``process_group`` to all
+            processes of a DDP job.
+
+    Attributes:
+        run: The run.
+        swarm: The member's session; None until training starts.
+    """
+
+    def __init__(self, run: str | Path | RunSpec, **options: Any) -> None:
+        inspect.signature(join).bind(run, None, None, None, **options)  # fail on a typo now
+        self.run = run if isinstance(run, RunSpec) else load_run(Path(run))
+        self.swarm: Swarm | None = None
+        self._source = run
+        self._private = self.run.data.mode == "private"
+        self._options = {"private": self._private, **options}
+        self._round_callbacks: list[Callable[[int], Measured]] = []
+        self._loader: Any = None
+        self._repeated: Generator[Any, None, None] | None = None
+        self._batch_size, self._accumulate = 0, 1
+
+    def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
+        """Like ``Swarm.on_round``, but also available before training starts."""
+        self._round_callbacks.append(function)
+        if self.swarm is not None:
+            self.swarm.on_round(function)
+        return function
+
+    def stop(self) -> None:
+        """Vote to end the run early, as ``Swarm.stop`` does. Training goes on until it ends."""
+        self._joined().stop()
+
+    @property
+    def _total_steps(self) -> int:
+        return self.run.training.rounds * self.run.training.inner_steps
+
+    @property
+    def _round_length(self) -> int:
+        """Batches in a round."""
+        return self.run.training.inner_steps * self._accumulate
+
+    def _joined(self) -> Swarm:
+        if self.swarm is None:
+            raise MisuseError(
+                "training has not started, so this member has not joined the run yet",
+                where="SwarmCallback",
+                hint="call this during training, for example in an on_round function",
+            )
+        return self.swarm
+
+    def _report_length(self, setting: str) -> None:
+        training = self.run.training
+        _log.warning(
+            "%s is ignored: the run file sets the length of training, %d rounds of %d optimizer"
+            " steps, and one epoch is one round",
+            setting, training.rounds, training.inner_steps,
+        )  # fmt: skip
+
+    def _use_loader(self, loader: Any, accumulate: int, ranks: int) -> None:
+        """Choose the batch size and the accumulation for the user's loader and settings."""
+        if not self._private:
+            loaders.check_assignable(loader)
+        training, size = self.run.training, loaders.loader_batch_size(loader)
+        self._loader, self._batch_size, self._accumulate = loader, size or 0, accumulate
+        wanted = training.batch_size * training.accumulate
+        if size is None or (samples := size * accumulate * ranks) == wanted:
+            return
+        if self._private:
+            outcome = "With private data, this member keeps its own settings"
+        else:
+            self._batch_size, self._accumulate = training.batch_size // ranks, training.accumulate
+            outcome = "Using the run's settings; any others with the same product are kept"
+        _log.warning(
+            "an optimizer step takes %d samples (batch size %d x accumulation %d x %d processes),"
+            " but the run file has %d (batch_size %d x accumulate %d). %s",
+            samples, size, accumulate, ranks, wanted, training.batch_size, training.accumulate,
+            outcome,
+        )  # fmt: skip
+
+    def _join(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[LRScheduler],
+        ranks: int,
+    ) -> Swarm:
+        """Join the run and open the first round, if there is one left."""
+        options = {"process_group": dist.group.WORLD if ranks > 1 else None, **self._options}
+        swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
+        for function in self._round_callbacks:
+            swarm.on_round(function)
+        if not self._private:
+            self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
+        swarm.begin()
+        if self._private:
+            self._repeated = loaders.repeat_loader(self._loader, swarm.round)
+        return swarm
+
+    def _round_batches(self) -> Iterator[Any]:
+        """Yield the open round's batches. Lazy, since frameworks iterate before training starts."""
+        swarm = self._joined()
+        if swarm.over is not None:
+            return
+        if swarm.batch_index:
+            raise MisuseError(
+                "an epoch was cut short, but one epoch must be one whole round",
+                where="SwarmCallback",
+                hint="do not skip the rest of an epoch; to end the run, call the callback's stop()",
+            )
+        if self._repeated is None:
+            yield from self._loader
+        else:
+            yield from islice(self._repeated, self._round_length)
+
+    def _leave(self, *, stopped_early: bool = False) -> None:
+        """Leave with the agreed weights loaded; after early stopping, vote to end the run first."""
+        if self.swarm is not None:
+            if stopped_early:
+                with suppress(MisuseError):  # version 1 runs have no such vote
+                    self.swarm.stop()
+            self.swarm.leave()
+        if self._repeated is not None:
+            self._repeated.close()
+        self._loader = self._repeated = None

@@ -1,0 +1,211 @@
+"""Train with the Hugging Face ``Trainer`` as a member of a run. See ``docs/integrations.md``.
+
+Trainer callbacks can neither replace the DataLoader nor see an exception, so this one also wraps
+the ``train`` method of its Trainer instance.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import Tensor
+
+from torchbft.integrations.callback import (
+    RESUME_HINT,
+    SHARDED_HINT,
+    BaseSwarmCallback,
+    missing_extra,
+    reject_conflicts,
+)
+from torchbft.primitives.errors import MisuseError
+
+try:
+    import accelerate  # noqa: F401
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+except ImportError as error:
+    raise missing_extra("huggingface", error) from error
+
+_log = logging.getLogger("torchbft")
+
+
+class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
+    """Makes a ``Trainer`` a member of a run.
+
+    ``trainer.train()`` joins the run, exchanges updates every ``inner_steps`` optimizer steps, and
+    returns when the run is over. The model then holds the agreed weights, as it does after an
+    exception. One epoch is one round, and ``global_step`` follows the agreed step.
+
+    Args:
+        run: Path of the run file. With ``link``, also a RunSpec.
+        **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
+
+    Attributes:
+        swarm: The member's session; None until training starts.
+
+    Raises:
+        ConfigError: From ``train``, if a setting conflicts with the run.
+
+    Example:
+        >>> Trainer(model, args, train_dataset=data, callbacks=[SwarmCallback("run.toml")]).train()
+    """
+
+    _trainer: Any = None
+
+    def attach(self, trainer: Trainer) -> None:
+        """Add this callback to a Trainer that already exists, in place of ``add_callback``."""
+        if self not in trainer.callback_handler.callbacks:
+            trainer.add_callback(self)
+        if trainer is not self._trainer:
+            self._trainer = trainer
+            trainer.train = self._wrap_train(trainer, trainer.train)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Attach to the Trainer under construction, which only the call stack gives access to."""
+        frame = inspect.currentframe()
+        while frame is not None:
+            owner = frame.f_locals.get("self")
+            if isinstance(owner, Trainer) and getattr(owner, "args", None) is args:
+                self.attach(owner)
+                return
+            frame = frame.f_back
+
+    def on_train_begin(
+        self, args: Any, state: Any, control: Any, *, train_dataloader: Any, **parts: Any
+    ) -> None:
+        """Join the run."""
+        if not isinstance(train_dataloader, _RoundEpochs):
+            raise MisuseError(
+                "the callback was added too late to set up the Trainer's data and length",
+                where="SwarmCallback",
+                hint="pass it as Trainer(..., callbacks=[callback]), or call"
+                " callback.attach(trainer) instead of trainer.add_callback(callback)",
+            )
+        self._join(parts["model"], [parts["optimizer"]], [parts["lr_scheduler"]], args.world_size)
+        self._follow_run(state, control)
+        steps = self.run.training.inner_steps
+        for kind in ("eval", "save"):
+            interval = getattr(state, f"{kind}_steps")
+            is_used = getattr(args, f"{kind}_strategy") == "steps" and interval < state.max_steps
+            if is_used and interval % steps:
+                _log.warning(
+                    "%s_steps=%d is not a multiple of the run's inner_steps (%d), so it will use"
+                    ' local weights instead of the agreed model. %s_strategy="epoch" runs after'
+                    " every round",
+                    kind, interval, steps, kind,
+                )  # fmt: skip
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Count the optimizer step. This runs before the Trainer evaluates or saves."""
+        swarm = self._joined()
+        if swarm.step() and swarm.batch_index:
+            return
+        control.should_epoch_stop = True
+        if state.global_step >= state.max_steps:
+            control.should_training_stop = False  # the last round may have been void
+        self._follow_run(state, control)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Leave the run."""
+        self._leave(
+            stopped_early=any(
+                each.early_stopping_patience_counter >= each.early_stopping_patience
+                for each in self._trainer.callback_handler.callbacks
+                if isinstance(each, EarlyStoppingCallback)
+            )
+        )
+
+    def _follow_run(self, state: Any, control: Any) -> None:
+        """Set the Trainer's counters after a restart, a void round or missed rounds."""
+        swarm, trainer = self._joined(), self._trainer
+        shift = swarm.state.inner_step - state.global_step
+        state.global_step += shift
+        state.epoch = state.global_step / self.run.training.inner_steps
+        # The Trainer divides its summed losses by the steps since these two.
+        for counter in ("_globalstep_last_logged", "_initial_global_step"):
+            setattr(trainer, counter, getattr(trainer, counter, 0) + shift)
+        if swarm.over is not None:
+            control.should_training_stop = True
+
+    def _wrap_train(self, trainer: Trainer, train: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(train)
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
+            if self not in trainer.callback_handler.callbacks:
+                return train(*args, **kwargs)
+            _check_settings(trainer, args[0] if args else kwargs.get("resume_from_checkpoint"))
+            self._set_length(trainer.args)
+            with ExitStack() as stack:
+                stack.callback(self._leave)
+                stack.enter_context(_wrapping(trainer, "get_train_dataloader", self._epochs))
+                stack.enter_context(_wrapping(trainer, "training_step", self._record_loss))
+                return train(*args, **kwargs)
+
+        return wrapped
+
+    def _set_length(self, args: Any) -> None:
+        usual_epochs = (TrainingArguments.num_train_epochs, self.run.training.rounds)
+        if args.max_steps > 0 and args.max_steps != self._total_steps:
+            self._report_length(f"max_steps={args.max_steps}")
+        elif args.max_steps <= 0 and args.num_train_epochs not in usual_epochs:
+            self._report_length(f"num_train_epochs={args.num_train_epochs}")
+        args.max_steps = self._total_steps
+
+    def _epochs(self, loader: Any) -> _RoundEpochs:
+        args = self._trainer.args
+        self._use_loader(loader, args.gradient_accumulation_steps, args.world_size)
+        args.gradient_accumulation_steps = self._accumulate
+        return _RoundEpochs(self._round_batches, getattr(loader, "dataset", None))
+
+    def _record_loss(self, loss: Tensor) -> Tensor:
+        self._joined().record(loss * self._accumulate)  # the Trainer returns a batch's share
+        return loss
+
+
+class _RoundEpochs:
+    """One pass is one round. Without a length, the Trainer runs as many epochs as are needed."""
+
+    def __init__(self, batches: Callable[[], Iterator[Any]], dataset: object) -> None:
+        self._batches, self.dataset = batches, dataset
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches()
+
+
+@contextmanager
+def _wrapping(trainer: Trainer, name: str, convert: Callable[[Any], Any]) -> Iterator[None]:
+    """Pass the results of one method of ``trainer`` through ``convert``."""
+    method, was_own = getattr(trainer, name), name in vars(trainer)
+    setattr(trainer, name, lambda *args, **kwargs: convert(method(*args, **kwargs)))
+    try:
+        yield
+    finally:
+        if was_own:
+            setattr(trainer, name, method)
+        else:
+            delattr(trainer, name)
+
+
+def _check_settings(trainer: Trainer, checkpoint: object) -> None:
+    args = trainer.args
+    reject_conflicts(
+        [
+            (checkpoint, "resume_from_checkpoint", RESUME_HINT),
+            (args.fsdp or trainer.is_fsdp_enabled, "FSDP", SHARDED_HINT),
+            (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", SHARDED_HINT),
+            (
+                args.load_best_model_at_end,
+                "load_best_model_at_end",
+                "it would replace the agreed model: turn it off, and load"
+                " trainer.state.best_model_checkpoint yourself if you want that one",
+            ),
+            (
+                args.auto_find_batch_size,
+                "auto_find_batch_size",
+                "set a smaller batch size and more gradient_accumulation_steps by hand",
+            ),
+        ]
+    )

@@ -1,0 +1,200 @@
+"""Train with Lightning as a member of a run. See ``docs/integrations.md``."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torchbft.integrations.callback import (
+    RESUME_HINT,
+    SHARDED_HINT,
+    BaseSwarmCallback,
+    missing_extra,
+    reject_conflicts,
+)
+
+try:
+    from lightning.pytorch import Callback, LightningModule, Trainer, strategies
+    from lightning.pytorch.trainer.states import RunningStage
+    from lightning.pytorch.utilities import CombinedLoader
+except ImportError as error:
+    raise missing_extra("lightning", error) from error
+
+_UNSET_EPOCHS = (-1, 1000)
+"""What Lightning sets ``max_epochs`` to when the user did not."""
+
+_CONFLICTING_CALLBACKS = {
+    "StochasticWeightAveraging": "it would replace the agreed model with a local average",
+    "WeightAveraging": "it would replace the agreed model with a local average",
+    "GradientAccumulationScheduler": "every round has the same number of batches",
+    "BatchSizeFinder": "tune with a Trainer that has no SwarmCallback",
+    "LearningRateFinder": "tune with a Trainer that has no SwarmCallback",
+}
+
+
+class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
+    """Makes a Lightning ``Trainer`` a member of a run.
+
+    ``trainer.fit()`` joins the run, exchanges updates every ``inner_steps`` optimizer steps, and
+    returns when the run is over. The module then holds the agreed weights, as it does after an
+    exception. One epoch is one round, so validation and checkpoints at the end of an epoch use the
+    agreed model.
+
+    Args:
+        run: Path of the run file. With ``link``, also a RunSpec.
+        **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
+
+    Attributes:
+        swarm: The member's session; None until training starts.
+
+    Raises:
+        ConfigError: From ``fit``, if a setting conflicts with the run.
+
+    Example:
+        >>> Trainer(callbacks=[SwarmCallback("run.toml")]).fit(module, loader)
+    """
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        """Set the length of training before ``configure_optimizers`` reads it, and the data."""
+        if stage != "fit":
+            return
+        _check_settings(trainer)
+        rounds, loop = self.run.training.rounds, trainer.fit_loop
+        if trainer.max_steps not in (-1, self._total_steps):
+            self._report_length(f"max_steps={trainer.max_steps}")
+        if trainer.max_epochs not in (*_UNSET_EPOCHS, rounds):
+            self._report_length(f"max_epochs={trainer.max_epochs}")
+        loop.min_epochs, loop.epoch_loop.min_steps, loop.max_epochs = 0, None, rounds
+        # Under manual optimization, global_step counts the steps of every optimizer.
+        loop.epoch_loop.max_steps = self._total_steps if pl_module.automatic_optimization else -1
+        source = copy.copy(loop._data_source)
+        loop._data_source.instance = _RoundEpochs(
+            lambda: self._load_data(trainer, source), self._round_batches
+        )
+
+    def on_load_checkpoint(self, trainer: Trainer, *_: Any) -> None:
+        """Reject a checkpoint, whose schedulers and counters would contradict the agreed step."""
+        reject_conflicts([(trainer.state.fn == "fit", "fit(ckpt_path=...)", RESUME_HINT)])
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Join the run, and continue the Trainer's counters from the agreed step."""
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        swarm = self._join(pl_module, trainer.optimizers, schedulers, trainer.world_size)
+        loop = trainer.fit_loop
+        epochs = loop.epoch_progress.current
+        epochs.ready = epochs.started = epochs.processed = epochs.completed = swarm.round
+        loop.epoch_loop._batches_that_stepped = swarm.state.inner_step
+        steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
+        steps.ready = steps.completed = swarm.state.inner_step
+        trainer.should_stop = swarm.over is not None
+
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, index: int
+    ) -> None:
+        """Count the optimizer step, if this batch ended with one."""
+        swarm = self._joined()
+        if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
+            swarm.record(outputs["loss"] * trainer.accumulate_grad_batches)
+        if (index + 1) % self._accumulate:
+            return
+        if not swarm.step():
+            trainer.should_stop = True
+        elif not swarm.batch_index:  # a void round takes an epoch of its own
+            left, loop = self.run.training.rounds - swarm.round, trainer.fit_loop
+            loop.max_epochs = max(loop.max_epochs, trainer.current_epoch + 1 + left)
+            if pl_module.automatic_optimization:
+                steps = trainer.global_step + left * self.run.training.inner_steps
+                loop.epoch_loop.max_steps = max(trainer.max_steps, steps)
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Leave the run."""
+        self._leave(
+            stopped_early=any(each.stopped_epoch for each in trainer.early_stopping_callbacks)
+        )
+
+    def on_exception(self, trainer: Trainer, *_: Any) -> None:
+        """Leave the run."""
+        self._leave()
+
+    def _load_data(self, trainer: Trainer, source: Any) -> tuple[Any, int]:
+        """Request the user's loader; returns it and the number of batches in a round."""
+        loader = source.dataloader()
+        if self._private:
+            loader = _prepare_private(trainer, loader)
+        automatic = trainer.lightning_module.automatic_optimization
+        accumulate = trainer.accumulate_grad_batches if automatic else self.run.training.accumulate
+        self._use_loader(loader, accumulate, trainer.world_size)
+        if automatic:
+            trainer.accumulate_grad_batches = self._accumulate
+        return loader, self._round_length
+
+
+class _RoundEpochs:
+    """One pass is one round. The user's loader is requested once all ``setup`` hooks have run."""
+
+    def __init__(
+        self, load: Callable[[], tuple[Any, int]], batches: Callable[[], Iterator[Any]]
+    ) -> None:
+        self._load, self._batches = functools.cache(load), batches
+
+    @property
+    def dataset(self) -> Any:
+        return self._load()[0].dataset
+
+    def __len__(self) -> int:
+        return self._load()[1]
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches()
+
+
+class _CombinedBatches:
+    """The batches of a ``CombinedLoader``, without the indices that it yields beside them."""
+
+    def __init__(self, loader: CombinedLoader) -> None:
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return (batch for batch, _, _ in self._loader)
+
+
+def _prepare_private(trainer: Trainer, loader: Any) -> Any:
+    """Do what Lightning does with training data: combine several loaders, and shard under DDP."""
+    is_combined = isinstance(loader, CombinedLoader)
+    combined = loader if is_combined else CombinedLoader(loader, "max_size_cycle")
+    combined.flattened = [
+        trainer._data_connector._prepare_dataloader(each, shuffle=True, mode=RunningStage.TRAINING)
+        for each in combined.flattened
+    ]
+    is_single = combined.iterables is combined.flattened[0]
+    return combined.iterables if is_single else _CombinedBatches(combined)
+
+
+def _check_settings(trainer: Trainer) -> None:
+    whole_model = strategies.SingleDeviceStrategy | strategies.DDPStrategy
+    strategy, limit = trainer.strategy, trainer.limit_train_batches
+    is_sharded = isinstance(strategy, strategies.DeepSpeedStrategy) or not isinstance(
+        strategy, whole_model
+    )
+    one_epoch = "remove it: one epoch is one round, whose length the run file sets"
+    kinds = {kind.__name__ for each in trainer.callbacks for kind in type(each).__mro__}
+    reject_conflicts(
+        [
+            (is_sharded, type(strategy).__name__, SHARDED_HINT),
+            (
+                trainer.fast_dev_run,
+                "fast_dev_run",
+                "debug with a Trainer that has no SwarmCallback",
+            ),
+            (trainer.overfit_batches, "overfit_batches", one_epoch),
+            (limit != 1 or isinstance(limit, int), f"limit_train_batches={limit}", one_epoch),
+            (
+                trainer.reload_dataloaders_every_n_epochs,
+                "reload_dataloaders_every_n_epochs",
+                "remove it: one loader supplies all rounds",
+            ),
+            *((name in kinds, name, hint) for name, hint in _CONFLICTING_CALLBACKS.items()),
+        ]
+    )

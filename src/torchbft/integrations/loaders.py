@@ -1,0 +1,102 @@
+"""Turn the DataLoader that a user gave a framework into the batches of one round after another."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import chain, count, islice
+from typing import Any
+
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.session import Swarm
+
+_KEPT_OPTIONS = (
+    "collate_fn",
+    "multiprocessing_context",
+    "num_workers",
+    "persistent_workers",
+    "pin_memory",
+    "prefetch_factor",
+    "timeout",
+    "worker_init_fn",
+)
+
+
+def loader_batch_size(loader: object) -> int | None:
+    """Return the batch size of a DataLoader, or None if it does not have a fixed one."""
+    size = getattr(_batch_sampler(loader), "batch_size", None)
+    return size if isinstance(size, int) else None
+
+
+def check_assignable(loader: object) -> None:
+    """Raise ConfigError unless assigned indices can replace the loader's own without other loss."""
+    base = getattr(loader, "base_dataloader", loader)  # inside Accelerate's wrapper
+    batches = _batch_sampler(base)
+    sampler = getattr(batches, "sampler", None)
+    if not isinstance(base, DataLoader) or type(base).__iter__ is not DataLoader.__iter__:
+        problem = f"the training data is a {type(base).__name__}, not a plain DataLoader"
+    elif isinstance(base.dataset, IterableDataset):
+        problem = "the training dataset is an IterableDataset, which has no indices"
+    elif type(batches) is not BatchSampler:
+        problem = f"the DataLoader forms its own batches (batch_sampler is {batches!r})"
+    elif not isinstance(sampler, RandomSampler | SequentialSampler | DistributedSampler):
+        problem = f"the DataLoader chooses its own samples with a {type(sampler).__name__}"
+    else:
+        return
+    raise ConfigError(
+        f"this run assigns samples to members by index, but {problem}",
+        where="SwarmCallback",
+        hint="use a map-style dataset with the default sampler (torch.utils.data.Subset selects a"
+        " part), or create the run with torchbft init --private to keep this loader",
+    )
+
+
+def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> DataLoader[Any]:
+    """Return a copy of ``loader`` whose every pass reads the samples assigned for one round."""
+    sampler = _Rebatched(swarm.batch_sampler(loader.dataset), batch_size)  # type: ignore[arg-type]
+    options = {name: getattr(loader, name) for name in _KEPT_OPTIONS}
+    return DataLoader(loader.dataset, batch_sampler=sampler, **options)
+
+
+def repeat_loader(loader: Iterable[Any], first_epoch: int) -> Generator[Any, None, None]:
+    """Yield pass after pass of ``loader``. Raises ConfigError if a pass is empty."""
+    for epoch in count(first_epoch):
+        for part in (loader, getattr(_batch_sampler(loader), "sampler", None)):
+            if set_epoch := getattr(part, "set_epoch", None):
+                set_epoch(epoch)
+        is_empty = True
+        for batch in loader:
+            is_empty = False
+            yield batch
+        if is_empty:
+            raise ConfigError(
+                f"pass {epoch - first_epoch + 1} over the training data yielded no batch",
+                where="SwarmCallback",
+                hint="the data is repeated until the run ends: check that it is not empty, and"
+                " that it is not a generator that can be read only once",
+            )
+
+
+def _batch_sampler(loader: object) -> object:
+    """The loader's batch sampler, without the wrapper in which Accelerate shards it."""
+    sampler = getattr(loader, "batch_sampler", None)
+    return getattr(sampler, "batch_sampler", sampler)
+
+
+class _Rebatched:
+    """The indices of a batch sampler, in batches of another size."""
+
+    def __init__(self, batches: Iterable[list[int]], size: int) -> None:
+        self._batches, self._size = batches, size
+
+    def __iter__(self) -> Iterator[list[int]]:
+        indices = chain.from_iterable(iter(self._batches))
+        return iter(lambda: list(islice(indices, self._size)), [])

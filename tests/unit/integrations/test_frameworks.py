@@ -1,0 +1,190 @@
+"""The Trainer, Lightning and Accelerate train exactly as the plain loop does."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from framework_members import (
+    BATCH,
+    RATE,
+    ROUNDS,
+    STEPS,
+    Member,
+    Stream,
+    make_run,
+    plain,
+    tiny_gpt2,
+    with_accelerate,
+    with_lightning,
+    with_trainer,
+)
+
+from torchbft.integrations.huggingface import SwarmCallback
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.pytorch.solo import SoloNode
+
+Train = Callable[[Member], Member]
+callbacks = pytest.mark.parametrize("train", [with_trainer, with_lightning])
+frameworks = pytest.mark.parametrize("train", [with_trainer, with_lightning, with_accelerate])
+
+
+def assert_same_training(member: Member, reference: Member) -> None:
+    assert member.exchanges == reference.exchanges
+    assert member.rates == pytest.approx(reference.rates)
+    assert member.holds_agreed_model()
+    torch.testing.assert_close(member.weights(), reference.weights())
+
+
+@frameworks
+@pytest.mark.parametrize("private", [False, True], ids=["assigned", "private"])
+@pytest.mark.parametrize(("accumulate", "workers"), [(1, 0), (2, 1)])
+def test_a_framework_reaches_the_plain_loops_model(
+    train: Train, private: bool, accumulate: int, workers: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    # The Trainer loads an accumulation window ahead. A private loader that starts a pass inside
+    # one draws its seed at another point, which shifts the dropout masks.
+    dropout = 0.0 if private and accumulate > 1 and train is with_trainer else 0.1
+    run = make_run(private=private, accumulate=accumulate)
+    metrics: list[list[dict[str, float]]] = [[], []]
+    options = [{"link": SoloNode(run), "metrics": each.append} for each in metrics]
+    reference = plain(Member(run, tiny_gpt2(dropout), options=options[0]))
+    settings = {"accumulate": accumulate, "workers": workers, "options": options[1]}
+    member = train(Member(run, tiny_gpt2(dropout), **settings))
+    assert member.exchanges == [2, 4, 6]
+    assert_same_training(member, reference)
+    expected, losses = ([row["train_loss"] for row in each] for each in metrics)
+    assert losses == pytest.approx(expected)
+    assert not [record for record in caplog.records if record.name == "torchbft"]
+
+
+def test_the_comparison_notices_other_samples() -> None:
+    with pytest.raises(AssertionError, match="not close"):
+        assert_same_training(plain(Member(make_run(private=True))), plain(Member()))
+
+
+@callbacks
+def test_a_stream_is_repeated_with_private_data(train: Train) -> None:
+    run = make_run(private=True)
+    assert_same_training(train(Member(run, data=Stream())), plain(Member(run, data=Stream())))
+
+
+@callbacks
+def test_a_stream_is_rejected_with_assigned_data(train: Train) -> None:
+    with pytest.raises(ConfigError) as caught:
+        train(Member(data=Stream()))
+    assert "--private" in caught.value.hint
+
+
+def test_data_that_can_be_read_only_once_is_an_error() -> None:
+    class Once(Stream):
+        def __init__(self) -> None:
+            self.samples = super().__iter__()
+
+        def __iter__(self) -> Any:
+            return self.samples
+
+    with pytest.raises(ConfigError, match="no batch"):
+        with_lightning(Member(make_run(private=True), data=Once()))
+
+
+@frameworks
+@pytest.mark.parametrize("void", [0, ROUNDS - 1])
+def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
+    run = make_run()
+    member, reference = (Member(run, options={"link": SoloNode(run, void={void})}) for _ in "ab")
+    assert_same_training(train(member), plain(reference))
+    assert len(member.rates) == (ROUNDS + 1) * STEPS
+
+
+@frameworks
+@pytest.mark.parametrize("done", [1, ROUNDS])
+def test_a_restart_trains_the_remaining_rounds(train: Train, done: int) -> None:
+    first = train(Member())
+    state = (first.swarm or first.callback.swarm).state
+    state = dataclasses.replace(state, round=done, inner_step=done * STEPS)
+    member = train(Member(first.run, options={"link": SoloNode(first.run, resume=state)}))
+    total = ROUNDS * STEPS
+    assert member.rates == pytest.approx(
+        [RATE * (1 - n / total) for n in range(done * STEPS, total)]
+    )
+    assert member.holds_agreed_model()
+
+
+@frameworks
+def test_an_exception_leaves_the_run_with_the_agreed_model(train: Train) -> None:
+    def fail(member: Member) -> None:
+        if len(member.rates) == STEPS + 1:
+            raise ZeroDivisionError
+
+    member = Member(after_step=fail)
+    with pytest.raises(ZeroDivisionError):
+        train(member)
+    assert not member.options["link"].swarm.active
+    assert member.exchanges == [STEPS]
+    assert member.holds_agreed_model()
+
+
+@callbacks
+def test_a_vote_to_stop_ends_training_inside_a_round(train: Train) -> None:
+    def vote(member: Member) -> None:
+        if len(member.rates) == STEPS + 1:
+            member.callback.stop()
+
+    member = train(Member(after_step=vote))
+    assert len(member.rates) == STEPS + 1
+    assert member.callback.swarm.over.status == "finished"
+    assert member.holds_agreed_model()
+
+
+@callbacks
+def test_another_batch_size_is_replaced_by_the_runs(
+    train: Train, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = make_run(accumulate=2)
+    assert_same_training(train(Member(run, batch_size=3)), plain(Member(run)))
+    assert "Using the run's settings" in caplog.text
+
+
+@callbacks
+def test_smaller_batches_with_more_accumulation_are_kept(train: Train) -> None:
+    member = Member(model=tiny_gpt2(dropout=0), batch_size=BATCH // 2, accumulate=2)
+    sizes: list[int] = []
+    member.model.lm_head.register_forward_hook(lambda _, __, out: sizes.append(len(out)))
+    assert_same_training(train(member), plain(Member(model=tiny_gpt2(dropout=0))))
+    assert sizes == [BATCH // 2] * 2 * STEPS * ROUNDS
+
+
+@callbacks
+def test_private_data_keeps_its_own_batch_size(
+    train: Train, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = make_run(private=True)
+    assert_same_training(train(Member(run, batch_size=3)), plain(Member(run, batch_size=3)))
+    assert "keeps its own settings" in caplog.text
+
+
+def test_a_wrong_option_or_an_early_vote_fails_at_once() -> None:
+    with pytest.raises(TypeError, match="nmae"):
+        SwarmCallback(make_run(), nmae="m0")
+    with pytest.raises(ConfigError):
+        SwarmCallback("missing.toml")
+    with pytest.raises(MisuseError):
+        SwarmCallback(make_run()).stop()
+
+
+@pytest.mark.parametrize(
+    ("extra", "library"), [("huggingface", "transformers"), ("lightning", "lightning.pytorch")]
+)
+def test_a_missing_framework_names_the_extra_to_install(
+    extra: str, library: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(sys.modules, f"torchbft.integrations.{extra}")
+    monkeypatch.setitem(sys.modules, library, None)
+    with pytest.raises(ImportError, match=rf"pip install '\.\[{extra}\]'"):
+        importlib.import_module(f"torchbft.integrations.{extra}")
