@@ -135,11 +135,11 @@ def _forecast(
     except TorchbftError as error:
         return None, [Finding("forecast", WARN, f"none: {error}", error.hint or hint)]
     stored = forecasts.stored_bytes(directory) if directory is not None else 0
-    room = shutil.disk_usage(run_file.parent).free + stored
+    available = shutil.disk_usage(run_file.parent).free + stored
     return forecast, [
         _model_forecast(run, forecast),
         _memory_forecast(forecast, forecasts.machine_memory()),
-        _disk_forecast(run, forecast, room),
+        _disk_forecast(run, forecast, available),
         Finding(
             "traffic forecast",
             OK,
@@ -179,14 +179,14 @@ def _memory_forecast(forecast: Forecast, memory: int) -> Finding:
     return Finding("memory forecast", WARN, detail, hint)
 
 
-def _disk_forecast(run: RunSpec, forecast: Forecast, room: int) -> Finding:
+def _disk_forecast(run: RunSpec, forecast: Forecast, available: int) -> Finding:
     rounds = run.training.rounds
     kept = "all" if forecast.rounds_kept == rounds else f"the last {forecast.rounds_kept} of"
     detail = (
         f"{size(forecast.disk_bytes_per_round)} per round and {size(forecast.disk_bytes)} for the"
-        f" run, which keeps {kept} {rounds} rounds; {size(room)} available"
+        f" run, which keeps {kept} {rounds} rounds; {size(available)} available"
     )
-    if forecast.disk_bytes <= room:
+    if forecast.disk_bytes <= available:
         return Finding("disk forecast", OK, detail)
     hint = "free disk space, or start a run with a smaller --disk-budget or --codec"
     return Finding("disk forecast", WARN, detail, hint)
