@@ -70,7 +70,7 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     if run.version == 1:  # frozen parameters are sent and stored like the others
         count = max(count, size.model_bytes // FLOAT32_BYTES)
     trained = TensorSpec("trained", (count,), "float32", "parameter")
-    payload = get_codec(run.aggregation.codec).max_bytes(StateLayout((trained,)))
+    payload = get_codec(run.aggregation.codec).payload_bytes(StateLayout((trained,)))
     trainable = FLOAT32_BYTES * count
     is_lossless = run.aggregation.codec == "float32"
     trainer_factor = TRAINER_MEMORY_T if is_lossless else LOSSY_TRAINER_MEMORY_T
@@ -130,8 +130,8 @@ def size_from_directory(directory: Path) -> ModelSize | None:
         path = directory / "checkpoints" / checkpoint_name(Round(max(rounds)))
     if not path.exists():
         return None
-    layout = AgreedState.load(path).layout
-    total = sum(spec.size * spec.torch_dtype.itemsize for spec in layout.tensors)
+    layout = AgreedState.load(path, trusted=True).layout  # mapped, not copied
+    total = sum(spec.size * spec.torch_dtype.itemsize for spec in layout.all_tensors)
     return ModelSize(layout.parameter_count, total, str(path))
 
 

@@ -130,6 +130,17 @@ def test_the_size_comes_from_the_start_file_then_from_the_newest_checkpoint(
     assert states(torchbft("doctor", run_file, "--json"))["forecast"] == "warn"
 
 
+def test_frozen_tensors_count_towards_the_model_and_match_the_start_file(tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Linear(999, 100).requires_grad_(False), nn.Linear(99, 100))
+    start = tmp_path / "start.safetensors"
+    AgreedState.initial(model, version=2).save(start)
+    size = forecasts.size_from_directory(tmp_path)
+    assert size is not None
+    assert (size.trainable_parameters, size.model_bytes) == (10_000, 440_000)
+    expected = size.model_bytes + forecasts.START_FILE_T * 40_000
+    assert start.stat().st_size == pytest.approx(expected, rel=0.01)
+
+
 def test_the_size_comes_from_the_runs_task(torchbft: Torchbft, tmp_path: Path) -> None:
     from torchbft.pytorch.tasks import get_task
 
