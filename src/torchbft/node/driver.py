@@ -469,7 +469,7 @@ class PeerHost:
         if isinstance(message, Hello):
             self._on_hello(delivery, port)
         elif isinstance(message, Submit):
-            self._on_submit(message, delivery.view(), port)
+            self._on_submit(message, delivery, port)
         elif isinstance(message, Abstain):
             self._chronicle.notice(f"round {message.round}: abstaining: {message.reason}")
             self._submitted(message.round, port)
@@ -524,14 +524,16 @@ class PeerHost:
 
         self._in_thread(begin, ready)
 
-    def _on_submit(self, message: Submit, payload: memoryview, port: TrainerPort) -> None:
-        round_ = Round(message.round)
+    def _on_submit(self, message: Submit, delivery: Delivery, port: TrainerPort) -> None:
+        round_, payload = Round(message.round), delivery.view()
+        length = len(payload)
 
         def stored(root: bytes) -> None:
+            delivery.blobs[0].close()
             self._chronicle.mark(round_, "trained", self._loop.time())
-            self._chronicle.contributed(round_, len(payload), message.seconds)
+            self._chronicle.contributed(round_, length, message.seconds)
             self._submitted(round_, port)
-            self.feed(rounds.Trained(round_, len(payload), root, message.trace_root))
+            self.feed(rounds.Trained(round_, length, root, message.trace_root))
 
         self._in_thread(lambda: self._payloads.put(payload, round_), stored)
 

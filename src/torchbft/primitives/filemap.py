@@ -13,6 +13,9 @@ from pathlib import Path
 MIN_MAPPED_BYTES = 4 << 20
 """Smaller data is copied instead: that is as fast, and holds no file open."""
 
+_FAULT_BYTES = 2 << 20
+"""A page fault may map the whole aligned range of this size, including pages just evicted."""
+
 _private_maps: weakref.WeakSet[FileMap] = weakref.WeakSet()
 _lock = threading.Lock()
 
@@ -91,5 +94,5 @@ def evict(address: int, size: int) -> None:
         for mapping in _private_maps:
             offset = address - mapping.address
             if size and 0 <= offset < len(mapping):
-                slack = offset % mmap.PAGESIZE
+                slack = offset % _FAULT_BYTES
                 mapping.madvise(mmap.MADV_DONTNEED, offset - slack, size + slack)

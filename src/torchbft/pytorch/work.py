@@ -38,6 +38,7 @@ from torchbft.tensors.exact import all_finite
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.recipe import Recipe
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.tensor_file import evict_tensor
 from torchbft.tensors.update import Update, check, difference
 
 HISTORY_ROUNDS = 16
@@ -162,6 +163,8 @@ class RoundWork:
     def load(self, state: AgreedState) -> None:
         """Put the agreed weights into the model, discarding local progress."""
         self._remember(state)
+        if state is not self._state:  # the start state stays mapped, for its frozen tensors
+            evict_tensor(self._state.parameters_D)
         self._state = state
         self._sync.load(state)
 
