@@ -130,6 +130,14 @@ def test_a_run_in_which_no_round_counted_halts(version: int, void: int) -> None:
     assert "void" in swarm.peers[0].halted
 
 
+def test_a_member_too_slow_to_speak_in_the_void_rounds_halts_with_the_others() -> None:
+    class Slow(Peer):
+        train_seconds = 100.0
+
+    swarm = swarm_of(Slow, *[abstaining(*range(9))] * 3).start()
+    swarm.run(lambda: all(peer.halted for peer in swarm.peers), limit=60.0)
+
+
 # --- abstention -----------------------------------------------------------------------------------
 
 

@@ -155,7 +155,7 @@ class RoundMachine:
         self._wishes = Wishes(self._own)
         self._checked: LedgerState | None = None
         self._void_streak = 0
-        """Void rounds in a row in which this process took part; who catches up goes on."""
+        """Void rounds in a row that this process witnessed; a peer that replays them goes on."""
         self._guard_log = config.guard_log
         self._deadlines = Deadlines(config.timing)
         self._span: _Span | None = None
@@ -307,7 +307,9 @@ class RoundMachine:
             return told.accusations(event)
         if isinstance(event, RoundVoid):
             self._deadlines.round_ended(void=True)
-            self._void_streak += self._own.spoke_in(event.round)
+            self._void_streak += self._own.spoke_in(event.round) or self._seen.has_heard(
+                event.round
+            )
             undone = self._applied is not None and self._applied.round == event.round
             self._applied = None if undone else self._applied
             return [DropRound(event.round, event.reason), *told.accusations(event)]

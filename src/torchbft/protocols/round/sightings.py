@@ -52,6 +52,10 @@ class Sightings:
     def items(self, number: int, kind: str, author: str) -> tuple[bytes, ...]:
         return self._heard.get((number, kind, author), ())
 
+    def has_heard(self, number: int) -> bool:
+        """Return whether an item of a round came from its author, and not only in a block."""
+        return any(place[0] == number for place in self._heard)
+
     def arrivals(self, number: int, kind: str, since: float) -> list[float]:
         """Seconds from ``since`` of all that were seen of a kind."""
         found = [at for (r, k, _), at in self._seen.items() if r == number and k == kind]
