@@ -134,6 +134,31 @@ CLOSED = say(Close(0, True, False, ""), BLOBS[1])
 FINISHED = say(Over("finished", "", ""), BLOBS[2])
 
 
+# --- polling --------------------------------------------------------------------------------------
+
+
+def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
+    node: MakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    peer = node(*ENTERED, say(link.Notice("look here")), OPENED, Submit)
+    peer.link.start(state_of())
+    while "look here" not in caplog.text:
+        assert peer.link.poll(0.01) is None
+    opened = peer.link.next_round()
+    assert isinstance(opened, RoundStart)
+    peer.link.submit(0, b"payload", bytes(32), bytes(32))
+
+
+def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
+    peer = node(*ENTERED, CLOSED, say(Over("finished", "stopped early", ""), b""))
+    peer.link.start(state_of())
+    over = peer.link.poll(60)
+    assert over is not None
+    assert (over.status, over.reason) == ("finished", "stopped early")
+    assert same(over.state, state_of(1))
+    assert peer.link.next_round() is over
+
+
 # --- entering -------------------------------------------------------------------------------------
 
 
