@@ -27,8 +27,8 @@ class TrainingObserver:
     def on_backward(self) -> None:
         """A parameter received its gradient."""
 
-    def before_step(self) -> None:
-        """An optimizer is about to step."""
+    def before_step(self, has_closure: bool) -> None:
+        """An optimizer is about to step. With a closure, its forward pass is still to come."""
 
 
 class _Hook:
@@ -70,7 +70,7 @@ class ActivityHooks:
             if parameter.requires_grad
         ]
         self._on_optimizers = [
-            inner.register_step_pre_hook(_Hook(lambda *_: self.observer.before_step()))
+            inner.register_step_pre_hook(_Hook(self._step))
             for inner in map(hookable, optimizers)
             if inner is not None
         ]
@@ -113,6 +113,9 @@ class ActivityHooks:
     def _backward(self, parameter: Tensor) -> None:
         self._saw_backward = True
         self.observer.on_backward()
+
+    def _step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self.observer.before_step(any(map(callable, (*args[1:], kwargs.get("closure")))))
 
 
 def _remove(handles: list[RemovableHandle]) -> None:

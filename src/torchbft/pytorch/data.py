@@ -197,7 +197,7 @@ def check_dataset(train_set: MapStyle, *, samples: int, digest: str) -> None:
         raise ConfigError(
             f"{len(train_set)} samples, but the run's data set has {samples}",
             where="train_set",
-            hint="every peer of a run with assigned data holds the same data set",
+            hint="every peer of a run with assigned data holds the same dataset",
         )
     if digest and dataset_digest(train_set) != digest:
         raise ConfigError(

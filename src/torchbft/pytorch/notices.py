@@ -115,8 +115,13 @@ class Notices:
             )
 
     def ended(self, over: RunOver, done: int) -> None:
-        """Warn of a run that ended without finishing."""
-        if self._folder is not None and over.status != "finished":
+        """Warn of a run that ended before its last round."""
+        if self._folder is None:
+            return
+        if over.status == "finished" and over.reason:
+            rounds = self._run.training.rounds
+            _log.warning("the run ended after %d of %d rounds: %s", done, rounds, over.reason)
+        elif over.status != "finished":
             why = f" ({over.reason})" if over.reason else ""
             again = ", and start again to go on" if over.status == "stopped" else ""
             _log.warning(

@@ -55,7 +55,7 @@ def reject_worker_process() -> None:
 
 @dataclass(frozen=True)
 class _Request:
-    """Who asked for a batch, and the batch's tensors for as long as somebody keeps them."""
+    """Who asked for a batch, and the batch's tensors for as long as they are referenced."""
 
     stack: _Stack
     tensors: tuple[weakref.ref[Tensor], ...]
@@ -152,7 +152,7 @@ class PrefetchGuard(TrainingObserver):
         self._check_order()
         self._active = self._trained = True
 
-    def before_step(self) -> None:
+    def before_step(self, has_closure: bool) -> None:
         if self._closed and not self._checked:
             return
         if threading.get_ident() != self._thread:
@@ -165,7 +165,8 @@ class PrefetchGuard(TrainingObserver):
             return
         self._trainers.add(self._thread)
         self._judge(())
-        self._check_order()
+        if not has_closure:
+            self._check_order()
         self._active = self._trained = self.stepped = True
 
     def _check_order(self) -> None:
@@ -209,7 +210,7 @@ class GuardedBatches(Generator[Batch, None, None]):
     def send(self, value: None) -> Batch:
         return next(self)
 
-    def throw(self, *error: object) -> Batch:  # type: ignore[override]
+    def throw(self, *error: object) -> Batch:
         return self._batches.throw(*error)  # type: ignore[call-overload]
 
     def close(self) -> None:

@@ -64,7 +64,7 @@ def _open_writer(directory: Any) -> Any:
     try:
         from torch.utils.tensorboard import SummaryWriter
 
-        return SummaryWriter(os.fspath(directory))  # type: ignore[no-untyped-call]
+        return SummaryWriter(os.fspath(directory))
     except ImportError as error:
         raise ConfigError(
             f"metrics={os.fspath(directory)!r} needs TensorBoard ({error})",

@@ -95,6 +95,10 @@ class RoundCycle:
         """Return the open round, waiting for the next if there is none; None once it is over."""
         if self.start is not None or self.over is not None:
             return self.start
+        if self.left:
+            self.over = RunOver("stopped", "this peer left", self.state)
+            self._work.load(self.state)
+            return None
         with self._notices.waiting():
             start = self._link.next_round()
         if isinstance(start, RunOver):

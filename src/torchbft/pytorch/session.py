@@ -212,10 +212,10 @@ class Swarm:
         call it before the first batch so that its loading and augmentation are seeded too.
 
         Returns:
-            False if the run is over.
+            False if the run is over or this member has left it.
 
         Raises:
-            MisuseError: The session uses ``batches``, or has left the run.
+            MisuseError: The session uses ``batches``.
         """
         self._choose("step")
         self._hooks.observer = TrainingObserver()
@@ -234,11 +234,11 @@ class Swarm:
             loss: The step's training loss, as for ``record``.
 
         Returns:
-            False once the run is over. The model then holds the agreed weights, and every further
-            call restores them.
+            False once the run is over or this member has left it. The model then holds the agreed
+            weights, and every further call restores them.
 
         Raises:
-            MisuseError: The session uses ``batches``, or has left the run.
+            MisuseError: The session uses ``batches``.
 
         Example:
             >>> while not swarm.over:
@@ -372,12 +372,6 @@ class Swarm:
         """Make sure that a round is open; leaves and returns False once the run is over."""
         if self._cycle.start is not None:
             return True
-        if self._cycle.left and self.over is None:
-            raise MisuseError(
-                "this member has left the run",
-                where="swarm.step",
-                hint="to go on, call torchbft.join again",
-            )
         with self._leaving_on_error():
             if self._cycle.open() is not None:
                 return True
@@ -396,6 +390,8 @@ class Swarm:
                     hooks.observer = guard
                     yield self._seen(batch)
                     hooks.observer = TrainingObserver()
+                    if cycle.left:  # the loop's body called leave()
+                        break
                     if self.batch_index + 1 == cycle.round_batches:
                         guard.check_round()
                     if not guard.needs_model_hooks:
@@ -464,7 +460,7 @@ class _FirstStep(TrainingObserver):
         self._training = True
         self.cycle.randomness.resume()
 
-    def before_step(self) -> None:
+    def before_step(self, has_closure: bool) -> None:
         self._training = self.stepped = True
         known = self.cycle.state.inner_step
         self._open()

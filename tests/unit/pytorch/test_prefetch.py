@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import functools
 import itertools
 import queue
 import threading
@@ -176,6 +177,16 @@ def test_reading_the_batches_of_one_step_together_is_not_prefetching(
 
     trainer = Trainer(model, points, accumulate=2)
     trainer.train(grouped(trainer.batches))
+    assert trainer.finished()
+    assert not caplog.messages
+
+
+def test_stepping_with_a_closure_is_not_prefetching(
+    model: nn.Module, points: TensorDataset, caplog: pytest.LogCaptureFixture
+) -> None:
+    trainer = Trainer(model, points)
+    for x, y in trainer.batches:
+        trainer.optimizer.step(functools.partial(trainer.backward, x, y))
     assert trainer.finished()
     assert not caplog.messages
 

@@ -78,6 +78,20 @@ def test_an_exception_restores_the_agreed_model(points: TensorDataset) -> None:
     assert member.holds_agreed_model()
 
 
+@pytest.mark.parametrize("in_callback", [False, True])
+def test_calling_leave_ends_the_loop(points: TensorDataset, in_callback: bool) -> None:
+    member = Member(run := run_of(), SoloNode(run))
+    if in_callback:
+        member.swarm.on_round(lambda round: member.swarm.leave())
+    for x, y in member.swarm.batches(points):
+        if member.swarm.round == 1:
+            member.swarm.leave()
+        member.train(x, y)
+    assert member.swarm.over is not None
+    assert (member.swarm.over.status, member.swarm.state.inner_step) == ("stopped", STEPS)
+    assert member.holds_agreed_model()
+
+
 def test_changes_after_a_finished_run_survive_leaving(points: TensorDataset) -> None:
     member = Member(run := run_of(), SoloNode(run))
     with member.swarm:

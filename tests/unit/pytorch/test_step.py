@@ -5,7 +5,10 @@ from __future__ import annotations
 import copy
 import dataclasses
 import pickle
+import re
 from collections.abc import Iterable
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -179,8 +182,7 @@ def test_leaving_mid_round_restores_the_agreed_model(points: TensorDataset) -> N
             member.swarm.step()
         assert not member.holds_agreed_model()
     assert member.holds_agreed_model()
-    with pytest.raises(MisuseError):
-        member.swarm.step()
+    assert not member.swarm.step()
 
 
 def test_ignoring_assigned_samples_warns_once(
@@ -244,3 +246,16 @@ def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: Tens
         assert member.swarm.step()
         assert not torch.equal(next(member.model.parameters()), before)
     assert len(graphs) == 1
+
+
+def test_the_loops_of_the_manual_reach_the_same_model(points: TensorDataset) -> None:
+    manual = (Path(__file__).parents[3] / "docs" / "training.md").read_text()
+    roots = []
+    for code in re.findall(r"```python\n(.*?)```", manual, re.DOTALL)[:2]:
+        member = Member()
+        package = SimpleNamespace(join=lambda *_, swarm=member.swarm: swarm)
+        given = {"train_set": points, "loss_fn": functional.cross_entropy, "torchbft": package}
+        exec(code, {**vars(member), **given, "DataLoader": DataLoader})
+        assert member.swarm.state.inner_step == ROUNDS * STEPS
+        roots.append(member.swarm.state.root())
+    assert roots[0] == roots[1]
