@@ -1,0 +1,65 @@
+"""Four real nodes and training scripts: abstentions, a void round, and a stop by vote."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from torchbft.cli.local import Plan, create
+from torchbft.cli.main import main
+from torchbft.cli.status import summary
+from torchbft.primitives.runspec import Task, Timing, dump_run
+from torchbft.report.gather import gather
+from torchbft.report.verify import verify
+
+sys.path.insert(0, str(Path(__file__).parent / "ordering"))
+
+from comet_swarm import needs_cometbft
+
+SCRIPT = Path(__file__).with_name("stopping_member.py")
+SECONDS = 300.0
+PATIENT = Timing(commit_floor=60.0, open_floor=60.0, attest_floor=60.0)
+"""No member may miss a round because the machine is busy."""
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+
+
+def train(out: Path, engine: str) -> list[dict]:
+    """Run the script at four members, and return each one's result."""
+    local = create(Plan(out=out, peers=4, rounds=400, inner_steps=2, kind=engine))
+    run = replace(local.run, timing=PATIENT, task=Task(), signatures=())
+    for name, keys in local.keys.items():
+        run = run.signed(name, keys.identity)
+    run_file = out / "run.toml"
+    run_file.write_text(dump_run(run))
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    members = [
+        subprocess.Popen([sys.executable, SCRIPT, run_file, n], **pipes) for n in local.names
+    ]
+    try:
+        printed = [member.communicate(timeout=SECONDS) for member in members]
+    finally:
+        for name, member in zip(local.names, members, strict=True):
+            member.kill()
+            main(["leave", str(run_file), "--name", name])
+    assert [member.returncode for member in members] == [0] * 4, printed
+    return [json.loads(stdout) for stdout, _ in printed]
+
+
+@pytest.mark.parametrize(
+    "engine", ["embedded", pytest.param("cometbft", marks=[needs_cometbft, pytest.mark.slow])]
+)
+def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: str) -> None:
+    out = tmp_path / "run"
+    results = train(out, engine)
+    result_root = results[1]["roots"]["3"]
+    assert [r["end"] for r in results] == [["finished", "stopped early by vote", result_root]] * 4
+    view, verdict = gather(out), verify(out)
+    assert verdict.ok, verdict.problems
+    assert [one.void for one in verdict.rounds] == [False, False, True, False, False]
+    assert [view.matrix()["peer-3"][number].outcome for number in (1, 2)] == ["abstained"] * 2
+    status = summary(view, 0.0)
+    assert (status["rounds"], status["rounds_void"], status["accusations"]) == (4, 1, [])
