@@ -95,6 +95,7 @@ def join(
     emit(result, as_json=as_json, text=text)
     if over.status == "finished":
         say(f"the model is in {folder / 'checkpoints'}; next: torchbft report {run_file.parent}")
+        say(f"to write it as named safetensors: torchbft export {run_file.parent}")
     if over.status == "stopped":
         say(f"the node's own words are in {folder / 'node.log'}; join again to go on")
     if over.reason == NODE_ENDED:
