@@ -25,12 +25,15 @@ digits = get_task("digits")
 train_set, test_set = digits.train_set, digits.test_set
 
 run, name, link = (*sys.argv[1:], None, None, None)[:3]
+accelerator = Accelerator()
 if run is None:
     run = local_run(training={"rounds": 10, "batch_size": 16, "accumulate": 2})
-    link = SoloNode(run, samples=len(train_set))
-training = (run if link else load_run(Path(run))).training
+    link = SoloNode(run, samples=len(train_set)) if accelerator.is_main_process else None
+    training = run.training
+else:
+    training = load_run(Path(run)).training
+accelerator.gradient_accumulation_steps = training.accumulate
 
-accelerator = Accelerator(gradient_accumulation_steps=training.accumulate)
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 steps = training.rounds * training.inner_steps
