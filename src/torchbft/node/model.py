@@ -258,7 +258,8 @@ class ModelKeeper:
         ledger: LedgerFields,
     ) -> Applied | None:
         """Apply a fixed round's accepted set (member, payload root) to the state of ``from_root``;
-        every payload is held. None if a copy took the place of that state meanwhile."""
+        every payload was held. None if a copy took the place of that state meanwhile, or if the
+        round was pruned: the ledger is then two rounds ahead, and this member copies the state."""
         before = self.current()
         if before.root() != from_root:
             return None
@@ -270,6 +271,10 @@ class ModelKeeper:
                 raise HaltError(
                     f"the accepted payload of {peer} is malformed: {error.what}", where="node"
                 ) from None
+            except StorageError:
+                if self._store.has(root):
+                    raise
+                return None
         after, advanced = advance(
             before, updates, rule=self._recipe.rule, f=f, outer=self._recipe.outer, ledger=ledger
         )

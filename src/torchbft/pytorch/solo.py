@@ -18,7 +18,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
+from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, RunSpec, new_member
 from torchbft.protocols.fingerprints import mismatch
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
@@ -47,6 +47,7 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         "name": "local",
         "seed": sha256("local/seed", seed.to_bytes(8, "big")).hex(),
         "version": LATEST_VERSION,
+        "transport": {"max_payload_bytes": NEW_MAX_PAYLOAD_BYTES},
     }
     return msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
 

@@ -143,11 +143,11 @@ def seconds(value: float | None) -> str:
 
 def size(value: float) -> str:
     """Bytes with a binary unit."""
-    for unit in ("B", "KiB", "MiB"):
+    for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.3g} {unit}"
+            return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.3g} {unit}"
         value /= 1024
-    return f"{value:.3g} GiB"
+    return f"{value:.3g} TiB"
 
 
 def percent(share: float) -> str:

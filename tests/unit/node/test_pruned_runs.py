@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm, update
 
 from torchbft.cli.main import main
+from torchbft.node.model import ModelKeeper
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Storage, Timing, dump_run
 from torchbft.report import verify as verify_module
@@ -192,3 +194,27 @@ def test_a_member_that_needs_pruned_payloads_copies_the_state(tmp_path: Path) ->
     verdict = verify(tmp_path)
     assert verdict.ok, verdict.problems
     assert {swarm.root(name) for name in swarm.names} == {verdict.rounds[-1].root}
+
+
+def test_a_member_whose_payloads_are_pruned_before_it_aggregates_them_catches_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(swarm: LocalSwarm) -> None:
+        late = [swarm.up(name) for name in swarm.names][-1]
+        apply, pruned = ModelKeeper.apply, threading.Event()
+
+        def delayed(keeper: ModelKeeper, round_: int, *rest: Any) -> Any:
+            if keeper is late._keeper and round_ == 1:
+                pruned.wait(swarm.limit)
+            return apply(keeper, round_, *rest)
+
+        monkeypatch.setattr(ModelKeeper, "apply", delayed)
+        try:
+            await swarm.until(lambda: min(rounds_on_disk(tmp_path, LATE), default=0) > 1)
+        finally:
+            pruned.set()
+        await swarm.finished()
+
+    swarm = swarm_in(tmp_path, TIMING, version=2, storage=Storage(payload_budget_bytes=1))
+    run_swarm(swarm, story)
+    assert len({swarm.root(name) for name in swarm.names}) == 1
