@@ -158,6 +158,14 @@ class RoundWork:
         self._state = state
         self._sync.load(state)
         self._inner.resume(state)
+        if (
+            self._training.contribution == "momentum"
+            and 0 < state.inner_step < self._training.rounds
+        ):
+            _log.warning(
+                "this member's gradient average is not saved, so it restarts at zero and its next"
+                " updates are smaller than the others'"
+            )
 
     @own_defaults()
     def load(self, state: AgreedState) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 import pytest
@@ -103,6 +104,24 @@ def test_momentum_is_the_peers_own_average_of_gradients(
         expected = 0.9 * expected + 0.1 * gradient_at(model, bench.state, [batch])
         torch.testing.assert_close(bench.decoded(made).parameters_D, expected)
         bench.settle(accepted=True)
+
+
+def test_a_nan_gradient_is_a_fault_and_stays_out_of_the_momentum(
+    points: TensorDataset, model: nn.Module
+) -> None:
+    bench, (x, y) = Bench(model, one_step("momentum")), halves(points)[0]
+    assert bench.round((x * torch.nan, y)).fault
+    bench.settle(accepted=False)
+    assert not bench.round((x, y)).fault
+
+
+@pytest.mark.parametrize(("inner_step", "warned"), [(0, False), (3, True)])
+def test_momentum_that_a_restart_lost_is_reported(
+    model: nn.Module, caplog: pytest.LogCaptureFixture, inner_step: int, warned: bool
+) -> None:
+    bench = Bench(model, one_step("momentum"))
+    bench.work.resume(dataclasses.replace(bench.state, inner_step=inner_step))
+    assert ("gradient average" in caplog.text) == warned
 
 
 @pytest.mark.parametrize("contribution", ["gradient", "momentum"])
