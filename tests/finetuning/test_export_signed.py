@@ -93,6 +93,8 @@ def test_an_existing_file_is_overwritten_only_with_force(torchbft, run, tmp_path
     assert out.read_bytes() == b"precious"
     assert torchbft("export", run, "--out", out, "--force").code == 0
     assert load_file(out)
+    (tmp_path / "ordinary").touch()
+    assert out.stat().st_mode == (tmp_path / "ordinary").stat().st_mode
 
 
 def test_wrong_arguments_are_usage_errors(torchbft, run, tmp_path):

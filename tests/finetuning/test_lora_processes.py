@@ -40,11 +40,14 @@ def check_demo(torchbft, peft, out, model, *options):
     assert result["loss_before"] - result["loss"] >= 0.8 * drop_without_attacker > 0
     assert result["undefended_loss"] > result["loss_before"]
     assert 0 < result["payload_bytes"] <= 1.05 * result["trainable_bytes"]
-    assert f"{result['loss']:.4f}" in Path(result["report"]).read_text()
+    shown = re.search(r">loss<.*?(\d+\.\d{4})", Path(result["report"]).read_text(), re.DOTALL)
+    assert float(shown[1]) == pytest.approx(result["loss"], abs=2e-4)
     exported = torchbft("export", out, "--json").data
     assert (exported["root"], exported["final"]) == (result["root"], True)
     loaded = peft.AutoPeftModelForCausalLM.from_pretrained(out / "export")
-    assert evaluate(LoraFineTuning(model), loaded)[0] == pytest.approx(result["loss"], abs=1e-4)
+    loss, accuracy = evaluate(LoraFineTuning(model), loaded)
+    assert loss == pytest.approx(result["loss"], abs=1e-4)
+    assert 100 * accuracy == pytest.approx(result["accuracy"], abs=0.1)
 
 
 def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, tiny_gpt2, tmp_path):

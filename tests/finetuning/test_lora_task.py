@@ -10,10 +10,17 @@ import torch
 from safetensors.torch import load_file
 
 from torchbft.cli import demo
-from torchbft.cli.finetuning import LORA_DEFAULTS, finetuning_summary, finite_loss
+from torchbft.cli.finetuning import (
+    LORA_DEFAULTS,
+    add_final_evaluation,
+    finetuning_summary,
+    finite_loss,
+)
 from torchbft.cli.local import Plan, create
+from torchbft.primitives.trace import RoundEnded
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks.lora import CONTEXT, DEFAULT_TEXT, LoraFineTuning
+from torchbft.report.gather import PeerView, RunView
 
 
 @pytest.fixture(scope="module")
@@ -169,3 +176,13 @@ def test_a_diverged_reference_has_a_finite_loss_that_compares_as_worse(tiny_gpt2
     assert found.reference_loss < found.undefended_loss < math.inf
     sizes = {"payload_bytes": 1, "trainable_bytes": 1, "folder": ""}
     assert "without defence diverged" in finetuning_summary(vars(found) | sizes)[0]
+
+
+def test_the_final_evaluation_is_added_only_for_members_with_the_final_root(tmp_path):
+    view = RunView(tmp_path, {name: PeerView(name) for name in ("final", "other")})
+    for name, peer in view.peers.items():
+        peer.add(RoundEnded(at=1.0, round=3, void=False, root=name))
+    add_final_evaluation(view, {"root": "final", "loss": 2.5, "accuracy": 50.0})
+    added = view.peers["final"].evaluations[3]
+    assert (added.loss, added.accuracy) == (2.5, 0.5)
+    assert not view.peers["other"].evaluations

@@ -17,6 +17,7 @@ import typer
 from torchbft import attacks
 from torchbft.cli.finetuning import (
     LORA_DEFAULTS,
+    add_final_evaluation,
     finetuning_results,
     finetuning_summary,
     finite_loss,
@@ -234,12 +235,15 @@ def run_demo(
     result = judge(local, facts, liars, status, known, verdict)
     if lora and before:
         result |= finetuning_results(local, lora, before)
+        if known and result["accuracy"] is not None:
+            result["gap"] = known.reference_accuracy - result["accuracy"]
     if attack == "backdoor" and liars:
         result["attack_success_rate"] = opened(local, liars, strength)
     result |= {"swarm_seconds": round(seconds, 1), "seconds": round(time.monotonic() - began, 1)}
     (plan.out / "demo.json").write_bytes(msgspec.json.encode(result))
-    page = render(gather(plan.out), verdict)
-    (plan.out / "report.html").write_text(page, encoding="utf-8")
+    view = gather(plan.out)
+    add_final_evaluation(view, result)
+    (plan.out / "report.html").write_text(render(view, verdict), encoding="utf-8")
     return result
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -154,9 +153,16 @@ def _write(
         separate[key] = (tensor.clone() if address in storages else tensor).contiguous()
         storages.add(address)
     metadata = {"format": "pt", **{f"torchbft_{key}": value for key, value in origin.items()}}
+
+    def fill(path: Path) -> None:
+        path.touch()
+        mode = path.stat().st_mode  # by the umask; save_file leaves a file that only we can read
+        save_file(separate, path, metadata)
+        path.chmod(mode)
+
     weights.parent.mkdir(parents=True, exist_ok=True)
     try:
-        replace_file(weights, partial(save_file, separate, metadata=metadata))
+        replace_file(weights, fill)
     except SafetensorError as error:
         raise StorageError(
             f"cannot be written: {error}", where=str(weights), hint="check free space and access"

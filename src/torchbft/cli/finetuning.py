@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from torchbft.cli.output import say
 from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.trace import Evaluated
 
 if TYPE_CHECKING:
     from torchbft.cli.local import Local
     from torchbft.pytorch.tasks.lora import LoraFineTuning
+    from torchbft.report.gather import RunView
 
 LORA_DEFAULTS = {"rounds": 4, "inner_steps": 5, "batch_size": 2}
 """Sized so that distilgpt2 with four members and the references takes minutes on two CPU cores."""
@@ -62,8 +64,8 @@ def measure_baseline(local: Local, task: LoraFineTuning) -> Baseline:
 
 
 def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> dict[str, Any]:
-    """Return the demo's keys for a fine-tuning run. ``loss`` is that of the signed checkpoint,
-    which is the model that ``export`` writes; it is None if there is none."""
+    """Return the demo's keys for a fine-tuning run. ``loss`` and ``accuracy`` are those of the
+    signed checkpoint, which ``export`` writes; ``loss`` is None if there is none."""
     from torchbft.pytorch.task import build_model, evaluate
     from torchbft.report.signed import signed_checkpoint
 
@@ -80,7 +82,22 @@ def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> 
         return results | {"loss": None}
     model = build_model(task, local.run)
     state.load_into(model)
-    return results | {"loss": finite_loss(evaluate(task, model)[0])}
+    loss, accuracy = evaluate(task, model)
+    return results | {"loss": finite_loss(loss), "accuracy": 100.0 * (accuracy or 0.0)}
+
+
+def add_final_evaluation(view: RunView, result: Mapping[str, Any]) -> None:
+    """Give the demo's own evaluation to each member that holds the final model but recorded none.
+
+    On a slow machine a node can exit before its trainer has evaluated the last round.
+    """
+    if result.get("loss") is None or not result["root"]:
+        return
+    loss, accuracy = result["loss"], result["accuracy"] / 100.0
+    for peer in view.peers.values():
+        for number, ended in peer.rounds.items():
+            if ended.root == result["root"] and number not in peer.evaluations:
+                peer.add(Evaluated(at=ended.at, round=number, loss=loss, accuracy=accuracy))
 
 
 def finetuning_summary(result: Mapping[str, Any]) -> list[str]:
