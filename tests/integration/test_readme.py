@@ -57,6 +57,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SoloNode:
     (tmp_path / "peers" / "peer-00").mkdir(parents=True)
     (tmp_path / "peers" / "peer-00" / "identity.key").touch()
     alone = SoloNode(run)
+    monkeypatch.setattr(connection, "check_member", lambda run, folder: None)
     monkeypatch.setattr(connection, "connect", lambda path, folder: alone)
     monkeypatch.chdir(tmp_path)
     return alone
