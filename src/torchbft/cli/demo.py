@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -135,6 +136,8 @@ def demo(
 
     To fine-tune a pretrained language model: torchbft demo --data lora --peers 4 --byzantine 1
     """
+    if data == "lora":  # read when torch loads; spinning threads waste most CPU on a busy machine
+        os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     engine = engine_here(ledger)  # what is missing is told before a folder is touched
     if attack not in NO_ATTACK:
         attacks.get(attack)  # a name that is not known is told before a folder is touched
