@@ -207,6 +207,7 @@ class _Swarm:
         self.story = list(drawn.changes)
         self.wanted: Change | None = None
         self.epoch = 0
+        self.was_halted = False
         self.peers.abstention_rate = drawn.abstention_rate
         self.peers.pauses[self.random.randrange(SAFETY_ROUNDS)] = drawn.pause
         self.stop_after = {
@@ -301,14 +302,31 @@ class _Swarm:
         core = sorted(self.random.sample(honest, self.random.randint(least, len(honest))))
         host.slips.clear()
         host.abstention_rate = 0.0
-        was_over = bool(host.halted)
         self.chaos.heal(core)
+        self.restart_after_halt(core)
         before = self.newest[1]
         done = self.cluster.run(LIVENESS_SECONDS, lambda: self.progressed(core, before))
         stopped = [f"{name} halted: {host.halted[name]}" for name in core if name in host.halted]
-        if stopped and not was_over and not host.halts.ended_untrained:
+        if stopped and not host.halts.ended_untrained:
             return stopped
         return [] if done else [self.stuck(core, before)]
+
+    def restart_after_halt(self, core: Sequence[PeerId]) -> None:
+        """Start all nodes again, as the halt asks for, if phase one voided too many rounds in a
+        row. Its abstentions may still void the round that is open at the healing."""
+        host, sets = self.peers, self.peers.sets
+        last = 1 + max((*sets.fixed, *sets.void), default=-1)
+
+        def is_decided() -> bool:
+            return bool(host.halted or host.finished) or all(host.round_of(n) > last for n in core)
+
+        if self.parameters.abstention_rate:
+            self.cluster.run(LIVENESS_SECONDS, is_decided)
+        if host.halted:
+            self.was_halted = True
+            self.outage()
+            host.halted.clear()
+            self.chaos.heal(core)
 
     def progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Whether each of the core saw enough rounds signed and holds one's state, or is done.
@@ -362,7 +380,7 @@ def run(seed: int, peers: int = 7, byzantine: int = 2) -> SimResult:
         host.cluster.trace_hash,
         len(host.roots.roots),
         len(host.sets.void),
-        bool(host.halted),
+        swarm.was_halted or bool(host.halted),
         tuple(sorted(host.accusations.named)),
         swarm.epoch,
         host.items.decided,
