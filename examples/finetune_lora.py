@@ -3,7 +3,7 @@
 python examples/finetune_lora.py                                   # alone, in this process
 python examples/finetune_lora.py run.toml [NAME] --text mine.txt   # as a member of a run
 
-Needs ``pip install 'torchbft[lora]'``. Each member trains on its own text, so create the run with
+Needs ``pip install '.[lora]'``. Each member trains on its own text, so create the run with
 ``torchbft init --private``; docs/finetuning.md has the commands.
 """
 

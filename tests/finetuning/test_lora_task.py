@@ -135,7 +135,7 @@ def test_a_damaged_or_unsafe_model_directory_is_rejected(rejected, tiny_gpt2, tm
 
 def test_a_missing_extra_is_named(rejected, monkeypatch):
     monkeypatch.setitem(sys.modules, "peft", None)
-    assert "torchbft[lora]" in rejected()
+    assert ".[lora]" in rejected()
 
 
 @pytest.mark.parametrize("option", ["--model", "--text"])

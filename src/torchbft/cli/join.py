@@ -88,7 +88,7 @@ def join(
     say(f"{me} joins {run.name}; the node writes to {folder / 'node.log'}")
     with _shown(run_file.parent, run.training.rounds):
         link = connection.connect(run_file, folder, listen, head, metrics)
-        over = train_with(made, link, run, peer=me, train_set=shard, threads=threads)
+        over = train_with(made, link, run, peer=me, train_set=shard, threads=threads, folder=folder)
     root = over.state.root().hex()
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model {root[:16]}…"

@@ -704,7 +704,7 @@ class PeerHost:
 
     def _finish(self, effect: rounds.Finished) -> None:
         self._ending.finished(self._me)
-        self._over("finished", effect.reason, EXIT_FINISHED)
+        self._over("finished", effect.reason, EXIT_FINISHED, effect.rounds)
 
     def _halt(self, effect: rounds.Halt) -> None:
         print(f"halted: {effect.reason}", flush=True)
@@ -712,7 +712,7 @@ class PeerHost:
         if effect.mute:
             self._end(EXIT_HALTED)
 
-    def _over(self, status: str, reason: str, code: int) -> None:
+    def _over(self, status: str, reason: str, code: int, used: int | None = None) -> None:
         """This peer's part is over, and told; what is left is to serve those behind."""
         self._ending.code = code
         root = self._keeper.current().root().hex() if self._keeper.ready else ""
@@ -721,7 +721,7 @@ class PeerHost:
                 at=time.time(),
                 status=status,
                 reason=reason,
-                rounds=self._current_round() + (status == "finished"),
+                rounds=self._current_round() if used is None else used,
                 root=root,
             )
         )

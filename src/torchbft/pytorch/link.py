@@ -51,7 +51,7 @@ class RunOver:
 
     status: Literal["finished", "halted", "stopped"]
     reason: str
-    state: AgreedState
+    state: AgreedState = field(repr=False)
 
 
 class NodeLink(Protocol):

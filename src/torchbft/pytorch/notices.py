@@ -12,8 +12,8 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.link import RoundOutcome, RunOver
 
 _LATE = (
-    "it arrived too late, because this member is slower than the others. Use faster hardware, do"
-    " less in on_round, or agree on longer timeouts in the run file"
+    "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
+    " others. Use faster hardware, do less in on_round, or agree on longer timeouts in the run file"
 )
 _UNDELIVERED = (
     "it did not reach enough members in time. Check this member's upload bandwidth and that the"

@@ -91,6 +91,11 @@ class PrefetchGuard(TrainingObserver):
         self._checked = self._closed = self._cleared = False
 
     @property
+    def steps(self) -> int:
+        """The batches so far after which an optimizer stepped."""
+        return self._steps + self.stepped
+
+    @property
     def needs_model_hooks(self) -> bool:
         """False once the start of the loop has been judged."""
         return not (self._cleared or (self._handed > 2 and not self._leading_idle))
@@ -191,10 +196,26 @@ class PrefetchGuard(TrainingObserver):
 
 
 class GuardedBatches(Generator[Batch, None, None]):
-    """The iterator that ``Swarm.batches`` returns. Dropping it closes ``batches``."""
+    """The iterator that ``Swarm.batches`` returns. Dropping it closes ``batches``.
 
-    def __init__(self, batches: Generator[Batch, None, None], guard: PrefetchGuard) -> None:
-        self._batches, self._guard = batches, guard
+    A script that keeps it in a variable does not drop it at ``break``. So each ``for`` statement
+    gets an iterator of its own, which calls ``suspend`` when a loop that has trained ends.
+    """
+
+    def __init__(
+        self,
+        batches: Generator[Batch, None, None],
+        guard: PrefetchGuard,
+        suspend: Callable[[], None],
+    ) -> None:
+        self._batches, self._guard, self._suspend = batches, guard, suspend
+
+    def __iter__(self) -> GuardedBatches:
+        guard, suspend, steps = self._guard, self._suspend, self._guard.steps
+        loop = GuardedBatches(self._batches, guard, suspend)
+        finalizer = weakref.finalize(loop, lambda: suspend() if guard.steps > steps else None)
+        finalizer.atexit = False
+        return loop
 
     def __next__(self) -> Batch:
         reject_worker_process()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 from torch import Tensor
@@ -136,6 +136,11 @@ class RoundCycle:
         elif self.control is not None and (over := self.control.poll()) is not None:
             self._end(over)
 
+    def suspend(self) -> None:
+        """Load the agreed weights while no loop runs; ``RoundWork.unsuspend`` goes on training."""
+        if self.start is not None:
+            self._work.suspend()
+
     def is_at_last_batch(self) -> bool:
         """Whether the batch in progress is the last one of the whole run."""
         last_round = self.start is not None and self.round + 1 == self._run.training.rounds
@@ -221,6 +226,11 @@ class RoundCycle:
         self._submitted = True
         if made.fault:
             self._notices.abstained(self.round, made.fault)
+        if made.is_empty:
+            self._notices.once(
+                "no parameter changed in a round, so this member trains nothing; check"
+                " optimizer.step(), the learning rate and requires_grad"
+            )
         if made.fault and self.control is not None:
             self.control.abstain(self.ledger_round, made.fault)
         else:  # without ``abstain``, a faulty update goes out as an empty payload
@@ -282,6 +292,12 @@ class RoundCycle:
             began = time.perf_counter()
             measured = function(round)
             seconds = time.perf_counter() - began
+            if isinstance(measured, Mapping):
+                raise MisuseError(
+                    f"it returned a {type(measured).__name__}",
+                    where="swarm.on_round",
+                    hint='return a loss such as metrics["eval_loss"], (loss, accuracy), or None',
+                )
             if measured is not None:
                 loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
                 share = None if accuracy is None else float(accuracy)

@@ -111,7 +111,7 @@ class Swarm:
             check_model(self.model, optimizers, schedulers)
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
             # Before RoundWork: the round must open before its optimizer hooks read gradients.
-            self._opener = _FirstStep(self._open, self.model)
+            self._opener = _FirstStep(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             failed.callback(self._hooks.remove)
             self._work = RoundWork(
@@ -202,7 +202,7 @@ class Swarm:
         with self._leaving_on_error():
             read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
-        return GuardedBatches(self._rounds(read, guard), guard)
+        return GuardedBatches(self._rounds(read, guard), guard, self._cycle.suspend)
 
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
@@ -389,6 +389,7 @@ class Swarm:
                 for batch in read():
                     hooks.observer = guard
                     yield self._seen(batch)
+                    self._work.unsuspend()
                     hooks.observer = TrainingObserver()
                     if cycle.left:  # the loop's body called leave()
                         break
@@ -404,6 +405,7 @@ class Swarm:
         except GeneratorExit:
             hooks.observer = TrainingObserver()
             if guard.stepped and cycle.is_at_last_batch():  # the loop counted the steps itself
+                self._work.unsuspend()
                 cycle.advance(1)
                 cycle.open()
             raise
@@ -444,8 +446,11 @@ class _FirstStep(TrainingObserver):
 
     cycle: RoundCycle
 
-    def __init__(self, open_round: Callable[[], bool], model: nn.Module) -> None:
-        self._open, self._model = open_round, model
+    def __init__(
+        self, open_round: Callable[[], bool], model: nn.Module, warn: Callable[[str], None]
+    ) -> None:
+        self._open, self._model, self._warn = open_round, model, warn
+        self._steps = 0
         self._training = self.stepped = False
 
     def before_forward(self, inputs: object) -> None:
@@ -467,6 +472,13 @@ class _FirstStep(TrainingObserver):
         self.cycle.randomness.resume()
         if self.cycle.state.inner_step != known:
             self._model.zero_grad()  # they belong to the weights that were just replaced
+        self._steps += 1
+        if self._steps == self.cycle.round_batches + 2:  # a loop may have several optimizers
+            self._warn(
+                "the optimizer keeps stepping, but nothing is exchanged and these steps will be"
+                " discarded; call swarm.step() after each optimizer step, or loop over"
+                " swarm.batches()"
+            )
 
 
 def join(

@@ -60,6 +60,8 @@ class Contribution:
     """Part of ``NodeLink.submit``, and not used."""
     fault: str = ""
     """Why the member should abstain instead of submitting this; empty for a valid update."""
+    is_empty: bool = False
+    """The update contains no parameter."""
 
 
 @contextmanager
@@ -146,6 +148,7 @@ class RoundWork:
         self._buffer: memoryview | None = None
         self._history: list[tuple[Tensor, StateLayout]] = []
         self._warned: set[str] = set()
+        self._suspended: dict[str, Tensor] = {}
 
     @property
     def residual(self) -> Residual:
@@ -173,8 +176,23 @@ class RoundWork:
         self._remember(state)
         if state is not self._state:  # the start state stays mapped, for its frozen tensors
             evict_tensor(self._state.parameters_D)
-        self._state = state
+        self._state, self._suspended = state, {}
         self._sync.load(state)
+
+    @own_defaults()
+    def suspend(self) -> None:
+        """Put the agreed weights into the model, and keep the round's progress aside."""
+        live, changed = self._state.layout.tensors_of(self.model), self._sync.changed(self._state)
+        self._suspended |= {name: live[name].detach().to("cpu", copy=True) for name in changed}
+        self._sync.load(self._state)
+
+    def unsuspend(self) -> None:
+        """Undo ``suspend``; does nothing without it."""
+        if self._suspended:
+            live = self._state.layout.tensors_of(self.model)
+            for name, values in self._suspended.items():
+                live[name].detach().copy_(values)
+            self._suspended = {}
 
     @own_defaults()
     def begin(self, start: RoundStart) -> None:
@@ -215,7 +233,9 @@ class RoundWork:
         else:
             payload, pending = self.codec.encode(update, self._residual)
         self._pending = pending
-        return Contribution(payload, self._trace_root(payload, pending))
+        return Contribution(
+            payload, self._trace_root(payload, pending), is_empty=not layout.parameter_count
+        )
 
     @own_defaults()
     def settle(self, outcome: RoundOutcome) -> None:

@@ -271,6 +271,11 @@ def test_an_application_that_fails_at_each_call_costs_a_restart_and_no_transacti
         await again.start()
         await again.ready()
         await swarm.order(b"another", only)
+
+        async def committed() -> bool:  # the engine stores a block before the application has it
+            return len(application.txs) > 1
+
+        await until(committed, "not committed", application.txs)
         assert application.txs == [b"the one", b"another"]
 
     async def story_of_one() -> None:

@@ -1,0 +1,90 @@
+"""Loops that end early, or that never train or exchange."""
+
+import copy
+from itertools import islice
+
+import pytest
+import torch
+from torch.nn import functional
+
+import torchbft
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.solo import SoloNode, local_run
+
+
+def session(model):
+    run = local_run(1, training={"rounds": 3, "inner_steps": 4}, data={"samples": 96})
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
+
+    def step(x, y):
+        optimizer.zero_grad()
+        functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+    return swarm, step
+
+
+def is_agreed(swarm):
+    own_D = swarm.state.layout.flatten(swarm.model).parameters_D
+    return torch.equal(own_D, swarm.state.parameters_D)
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_loop_over_a_stored_iterator_ends_with_the_agreed_weights(points, model, raises):
+    swarm, step = session(model)
+    batches = swarm.batches(points)
+    try:
+        for index, (x, y) in enumerate(batches):
+            step(x, y)
+            assert not is_agreed(swarm)
+            if index == 5 and raises:
+                raise KeyError
+            if index == 5:
+                break
+    except KeyError:
+        pass
+    assert swarm.state.round == 1
+    assert is_agreed(swarm)
+    swarm.leave()
+
+
+@pytest.mark.parametrize("chunk", [1, 3])
+def test_a_stored_iterator_that_is_read_in_chunks_trains_as_one_loop(points, model, chunk):
+    whole, step = session(copy.deepcopy(model))
+    for x, y in whole.batches(points):
+        step(x, y)
+    swarm, step = session(model)
+    batches = swarm.batches(points)
+    while not swarm.over:
+        for x, y in islice(batches, chunk):
+            step(x, y)
+    assert swarm.state.root() == whole.state.root()
+
+
+@pytest.mark.parametrize("forgets", [True, False])
+def test_a_loop_that_forgets_to_call_step_is_warned(points, model, caplog, forgets):
+    swarm, step = session(model)
+    with swarm:
+        for _ in range(12):
+            step(*points.tensors)
+            if not forgets:
+                swarm.step()
+    assert ("nothing is exchanged" in caplog.text) == forgets
+
+
+@pytest.mark.parametrize("frozen", [True, False])
+def test_a_round_that_changes_no_parameter_is_reported(points, model, caplog, frozen):
+    swarm, step = session(model)
+    for x, y in swarm.batches(points):
+        functional.cross_entropy(model(x), y).backward() if frozen else step(x, y)
+    assert ("no parameter changed" in caplog.text) == frozen
+
+
+def test_a_dict_from_on_round_is_rejected_with_a_hint(points, model):
+    swarm, step = session(model)
+    swarm.on_round(lambda _: {"eval_loss": 1.0})
+    with pytest.raises(MisuseError) as raised:  # noqa: PT012
+        for x, y in swarm.batches(points):
+            step(x, y)
+    assert "eval_loss" in raised.value.hint
