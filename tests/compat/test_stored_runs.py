@@ -1,6 +1,6 @@
 """Runs stored in format version 1 keep their ids, verify, and resume.
 
-Commit aace895 made every archive in ``data``, with four members on loopback and throwaway keys.
+Commit aace895 made every archive used here, with four members on loopback and throwaway keys.
 ``embedded-*`` and ``cometbft-finished`` train the digits task. The other two train
 ``frozen_loop.py``, and were made with that commit on the path as follows:
 
