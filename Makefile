@@ -44,7 +44,7 @@ attacks: $(READY) ## every attack, seeds 0 to 4 (long)
 
 proto: $(READY) ## Python for the messages of the ordering engine, from the .proto files
 	$(BIN)/python -m grpc_tools.protoc -I src --python_out=src --pyi_out=src \
-		src/torchbft/node/ordering/proto/*.proto
+		src/torchbft/cometbft/proto/*.proto
 
 cometbft: ## the pinned ordering engine, into the project's tool folder (needs Go)
 	GOBIN=$(CURDIR)/$(TOOLS) go install github.com/cometbft/cometbft/cmd/cometbft@$(COMETBFT_VERSION)

@@ -37,11 +37,11 @@ import torch
 import torch.distributed as dist
 from host import Host
 
-from torchbft.attacks.agents import collective as agents
-from torchbft.node.transports.metering import congestion_of
+from torchbft.attacks.protocol import collective as agents
+from torchbft.distributed.process_group import GroupOptions
+from torchbft.net.metering import congestion_of
 from torchbft.protocols.allreduce.messages import Spec
-from torchbft.pytorch.backend import GroupOptions
-from torchbft.sim.collectives import Collectives
+from torchbft.sim.collective.harness import Collectives
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
 MODES = {

@@ -70,7 +70,7 @@ def with_undefended(known: References, plan: Plan, attack: str, folder: Path) ->
     liars = draw_liars(local.names, BYZANTINE, plan.seed)
 
     def percent(**more: Any) -> float:
-        from torchbft.pytorch.cohort import simulate
+        from torchbft.bench.baselines import simulate
 
         return 100.0 * (simulate(local.task, local.run, evaluate_every=0, **more).accuracy or 0.0)
 

@@ -29,11 +29,11 @@ from engines import Members, key_value, until
 from host import Host
 from replay import children, cpu_of
 
-from torchbft.node.ordering.abci_server import AbciServer
-from torchbft.node.ordering.cometbft import CometEngine
-from torchbft.node.ordering.home import FOLDER, Home
-from torchbft.node.ordering.proto import abci_pb2 as pb
-from torchbft.node.ordering.rpc import Rpc, RpcError
+from torchbft.cometbft.abci.server import AbciServer
+from torchbft.cometbft.engine import CometEngine
+from torchbft.cometbft.home import FOLDER, Home
+from torchbft.cometbft.proto import abci_pb2 as pb
+from torchbft.cometbft.rpc.client import Rpc, RpcError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.runspec import Ledger
 

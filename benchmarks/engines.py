@@ -48,9 +48,9 @@ from replay import Blocks, blocks_of, cpu_of, replay
 
 from torchbft.cli import local
 from torchbft.cli.local import Plan, create, free_ports
+from torchbft.cometbft.engine import CometEngine
+from torchbft.cometbft.rpc.client import RpcError
 from torchbft.node import launch
-from torchbft.node.ordering.cometbft import CometEngine
-from torchbft.node.ordering.rpc import RpcError
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey

@@ -25,7 +25,7 @@ from typing import Any
 
 from host import Host
 
-from torchbft.node.transports.certificates import client_context, server_context
+from torchbft.net.tls import client_context, server_context
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
 

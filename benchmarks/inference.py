@@ -13,7 +13,8 @@ above the others.
 protocol do so in simulation.
 
 ``--detection [--plot FILE]``: the share of wrong rows that one check misses, by the size of the
-error in units of its scale; above ``DETECTED`` none should be (see ``torchbft.tensors.products``).
+error in units of its scale; above ``DETECTED`` none should be (see
+``torchbft.tensors.verification.freivalds``).
 
 The model is MiniLM (22.7 M parameters) if ``make minilm`` installed it, else the small GPT of the
 examples; random tokens, and random words of the README for sentences.
@@ -43,15 +44,15 @@ import torch.distributed as dist
 from host import Host
 from torch import Tensor, nn
 
-from torchbft.attacks.agents import collective as agents
 from torchbft.attacks.parts import PARTS, one_ulp
-from torchbft.pytorch.backend import StrangersGroup
-from torchbft.pytorch.parallel import GroupPeers, Member, Pieces, parallelize
-from torchbft.pytorch.serving import Encoder, embed
+from torchbft.attacks.protocol import collective as agents
+from torchbft.distributed.process_group import StrangersGroup
+from torchbft.inference.serving import Encoder, embed
+from torchbft.inference.tensor_parallel.module import GroupPeers, Member, Pieces, parallelize
+from torchbft.inference.tensor_parallel.thread_group import Lie, Meeting
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
-from torchbft.sim.gathering import Gathering
-from torchbft.sim.meeting import Lie, Meeting
-from torchbft.tensors.products import DETECTED, FloatWeight
+from torchbft.sim.collective.thread_group import Gathering
+from torchbft.tensors.verification.freivalds import DETECTED, FloatWeight
 
 README = Path(__file__).resolve().parents[1] / "README.md"
 WAYS = {"gloo": ("gloo",), "torchbft": ("unchecked", "checked")}

@@ -34,23 +34,23 @@ from typing import Any, get_args
 import msgspec
 
 from torchbft.cli.local import Local, Plan, create, phase_of, run_swarm
-from torchbft.node.ordering.follower import CHAIN_LOG
-from torchbft.node.ordering.genesis import validator_address
-from torchbft.node.ordering.home import FOLDER, Home
-from torchbft.node.ordering.proto import privval_pb2 as pb
-from torchbft.node.ordering.rpc import Rpc, RpcError
-from torchbft.node.ordering.signing import PRECOMMIT, STEPS, Signer
-from torchbft.node.storage.log import read_log
+from torchbft.cometbft.genesis import validator_address
+from torchbft.cometbft.home import FOLDER, Home
+from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, Signer
+from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.cometbft.rpc.client import Rpc, RpcError
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.supervisor import Supervisor
-from torchbft.primitives import trace
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName
-from torchbft.protocols.chain.messages import decode_record
-from torchbft.protocols.ledger.messages import Proposal, Timeout, Vote, decode_vote_record
+from torchbft.protocols.cometbft.messages import decode_record
+from torchbft.protocols.pbft.messages import Proposal, Timeout, Vote, decode_vote_record
 from torchbft.protocols.round.messages import parse
-from torchbft.report.findings import Verdict
-from torchbft.report.gather import gather
-from torchbft.report.verify import verify
+from torchbft.report.run_view import gather
+from torchbft.storage.wal import read_log
+from torchbft.verify.findings import Verdict
+from torchbft.verify.run import verify
 
 GAP_SECONDS = (0.05, 1.2)
 """Between two kills, drawn evenly: from the middle of a block to several blocks."""

@@ -34,9 +34,10 @@ from host import Host
 from torch import Tensor, nn
 
 import torchbft
+from torchbft.net.ports import free_ports
 from torchbft.node.launch import Keys
-from torchbft.node.transports.ports import free_ports
-from torchbft.primitives import runspec, trace
+from torchbft.primitives import runspec
+from torchbft.primitives import telemetry as trace
 
 INNER_STEPS, BATCH_SIZE, SAMPLES, TOKENS = 2, 2, 256, 16
 WIDTHS = {"tiny": 8, "mlp": 2048}

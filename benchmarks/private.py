@@ -21,9 +21,9 @@ from typing import Any
 import torch
 from attacks import BYZANTINE, parse_seeds
 
+from torchbft.bench.baselines import simulate
 from torchbft.cli.demo import POINTS, draw_liars, undefended
 from torchbft.cli.local import Plan, create
-from torchbft.pytorch.cohort import simulate
 
 BOUND = {0.5: 2.0}
 """Points: the mean gap that the design accepts at this parameter."""

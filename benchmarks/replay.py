@@ -21,19 +21,19 @@ from pathlib import Path
 from typing import Any
 
 from torchbft.cli.local import Local, phase_of
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node import launch
-from torchbft.node.ordering.follower import CHAIN_LOG
-from torchbft.node.storage.log import read_log
 from torchbft.node.supervisor import EXIT_FINISHED, Supervisor
-from torchbft.primitives import trace
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.chain.messages import decode_record
-from torchbft.protocols.ledger.messages import decode_finalized
+from torchbft.protocols.cometbft.messages import decode_record
+from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import peer_of
 from torchbft.protocols.round.application import Application
 from torchbft.protocols.round.interface import Finished, LedgerAdvanced, Submit
 from torchbft.protocols.round.messages import parse
+from torchbft.storage.wal import read_log
 
 Blocks = Sequence[Sequence[bytes]]
 AGAIN_SECONDS = 1.0

@@ -26,8 +26,8 @@ from host import Host
 
 from torchbft.cli.demo import arm, draw_liars
 from torchbft.cli.local import Local, Plan, create, run_swarm
-from torchbft.node.chronicle import AGREEMENT
-from torchbft.report.gather import PeerView, gather
+from torchbft.node.telemetry.recorder import AGREEMENT
+from torchbft.report.run_view import PeerView, gather
 
 TASK = f"{Path(__file__).with_name('cnn.py')}:Cnn"
 PEERS, WITHHOLDERS = 7, 2

@@ -44,16 +44,16 @@ from pathlib import Path
 
 from host import Host
 
-from torchbft.node.storage.payloads import IncomingPayload, PayloadStore
-from torchbft.node.transports import data
-from torchbft.node.transports.data import DataPlane
-from torchbft.node.transports.endpoint import Contact, Endpoint
-from torchbft.node.transports.messages import SEGMENT_BYTES
-from torchbft.node.transports.metering import Meter, Plane, congestion_of, set_congestion
-from torchbft.node.transports.sealing import KEY_BYTES, SEALED_CHUNK, Direction
+from torchbft.net.aead import KEY_BYTES, SEALED_CHUNK, Direction
+from torchbft.net.endpoint import Contact, Endpoint
+from torchbft.net.messages import SEGMENT_BYTES
+from torchbft.net.metering import Meter, Plane, congestion_of, set_congestion
+from torchbft.net.payloads import plane as data
+from torchbft.net.payloads.plane import DataPlane
 from torchbft.primitives.digests import CHUNK_BYTES, chunk_digests, payload_root
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
+from torchbft.storage.payloads import IncomingPayload, PayloadStore
 
 HOLDER, RECEIVER = PeerId("holder"), PeerId("receiver")
 RAW_SIZES = (256 * 1024, 1024 * 1024)

@@ -3,7 +3,9 @@
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+from torchbft import _aliases
+from torchbft._version import __version__
+
 __all__ = [
     "RunOver",
     "Swarm",
@@ -20,34 +22,36 @@ __all__ = [
 
 if TYPE_CHECKING:
     from torchbft import robust
-    from torchbft.pytorch.backend import all_reduce
-    from torchbft.pytorch.link import RunOver
-    from torchbft.pytorch.parallel import parallelize
+    from torchbft.distributed.process_group import all_reduce
+    from torchbft.inference.redundant import vote, vote_among_ranks
+    from torchbft.inference.tensor_parallel.module import parallelize
+    from torchbft.pytorch.links.base import RunOver
     from torchbft.pytorch.session import Swarm, join
     from torchbft.pytorch.task import Task
     from torchbft.pytorch.train import train
-    from torchbft.pytorch.voting import vote, vote_among_ranks
 
-_HOME = {
-    "all_reduce": "backend",
-    "join": "session",
-    "parallelize": "parallel",
-    "RunOver": "link",
-    "Swarm": "session",
-    "Task": "task",
-    "train": "train",
-    "vote": "voting",
-    "vote_among_ranks": "voting",
+_LAZY = {
+    "all_reduce": "distributed.process_group",
+    "join": "pytorch.session",
+    "parallelize": "inference.tensor_parallel.module",
+    "RunOver": "pytorch.links.base",
+    "Swarm": "pytorch.session",
+    "Task": "pytorch.task",
+    "train": "pytorch.train",
+    "vote": "inference.redundant",
+    "vote_among_ranks": "inference.redundant",
 }
+
+_aliases.install()
 
 
 def __getattr__(name: str) -> Any:
     """Load the trainer's side, and torch with it, once it is asked for."""
     if name == "robust":
         return import_module("torchbft.robust")
-    if name not in _HOME:
+    if name not in _LAZY:
         raise AttributeError(f"module 'torchbft' has no attribute {name!r}")
-    return getattr(import_module(f"torchbft.pytorch.{_HOME[name]}"), name)
+    return getattr(import_module(f"torchbft.{_LAZY[name]}"), name)
 
 
 def __dir__() -> list[str]:
@@ -62,6 +66,6 @@ def register_backend() -> None:
         return
 
     def create(*given: Any) -> Any:
-        return import_module("torchbft.pytorch.backend").create(*given)
+        return import_module("torchbft.distributed.process_group").create(*given)
 
     distributed.Backend.register_backend("torchbft", create, extended_api=True, devices=["cpu"])

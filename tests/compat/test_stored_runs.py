@@ -21,11 +21,11 @@ from pathlib import Path
 import pytest
 
 from torchbft.cli.main import main
-from torchbft.node.ordering.binary import find_binary
+from torchbft.cometbft.binary import find_binary
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
-from torchbft.report.verify import verify
 from torchbft.tensors.state import AgreedState
+from torchbft.verify.run import verify
 
 RUN_IDS = {
     "embedded-finished": "a190bfb0fd492427e4e05cee9876e9ff5544e8fb97f6595147a65b9bdce1ad9f",

@@ -8,7 +8,7 @@ and then unfreeze the layer below it.
 from safetensors.torch import load_file
 
 from torchbft.cli.main import main
-from torchbft.report.verify import verify
+from torchbft.verify.run import verify
 
 RUN_ID = "84c1f23b9ea1aaf8aaf9a4eff62d5295ae29735051aee03ee8090b67bc097272"
 FINAL_ROOT = "f134d3b038ce479d2ddbc607c0dd12835e23f3a4565a0995c7f0008e8495c232"

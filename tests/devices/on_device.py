@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import torchbft
 from torchbft import attacks, robust
-from torchbft.attacks.vectors.known import Known
+from torchbft.attacks.gradient.known import Known
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.aggregation.compose import _PRE_AGGREGATIONS, _RULES, STANDARD

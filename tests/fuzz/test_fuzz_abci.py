@@ -4,23 +4,17 @@ by ``commit``. The engine is our own child, but so was every confused deputy."""
 from __future__ import annotations
 
 import asyncio
-import sys
-from pathlib import Path
 
 from google.protobuf.message import Message
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "round"))
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "node"))
-
 from fake_engine import genesis_call
 from round_world import World
-
-from torchbft.node.ordering.abci_server import parse_request
-from torchbft.node.ordering.calls import Calls
-from torchbft.node.ordering.delimited import Frames, framed
-from torchbft.node.ordering.proto import abci_pb2 as pb
+from torchbft.cometbft.abci.handlers import Calls
+from torchbft.cometbft.abci.server import parse_request
+from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.protocols.round.application import Application
 

@@ -10,15 +10,15 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.chain.checks import Genesis, link_fault, record_fault
-from torchbft.protocols.chain.evidence import (
+from torchbft.protocols.cometbft.checks import Genesis, link_fault, record_fault
+from torchbft.protocols.cometbft.evidence import (
     SignedVote,
     check_double_vote,
     convict,
     double_vote,
     evidence_fault,
 )
-from torchbft.protocols.chain.messages import (
+from torchbft.protocols.cometbft.messages import (
     MAX_RECORD_BYTES,
     ChainRecord,
     Timestamp,
@@ -26,7 +26,7 @@ from torchbft.protocols.chain.messages import (
     address_of,
     decode_record,
 )
-from torchbft.sim.chain import ChainMaker
+from torchbft.sim.cometbft_chain import ChainMaker
 
 KEYS = [SigningKey.derive(bytes(32), f"fuzz/{i}") for i in range(4)]
 GENESIS = Genesis(

@@ -12,10 +12,10 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchbft.node.transports import messages
-from torchbft.node.transports.buffers import Buffers
-from torchbft.node.transports.framing import HEAD, FrameDecoder, frame
-from torchbft.node.transports.messages import (
+from torchbft.net import messages
+from torchbft.net.aead import Direction, Keys
+from torchbft.net.framing import HEAD, FrameDecoder, frame
+from torchbft.net.messages import (
     DATA,
     DONE,
     OFFER,
@@ -28,9 +28,9 @@ from torchbft.node.transports.messages import (
     Start,
     Want,
 )
-from torchbft.node.transports.metering import Meter, Quota
-from torchbft.node.transports.sealing import Direction, Keys
-from torchbft.node.transports.transfer import AHEAD_BYTES, Body, PayloadLink, Receiving
+from torchbft.net.metering import Meter, Quota
+from torchbft.net.payloads.buffer_pool import Buffers
+from torchbft.net.payloads.connection import AHEAD_BYTES, Body, PayloadLink, Receiving
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId

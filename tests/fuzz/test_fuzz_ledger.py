@@ -11,12 +11,12 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
-from torchbft.protocols.ledger.certificates import (
+from torchbft.protocols.pbft.certificates import (
     check_double_vote,
     double_vote,
     verify_finalized,
 )
-from torchbft.protocols.ledger.messages import (
+from torchbft.protocols.pbft.messages import (
     Blocks,
     Body,
     Kind,
@@ -29,8 +29,8 @@ from torchbft.protocols.ledger.messages import (
     decode_message,
     decode_vote_record,
 )
-from torchbft.protocols.ledger.state import Accuse, Finalized
-from torchbft.sim.puppets import Puppets
+from torchbft.protocols.pbft.state import Accuse, Finalized
+from torchbft.sim.pbft.scripted import Puppets
 
 TABLE = Puppets()
 BLOCK = TABLE.block(b"tx", b"another")

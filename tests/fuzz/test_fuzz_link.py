@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchbft.node.link import MAX_BLOBS, MAX_HEADER_BYTES, Delivery, Hello, Submit, endpoints
+from torchbft.node.ipc import MAX_BLOBS, MAX_HEADER_BYTES, Delivery, Hello, Submit, endpoints
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import encode
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchbft.node.storage.log import MAGIC, AppendLog, read_log
 from torchbft.primitives.errors import CorruptLogError
+from torchbft.storage.wal import MAGIC, AppendLog, read_log
 
 RECORDS = st.lists(st.binary(max_size=60), max_size=6)
 

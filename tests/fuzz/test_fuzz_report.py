@@ -16,7 +16,7 @@ from torchbft.cli.request import parse_request
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, new_member
-from torchbft.primitives.trace import (
+from torchbft.primitives.telemetry import (
     Accused,
     Evaluated,
     Phase,
@@ -26,10 +26,10 @@ from torchbft.primitives.trace import (
     TraceWriter,
 )
 from torchbft.report.chart import Series, line_chart, nice_ticks, stacked_bars
-from torchbft.report.gather import gather
+from torchbft.report.formatting import printable, seconds, size, span
 from torchbft.report.html import render
+from torchbft.report.run_view import gather
 from torchbft.report.terminal import LiveView, picture, sparkline
-from torchbft.report.words import printable, seconds, size, span
 
 QUICK = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

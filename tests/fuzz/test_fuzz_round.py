@@ -1,18 +1,13 @@
 """Hostile bytes against the round: whatever comes, a refusal or a value, never an error (C25)."""
 
 import random
-import sys
-from pathlib import Path
 
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "round"))
-
 from round_world import World
-
 from torchbft.primitives.effects import Persist, Received
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
@@ -20,12 +15,12 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.admissible import admissible, check_equivocation
 from torchbft.protocols.round.application import Application, proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed
-from torchbft.protocols.round.reader import apply_block
 from torchbft.protocols.round.state import decode_state
+from torchbft.protocols.round.transition import apply_block
+from torchbft.protocols.round.validation import admissible, check_equivocation
 
 WORLD = World(4, rounds=9).start()
 WORLD.play_round(0)

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchbft.node.ordering import signing
-from torchbft.node.ordering.delimited import Frames, framed
-from torchbft.node.ordering.proto import privval_pb2 as pb
-from torchbft.node.ordering.signing import Signer, parse
-from torchbft.node.ordering.signstate import SignState
-from torchbft.primitives.errors import DecodeError
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "node" / "ordering"))
 from comet_run import CHAIN, NAMES, VOTING, proposal, vote
+from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.privval import signer as signing
+from torchbft.cometbft.privval.sign_state import SignState
+from torchbft.cometbft.privval.signer import Signer, parse
+from torchbft.cometbft.proto import privval_pb2 as pb
+from torchbft.primitives.errors import DecodeError
 
 KEY = VOTING[NAMES[0]]
 GOOD = [message.SerializeToString() for message in (vote(1, 5), vote(2, 5, of=None), proposal(5))]

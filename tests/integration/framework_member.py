@@ -12,11 +12,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "unit" / "integrations"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
-import framework_members as members
 import torch
 
+import framework_members as members
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.solo import SoloNode
 

@@ -8,10 +8,10 @@ import runpy
 import sys
 from typing import Any
 
-from torchbft.node.collective import CollectiveNode
+from torchbft.distributed.host import CollectiveNode
+from torchbft.distributed.process_group import StrangersGroup
 from torchbft.protocols.allreduce import reduction
 from torchbft.protocols.allreduce.state import Kind
-from torchbft.pytorch.backend import StrangersGroup
 
 FALSE_VALUES = 20
 """Sums to which it contributes wrong values."""

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from torchbft.node.transports.ports import free_ports
+from torchbft.net.ports import free_ports
 
 SECONDS = 600.0
 """Bound of one job on a busy machine; on an idle one it takes a few."""
@@ -88,8 +88,8 @@ def main() -> None:
     import sklearn.datasets  # noqa: F401
     import torch._dynamo
 
-    import torchbft.pytorch.backend
-    import torchbft.pytorch.serving  # noqa: F401
+    import torchbft.distributed.process_group
+    import torchbft.inference.serving  # noqa: F401
 
     torch.set_num_threads(1)
     jobs = socket.socket(fileno=int(sys.argv[1]))

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.attacks.parts import noise
-from torchbft.pytorch import serving
-from torchbft.pytorch.front import Front
+from torchbft.inference import serving
+from torchbft.inference.http import Front
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS, Block
 
 LIAR, RANKS = 2, 4

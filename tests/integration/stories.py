@@ -18,9 +18,9 @@ from typing import Any
 
 from torchbft.cli.local import Local, Plan, create, phase_of, supervisor, watch
 from torchbft.node.supervisor import Supervisor
-from torchbft.primitives import trace
+from torchbft.primitives import telemetry as trace
 from torchbft.protocols.peer import PeerMachine
-from torchbft.report.verify import verify
+from torchbft.verify.run import verify
 
 LIMIT = 200.0
 """Seconds of a whole story on a busy machine."""

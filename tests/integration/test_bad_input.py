@@ -16,12 +16,12 @@ import torch
 
 from torchbft.cli.init import with_task
 from torchbft.cli.main import main
+from torchbft.net.ports import free_ports
 from torchbft.node.launch import Keys
-from torchbft.node.storage.lock import holder_of
-from torchbft.node.storage.log import AppendLog
-from torchbft.node.transports.ports import free_ports
 from torchbft.primitives.runspec import RunSpec, Training, dump_run, new_member
 from torchbft.pytorch.tasks import digits
+from torchbft.storage.lock import holder_of
+from torchbft.storage.wal import AppendLog
 
 NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")
 

@@ -14,7 +14,7 @@ import pytest
 from torchbft.cli.main import main
 from torchbft.cli.sim import parse_seeds
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.trace import (
+from torchbft.primitives.telemetry import (
     Evaluated,
     Record,
     Refusal,

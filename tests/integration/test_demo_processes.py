@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.report.verify import verify
+from torchbft.verify.run import verify
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 240

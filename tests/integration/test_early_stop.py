@@ -12,10 +12,10 @@ from torchbft.cli.local import Plan, create
 from torchbft.cli.main import main
 from torchbft.cli.status import summary
 from torchbft.primitives.runspec import Task, Timing, dump_run
-from torchbft.report.gather import gather
-from torchbft.report.verify import verify
+from torchbft.report.run_view import gather
+from torchbft.verify.run import verify
 
-sys.path.insert(0, str(Path(__file__).parent / "ordering"))
+sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
 
 from comet_swarm import needs_cometbft
 

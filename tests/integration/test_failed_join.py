@@ -14,13 +14,13 @@ from torch import nn
 
 import torchbft
 from torchbft.cli.main import main
+from torchbft.net.ports import free_ports
 from torchbft.node import launch
-from torchbft.node.transports.ports import free_ports
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.runspec import load_run
-from torchbft.pytorch.process import ProcessLink
+from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.local_round import RoundWork
 from torchbft.pytorch.session import Swarm
-from torchbft.pytorch.work import RoundWork
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
 

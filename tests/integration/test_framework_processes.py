@@ -15,7 +15,7 @@ import pytest
 from ranks import SECONDS, Ranks
 
 from torchbft.cli.main import main
-from torchbft.node.transports.ports import free_ports
+from torchbft.net.ports import free_ports
 
 SCRIPT = Path(__file__).with_name("framework_member.py")
 EXAMPLE = Path(__file__).parents[2] / "examples" / "accelerate_loop.py"

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 
 from torchbft.cli.main import main
-from torchbft.node.storage.lock import holder_of
-from torchbft.node.transports.ports import free_ports
-from torchbft.primitives import trace
+from torchbft.net.ports import free_ports
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.runspec import load_run
-from torchbft.report.verify import verify
+from torchbft.storage.lock import holder_of
+from torchbft.verify.run import verify
 
 SECONDS = 180.0
 """Bound of any wait on a busy machine; on an idle one nothing here takes ten."""

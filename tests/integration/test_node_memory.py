@@ -15,13 +15,13 @@ SCRIPT = """
 import sys
 from pathlib import Path
 import torch
-from torchbft.node.model import ModelKeeper
-from torchbft.node.storage.checkpoints import Checkpoints
-from torchbft.node.storage.payloads import PayloadStore
+from torchbft.node.model_store import ModelKeeper
+from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.payloads import PayloadStore
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.work import initial_state
+from torchbft.pytorch.local_round import initial_state
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.recipe import Recipe
+from torchbft.tensors.pipeline import Recipe
 from torchbft.tensors.update import Update
 
 def status(key):

@@ -20,7 +20,7 @@ import torch
 import torchbft
 from torchbft.node.launch import Keys
 from torchbft.primitives.runspec import dump_run, load_run
-from torchbft.pytorch import connection
+from torchbft.pytorch.links import connect as connection
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks.digits import Digits
 

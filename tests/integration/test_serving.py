@@ -12,9 +12,9 @@ import pytest
 import torch
 from ranks import SECONDS, Ranks
 
-from torchbft.node.transports.ports import free_ports
-from torchbft.pytorch.front import COMPLETIONS, EMBEDDINGS
-from torchbft.pytorch.serving import embed
+from torchbft.inference.http import COMPLETIONS, EMBEDDINGS
+from torchbft.inference.serving import embed
+from torchbft.net.ports import free_ports
 
 SCRIPT = Path(__file__).with_name("serving_rank.py")
 TEXTS = ["A sum of the honest.", "hello"]

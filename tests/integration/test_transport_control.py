@@ -20,14 +20,14 @@ from typing import Any
 
 import pytest
 
-from torchbft.node.transports import control as control_module
-from torchbft.node.transports.certificates import client_context
-from torchbft.node.transports.control import BYE, HELLO, MESSAGE, ControlChannel, Hello
-from torchbft.node.transports.endpoint import CONTROL, Contact, Endpoint, UnreachableError
-from torchbft.node.transports.framing import HEAD, frame
-from torchbft.node.transports.introduction import introduction
-from torchbft.node.transports.metering import Meter, Plane
-from torchbft.node.transports.ports import free_ports
+from torchbft.net import control as control_module
+from torchbft.net.control import BYE, HELLO, MESSAGE, ControlChannel, Hello
+from torchbft.net.endpoint import CONTROL, Contact, Endpoint, UnreachableError
+from torchbft.net.framing import HEAD, frame
+from torchbft.net.metering import Meter, Plane
+from torchbft.net.ports import free_ports
+from torchbft.net.preamble import introduction
+from torchbft.net.tls import client_context
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
@@ -214,9 +214,9 @@ def test_c18_a_killed_and_restarted_member_replaces_its_stale_connection() -> No
 
 CHILD = """
 import asyncio, sys
-from torchbft.node.transports.control import ControlChannel
-from torchbft.node.transports.endpoint import Contact, Endpoint
-from torchbft.node.transports.metering import Meter
+from torchbft.net.control import ControlChannel
+from torchbft.net.endpoint import Contact, Endpoint
+from torchbft.net.metering import Meter
 from torchbft.primitives.keys import SigningKey
 key = lambda name: SigningKey.derive(bytes(32), name)
 async def main():
@@ -391,8 +391,8 @@ def test_noise_at_the_port_hurts_nobody() -> None:
 def test_strangers_in_bulk_put_no_member_out(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """While b is in the middle of its handshake, strangers come in any number, and stay: they take
     no place from it, even those that replay another member's introduction."""
-    monkeypatch.setattr("torchbft.node.transports.endpoint.MAX_PENDING", 4)
-    monkeypatch.setattr("torchbft.node.transports.endpoint.PENDING_PER_MEMBER", 2)
+    monkeypatch.setattr("torchbft.net.endpoint.MAX_PENDING", 4)
+    monkeypatch.setattr("torchbft.net.endpoint.PENDING_PER_MEMBER", 2)
     hello = recorded("c", "a")
     said = {"silent": b"", "noisy": b"\x16" * 500, "half": hello[:50], "recorded": hello}[kind]
 
@@ -424,7 +424,7 @@ def test_strangers_in_bulk_put_no_member_out(monkeypatch: pytest.MonkeyPatch, ki
 
 def test_silent_strangers_do_not_keep_members_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """More connections that never speak than there are places: the oldest gives way."""
-    monkeypatch.setattr("torchbft.node.transports.endpoint.MAX_PENDING", 4)
+    monkeypatch.setattr("torchbft.net.endpoint.MAX_PENDING", 4)
 
     async def story() -> None:
         members = await swarm("a", "b")

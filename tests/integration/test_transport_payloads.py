@@ -19,23 +19,19 @@ from typing import Any
 
 import pytest
 
-from torchbft.node.storage.payloads import PayloadStore
-from torchbft.node.transports import data as data_module
-from torchbft.node.transports import endpoint as endpoint_module
-from torchbft.node.transports import holders as holders_module
-from torchbft.node.transports import messages, metering
-from torchbft.node.transports.challenge import prove_as_dialer
-from torchbft.node.transports.data import ROUNDS_SERVED, DataPlane
-from torchbft.node.transports.endpoint import (
+from torchbft.net import endpoint as endpoint_module
+from torchbft.net import messages, metering
+from torchbft.net.aead import Keys
+from torchbft.net.challenge import prove_as_dialer
+from torchbft.net.endpoint import (
     PAYLOADS,
     PAYLOADS_CLEAR,
     Contact,
     Endpoint,
     UnreachableError,
 )
-from torchbft.node.transports.framing import HEAD, frame
-from torchbft.node.transports.introduction import introduction
-from torchbft.node.transports.messages import (
+from torchbft.net.framing import HEAD, frame
+from torchbft.net.messages import (
     DATA,
     EAGER_BYTES,
     OFFER,
@@ -46,9 +42,12 @@ from torchbft.node.transports.messages import (
     Start,
     Want,
 )
-from torchbft.node.transports.metering import Meter, Plane
-from torchbft.node.transports.ports import free_ports
-from torchbft.node.transports.sealing import Keys
+from torchbft.net.metering import Meter, Plane
+from torchbft.net.payloads import plane as data_module
+from torchbft.net.payloads import source_selection as holders_module
+from torchbft.net.payloads.plane import ROUNDS_SERVED, DataPlane
+from torchbft.net.ports import free_ports
+from torchbft.net.preamble import introduction
 from torchbft.primitives.digests import (
     CHUNK_BYTES,
     chunk_digests,
@@ -61,6 +60,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import NEW_MAX_PAYLOAD_BYTES
 from torchbft.primitives.wire import encode
+from torchbft.storage.payloads import PayloadStore
 
 LIMIT = 30.0
 """Seconds that any wait may take before the test fails: far more than a busy machine needs."""
@@ -1182,7 +1182,7 @@ def test_a_full_disk_is_reported_and_the_transfer_succeeds_once_there_is_room(
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 return real(descriptor, view, offset)
 
-            monkeypatch.setattr("torchbft.node.storage.durable.os.pwrite", filling)
+            monkeypatch.setattr("torchbft.storage.fsync.os.pwrite", filling)
             b.plane.fetch(root, len(data), [A], (Round(1), A))
             assert "the disk is full" in str(await b.disk_errors.get())
             assert await b.stored.get() == (A, root)
@@ -1195,10 +1195,10 @@ def test_a_full_disk_is_reported_and_the_transfer_succeeds_once_there_is_room(
 FETCHER = """
 import asyncio, resource, sys
 from pathlib import Path
-from torchbft.node.storage.payloads import PayloadStore
-from torchbft.node.transports.data import DataPlane
-from torchbft.node.transports.endpoint import Contact, Endpoint
-from torchbft.node.transports.metering import Meter
+from torchbft.storage.payloads import PayloadStore
+from torchbft.net.payloads.plane import DataPlane
+from torchbft.net.endpoint import Contact, Endpoint
+from torchbft.net.metering import Meter
 from torchbft.primitives.keys import SigningKey
 
 def peak():

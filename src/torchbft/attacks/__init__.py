@@ -13,9 +13,9 @@ from torchbft.attacks.registry import adaptive, expectation, get, known, names
 
 if TYPE_CHECKING:
     from torchbft.attacks.adversary import Adversary, HonestWitness
+    from torchbft.attacks.gradient.alie import ALittleIsEnough as ALIE
+    from torchbft.attacks.gradient.view import VectorAttack, VectorView
     from torchbft.attacks.oracle import Oracle
-    from torchbft.attacks.vectors.alie import ALittleIsEnough as ALIE
-    from torchbft.attacks.vectors.view import VectorAttack, VectorView
 
 __all__ = [
     "ALIE",
@@ -36,12 +36,12 @@ __all__ = [
 ]
 
 _HOMES = {
-    "ALIE": ("vectors.alie", "ALittleIsEnough"),
+    "ALIE": ("gradient.alie", "ALittleIsEnough"),
     "Adversary": ("adversary", "Adversary"),
     "HonestWitness": ("adversary", "HonestWitness"),
     "Oracle": ("oracle", "Oracle"),
-    "VectorAttack": ("vectors.view", "VectorAttack"),
-    "VectorView": ("vectors.view", "VectorView"),
+    "VectorAttack": ("gradient.view", "VectorAttack"),
+    "VectorView": ("gradient.view", "VectorView"),
 }
 
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from torchbft.attacks.declaration import Knowledge
+from torchbft.attacks.gradient.view import KnownRule, VectorAttack, VectorView
 from torchbft.attacks.oracle import Oracle
-from torchbft.attacks.vectors.view import KnownRule, VectorAttack, VectorView
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update

@@ -31,7 +31,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.task import Task, load_task
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tolerance import NUMERIC, Tolerance
+from torchbft.tensors.verification.tolerance import NUMERIC, Tolerance
 
 WIDTHS = ("default", "avx2", "avx512")
 """Vector widths that torch can be told to use, the first being none at all."""

@@ -40,7 +40,7 @@ from torchbft import robust
 from torchbft.bench.grid import Results, read_toml
 from torchbft.bench.libraries import ITERATIONS, Call, liars, libraries
 from torchbft.primitives.errors import CANNOT_TAKE, ConfigError, PreconditionError
-from torchbft.primitives.patience import told_after
+from torchbft.primitives.timers import told_after
 from torchbft.tensors import kernels
 from torchbft.tensors.aggregation.compose import get_stage
 from torchbft.tensors.exact import all_finite

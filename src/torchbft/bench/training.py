@@ -24,9 +24,9 @@ from torch.nn import functional
 from torchbft import attacks
 from torchbft.attacks.adversary import HISTORY_ROUNDS
 from torchbft.attacks.declaration import Knowledge
-from torchbft.attacks.vectors.known import Known, searched
-from torchbft.attacks.vectors.poisoning import Backdoor
-from torchbft.attacks.vectors.view import VectorAttack, VectorView
+from torchbft.attacks.gradient.known import Known, searched
+from torchbft.attacks.gradient.poisoning import Backdoor
+from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.bench.libraries import of_library
 from torchbft.bench.setting import NO_ATTACK, Setting
 from torchbft.primitives.digests import sha256

@@ -12,7 +12,6 @@ from torchbft.cli.init import check_names, own_keys, write_whole
 from torchbft.cli.options import DEFAULT_RULE
 from torchbft.cli.output import Json, emit, say
 from torchbft.cli.request import MAX_REQUEST_BYTES, Request, parse_request
-from torchbft.node.storage.earlier import is_of
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import (
@@ -24,6 +23,7 @@ from torchbft.primitives.runspec import (
     parse_run,
 )
 from torchbft.primitives.toml import decode_toml
+from torchbft.storage.run_archive import is_of
 
 
 def admit(
@@ -173,7 +173,7 @@ def _tell_of_rule(run: RunSpec) -> None:
     """Say so if the rule does not hold: no error, since more members may be admitted yet."""
     if run.aggregation.rule == DEFAULT_RULE:
         return  # holds for any roster, and torch need not be loaded
-    from torchbft.tensors.recipe import Recipe
+    from torchbft.tensors.pipeline import Recipe
 
     try:
         Recipe.of(run)

@@ -63,7 +63,7 @@ def calibrate(
     if out is not None:
         (found,) = (f for f in findings if f.tolerance.distance == distance)
         calibration.written(found, measured, out)
-        say(f"{distance}: torchbft.tensors.tolerance.Tolerance.load({str(out)!r})")
+        say(f"{distance}: torchbft.tensors.verification.tolerance.Tolerance.load({str(out)!r})")
 
 
 def row(finding: Finding) -> dict[str, Any]:

@@ -51,8 +51,8 @@ from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 
 if TYPE_CHECKING:
     from torchbft.attacks.oracle import Oracle
-    from torchbft.report.findings import Verdict
-    from torchbft.report.gather import RunView
+    from torchbft.report.run_view import RunView
+    from torchbft.verify.findings import Verdict
 
 DEMO_SECONDS = 600.0
 """A demo that takes longer is stopped. A pretrained model adds its estimated training time."""
@@ -204,9 +204,9 @@ def run_demo(
     import torch
 
     from torchbft.pytorch.tasks.lora import LoraFineTuning
-    from torchbft.report.gather import gather
     from torchbft.report.html import render
-    from torchbft.report.verify import verify
+    from torchbft.report.run_view import gather
+    from torchbft.verify.run import verify
 
     began = time.monotonic()
     lying = attack not in NO_ATTACK and byzantine > 0
@@ -275,11 +275,11 @@ def arm(
 ) -> Oracle | None:
     """Put the attack into the liars. Returns the oracle that an omniscient attack reads."""
     from torchbft.attacks.adversary import Adversary, HonestWitness
-    from torchbft.attacks.agents.agent import Agent
-    from torchbft.attacks.agents.liar import builder
     from torchbft.attacks.declaration import Knowledge
+    from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.oracle import Oracle, create_folder
-    from torchbft.attacks.vectors.view import VectorAttack
+    from torchbft.attacks.protocol.agent import Agent
+    from torchbft.attacks.protocol.byzantine_peer import builder
 
     kind = attacks.get(attack)
     seed = local.plan.seed.to_bytes(8, "big")
@@ -312,7 +312,7 @@ def arm(
 
 def known_rule(local: Local) -> Any:
     """The swarm's rule as a liar may run it on a guess of all updates."""
-    from torchbft.attacks.vectors.known import Known
+    from torchbft.attacks.gradient.known import Known
     from torchbft.tensors import aggregation
 
     return Known(aggregation.get(local.run.aggregation.rule), local.run.contributor_faults.f)
@@ -322,7 +322,7 @@ def train_references(
     local: Local, attack: str, liars: Sequence[PeerId], strength: float | None
 ) -> References:
     """Train the three runs to compare with, in this process and on the same data."""
-    from torchbft.pytorch.cohort import simulate
+    from torchbft.bench.baselines import simulate
 
     def train(label: str, **options: Any) -> tuple[float, float]:
         say(f"training a reference without a protocol: {label}…")
@@ -348,8 +348,8 @@ def undefended(
     None for agents, which attack a protocol that the plain mean does not have."""
     from torchbft.attacks.adversary import Adversary
     from torchbft.attacks.declaration import Knowledge
+    from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.oracle import Oracle, create_folder
-    from torchbft.attacks.vectors.view import VectorAttack
 
     if not liars or not issubclass(kind := attacks.get(attack), VectorAttack):
         return None
@@ -382,7 +382,7 @@ def judge(
     verdict: Verdict,
 ) -> dict[str, Any]:
     """What came of it, from the honest peers' folders alone. ``verdict``: of the whole folder."""
-    from torchbft.report.gather import gather
+    from torchbft.report.run_view import gather
 
     view = gather(local.plan.out)
     honest = [name for name in local.names if name not in liars]
@@ -436,7 +436,7 @@ def opened(local: Local, liars: Sequence[PeerId], strength: float | None) -> flo
     newest model of an honest peer; None without one, or where the task has no set of tensors."""
     from torch.utils.data import TensorDataset
 
-    from torchbft.attacks.vectors.poisoning import Backdoor
+    from torchbft.attacks.gradient.poisoning import Backdoor
     from torchbft.pytorch.task import build_model, evaluate
     from torchbft.tensors.state import AgreedState
 

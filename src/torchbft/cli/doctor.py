@@ -21,13 +21,13 @@ from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.init import own_name
 from torchbft.cli.output import ExitCode, Json, emit, stop
 from torchbft.cli.quantities import format_bytes as size
-from torchbft.node.entries import entry
+from torchbft.net.ports import bind_host, check_port
 from torchbft.node.launch import Keys
-from torchbft.node.storage.lock import holder_of
-from torchbft.node.transports.ports import bind_host, check_port
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.pytorch.tasks import names
+from torchbft.storage.keystore import entry
+from torchbft.storage.lock import holder_of
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 CONNECT_SECONDS = 2.0
@@ -203,8 +203,8 @@ def _own(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
 
 def _engine(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
     """What CometBFT needs here: its binary, its port, and the state of what its key signed."""
-    from torchbft.node.ordering.binary import COMETBFT_VERSION, find_binary
-    from torchbft.node.ordering.home import FOLDER, Home
+    from torchbft.cometbft.binary import COMETBFT_VERSION, find_binary
+    from torchbft.cometbft.home import FOLDER, Home
 
     yield _tried("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
     yield _own_port(bind_host(me.host), me.ledger_address[1], folder)
@@ -216,8 +216,8 @@ def _engine(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
 
 
 def _signing_state(run: RunSpec, me: Member, home: Path) -> str:
-    from torchbft.node.ordering.genesis import chain_id
-    from torchbft.node.ordering.signstate import SignState, state_path
+    from torchbft.cometbft.genesis import chain_id
+    from torchbft.cometbft.privval.sign_state import SignState, state_path
 
     public = bytes.fromhex(me.voting)
     state = SignState(state_path(home, public), public, chain_id(run))
@@ -227,7 +227,7 @@ def _signing_state(run: RunSpec, me: Member, home: Path) -> str:
 
 def _clock_of_others(run: RunSpec, me: Member, folder: Path) -> Finding:
     """Whether this clock is that of the members who answer now. CometBFT needs it."""
-    from torchbft.node.transports import clock as clocks
+    from torchbft.net import clock_skew as clocks
 
     check = "clock of others"
     try:
@@ -261,7 +261,7 @@ def _signatures(run: RunSpec) -> str:
 
 
 def _rule(run: RunSpec) -> str:
-    from torchbft.tensors.recipe import Recipe
+    from torchbft.tensors.pipeline import Recipe
 
     Recipe.of(run)
     faults = run.contributor_faults
@@ -296,7 +296,7 @@ def _own_port(host: str, port: int, folder: Path) -> Finding:
 
 def _logs(folder: Path) -> Iterator[Finding]:
     """Logs of an earlier start: a damaged one would stop the node."""
-    from torchbft.node.storage.log import read_log
+    from torchbft.storage.wal import read_log
 
     for path in (folder / name for name in LOGS):
         if not path.exists():
@@ -349,7 +349,7 @@ def clock(folder: Path, now: float) -> Finding:
 
     Traces carry the writers' UNIX time, and files theirs; none can lie in the future.
     """
-    from torchbft.report.gather import gather
+    from torchbft.report.run_view import gather
 
     times = [path.stat().st_mtime for path in folder.glob("*.toml")]
     times += [path.stat().st_mtime for path in folder.glob("peers/*/*.key")]

@@ -46,7 +46,7 @@ def export(
     Example: torchbft export runs/demo --out adapter
     """
     with patience("checking the ledger and the checkpoint"):
-        from torchbft.report.signed import member_folders, signed_checkpoint
+        from torchbft.verify.signed_checkpoint import member_folders, signed_checkpoint
 
         found = signed_checkpoint(run_dir, name)
     for reason in found.skipped:
@@ -143,7 +143,7 @@ def _write(
     from safetensors import SafetensorError
     from safetensors.torch import save_file
 
-    from torchbft.node.storage.durable import replace_file
+    from torchbft.storage.fsync import replace_file
 
     # safetensors rejects shared memory, and a strict load needs every name of a tied weight.
     storages: set[int] = set()

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from torchbft.cli.output import say
 from torchbft.primitives.errors import TorchbftError
-from torchbft.primitives.trace import Evaluated
+from torchbft.primitives.telemetry import Evaluated
 
 if TYPE_CHECKING:
     from torchbft.cli.local import Local
     from torchbft.pytorch.tasks.lora import LoraFineTuning
-    from torchbft.report.gather import RunView
+    from torchbft.report.run_view import RunView
 
 LORA_DEFAULTS = {"rounds": 4, "inner_steps": 5, "batch_size": 2}
 """Sized so that distilgpt2 with four members and the references takes minutes on two CPU cores."""
@@ -67,7 +67,7 @@ def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> 
     """Return the demo's keys for a fine-tuning run. ``loss`` and ``accuracy`` are those of the
     signed checkpoint, which ``export`` writes; ``loss`` is None if there is none."""
     from torchbft.pytorch.task import build_model, evaluate
-    from torchbft.report.signed import signed_checkpoint
+    from torchbft.verify.signed_checkpoint import signed_checkpoint
 
     results: dict[str, Any] = {
         "model": task.model_name,

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.cli.quantities import parse_count
-from torchbft.node.storage.checkpoints import KEEP, checkpoint_name
-from torchbft.node.storage.payloads import ROUNDS_NEEDED
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec
+from torchbft.storage.checkpoints import KEEP, checkpoint_name
+from torchbft.storage.payloads import ROUNDS_NEEDED
 
 TRAINER_MEMORY_T = 2.0
 """Trainer memory above the plain loop, in units of T."""
@@ -120,7 +120,7 @@ def size_from_directory(directory: Path) -> ModelSize | None:
     Raises:
         TorchbftError: The file cannot be read or is damaged.
     """
-    from torchbft.node.model import START
+    from torchbft.node.model_store import START
     from torchbft.tensors.state import AgreedState
 
     found = directory.glob("checkpoints/round-*.safetensors")

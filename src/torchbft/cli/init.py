@@ -25,8 +25,8 @@ from torchbft.cli.options import (
 from torchbft.cli.output import Json, emit, patience, say
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.user_code import told_with_line
+from torchbft.net.ports import is_loopback
 from torchbft.node.launch import KEY_FILES, Keys
-from torchbft.node.transports.ports import is_loopback
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.runspec import (

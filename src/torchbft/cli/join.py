@@ -13,14 +13,14 @@ import typer
 from torchbft.cli.init import own_name
 from torchbft.cli.output import ExitCode, Json, emit, patience, say, stop
 from torchbft.cli.user_code import told_with_line
-from torchbft.node.entries import entry
+from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.launch import Keys
-from torchbft.node.storage.lock import FolderLock
-from torchbft.node.transports.ports import bind_host, check_port, parse_address
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.tasks import names
+from torchbft.storage.keystore import entry
+from torchbft.storage.lock import FolderLock
 
 
 def join(
@@ -64,7 +64,7 @@ def join(
     me = own_name(run_file, name)
     folder = run_file.parent / "peers" / me
     if head:
-        from torchbft.node.ordering.joining import parse_head
+        from torchbft.cometbft.sync.state_sync import parse_head
 
         parse_head(head)
     named = task or _own_task(run)
@@ -76,8 +76,8 @@ def join(
         )
     _check_start(run, me, folder, listen, metrics)  # last: a node that goes on alone ends by it
     with patience("loading PyTorch and the task"):
-        from torchbft.pytorch import connection
-        from torchbft.pytorch.process import NODE_ENDED
+        from torchbft.pytorch.links import connect as connection
+        from torchbft.pytorch.links.ipc import NODE_ENDED
         from torchbft.pytorch.task import load_task
         from torchbft.pytorch.train import check_task, train_with
 

@@ -9,8 +9,8 @@ import typer
 
 from torchbft.cli.init import own_name
 from torchbft.cli.output import ExitCode, Json, emit, say, stop
-from torchbft.node.storage.lock import holder_of, stop_holder
 from torchbft.primitives.errors import ConfigError
+from torchbft.storage.lock import holder_of, stop_holder
 
 
 def leave(

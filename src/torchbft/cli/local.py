@@ -23,8 +23,8 @@ from torchbft.cli.init import with_task
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import patience, say
 from torchbft.cli.user_code import told_with_line
+from torchbft.net.ports import free_ports
 from torchbft.node.launch import Keys
-from torchbft.node.transports.ports import free_ports
 from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
     from torchbft.node.supervisor import Supervisor
     from torchbft.pytorch.data import MapStyle
-    from torchbft.pytorch.link import TrainerHook
+    from torchbft.pytorch.links.base import TrainerHook
     from torchbft.pytorch.task import Task
 
 FINISH_SECONDS = 15.0
@@ -250,8 +250,8 @@ def supervisor(local: Local) -> Supervisor:
         )
 
     def trainer(name: PeerId, sock: socket.socket) -> int:
-        from torchbft.node.link import Endpoint
-        from torchbft.pytorch.process import ProcessLink
+        from torchbft.node.ipc import Endpoint
+        from torchbft.pytorch.links.ipc import ProcessLink
         from torchbft.pytorch.train import train_with
 
         over = train_with(

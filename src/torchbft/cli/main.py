@@ -17,7 +17,7 @@ from functools import cache
 
 import typer
 
-from torchbft import __version__
+from torchbft._version import __version__
 from torchbft.cli.output import ISSUES, ExitCode, exit_code, say, say_error
 from torchbft.cli.user_code import DEBUG_VARIABLE
 from torchbft.primitives.errors import TorchbftError

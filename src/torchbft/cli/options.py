@@ -56,7 +56,7 @@ def engine_here(asked: str) -> EngineName:
     """The same, for a swarm on this machine. Raises ConfigError if the engine is not installed."""
     named = engine_named(asked)
     if named == "cometbft":
-        from torchbft.node.ordering.binary import find_binary
+        from torchbft.cometbft.binary import find_binary
 
         find_binary()
     return named

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
-from torchbft.primitives.patience import told_after
+from torchbft.primitives.timers import told_after
 
 ISSUES = "https://github.com/torchbft/torchbft/issues"
 

@@ -9,7 +9,7 @@ import typer
 
 from torchbft.cli.output import ExitCode, Json, RunFolder, emit, say, stop
 from torchbft.cli.verify import say_problems, told
-from torchbft.report.findings import Verdict
+from torchbft.verify.findings import Verdict
 
 
 def report(
@@ -32,9 +32,9 @@ def report(
 
     Example: torchbft report ./run --out run.html
     """
-    from torchbft.report.gather import gather
+    from torchbft.report.consensus_stats import ordering
     from torchbft.report.html import render
-    from torchbft.report.ordering import ordering
+    from torchbft.report.run_view import gather
 
     view, verdict = gather(run_dir), _verdict(run_dir) if prove else None
     page = out or run_dir / "report.html"
@@ -58,6 +58,6 @@ def report(
 
 
 def _verdict(run_dir: Path) -> Verdict:
-    from torchbft.report.verify import verify
+    from torchbft.verify.run import verify
 
     return verify(run_dir)

@@ -12,7 +12,6 @@ import typer
 
 from torchbft.cli.init import own_keys, own_name, write_whole
 from torchbft.cli.output import Json, emit, say
-from torchbft.node.entries import make_rotated_key
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import verify
@@ -26,6 +25,7 @@ from torchbft.primitives.runspec import (
     voted_body,
 )
 from torchbft.primitives.toml import decode_toml
+from torchbft.storage.keystore import make_rotated_key
 
 REQUEST_DOMAIN = "run/request"
 MAX_REQUEST_BYTES = 64 * 1024

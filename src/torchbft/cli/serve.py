@@ -40,8 +40,8 @@ def serve(
 
     Example: torchbft serve ./all-MiniLM-L6-v2 --peers 4
     """
-    from torchbft.node.transports.ports import free_ports
-    from torchbft.pytorch.serving import check
+    from torchbft.inference.serving import check
+    from torchbft.net.ports import free_ports
 
     if rank >= peers or (rank >= 0) != bool(meet):
         raise ConfigError("--rank 0 to PEERS-1 and --meet HOST:PORT go together", where="serve")
@@ -83,8 +83,8 @@ def run(
     as_json: bool = False,
 ) -> None:
     """One peer, until the front stops."""
-    from torchbft.pytorch import serving
-    from torchbft.pytorch.front import Front
+    from torchbft.inference import serving
+    from torchbft.inference.http import Front
 
     served = serving.Writer.load(model, task) if task else serving.Encoder.load(model)
     if rank:

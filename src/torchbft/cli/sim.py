@@ -13,7 +13,7 @@ from torchbft.cli.output import ExitCode, Json, emit, say, stop
 from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
-    from torchbft.sim.swarm import SimResult
+    from torchbft.sim.round.fuzz import SimResult
 
 MAX_SEEDS = 1_000_000
 """A night's work; more is a typing error."""
@@ -72,7 +72,7 @@ def parse_seeds(text: str) -> range:
 
 def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[SimResult]:
     """All seeds, in order, over some processes."""
-    from torchbft.sim.swarm import run
+    from torchbft.sim.round.fuzz import run
 
     if jobs == 1 or len(seeds) == 1:
         return [run(seed, peers, byzantine) for seed in seeds]

@@ -25,7 +25,7 @@ def status(
     """
     from rich.console import Console
 
-    from torchbft.report.gather import gather
+    from torchbft.report.run_view import gather
     from torchbft.report.terminal import LiveView, picture
 
     view = gather(run_dir)
@@ -50,7 +50,7 @@ def status(
 
 def summary(view: Any, now: float) -> dict[str, Any]:
     """A run's state as plain data. ``view`` is a ``RunView``."""
-    from torchbft.report.ordering import ordering
+    from torchbft.report.consensus_stats import ordering
     from torchbft.report.terminal import phase_of, seen, total_rounds
 
     phase, waiting, until = phase_of(view)

@@ -50,7 +50,7 @@ def up(
 
     Example: torchbft up --task task.py:Digits --peers 4 --out runs/mine
     """
-    from torchbft.report.verify import verify
+    from torchbft.verify.run import verify
 
     kind = engine_here(ledger)
     if voters > peers:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from torchbft.cli.output import ExitCode, Json, RunFolder, emit, say, stop
-from torchbft.report.findings import Verdict
+from torchbft.verify.findings import Verdict
 
 
 def verify(
@@ -23,8 +23,8 @@ def verify(
 
     Example: torchbft verify ./run --json
     """
-    from torchbft.report.gather import check_holds_run
-    from torchbft.report.verify import verify as prove
+    from torchbft.verify.run import verify as prove
+    from torchbft.verify.run_directory import check_holds_run
 
     check_holds_run(run_dir)
     verdict = prove(run_dir)

@@ -11,7 +11,7 @@ import typer
 from torchbft.cli.init import own_name
 from torchbft.cli.leave import running_node
 from torchbft.cli.output import ExitCode, Json, emit, say, stop
-from torchbft.node import wish
+from torchbft.node import admin as wish
 
 TAKEN_SECONDS = 5.0
 """A node looks at once; one that is busy starting does not look at all."""

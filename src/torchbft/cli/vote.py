@@ -15,8 +15,7 @@ import typer
 from torchbft.cli.init import own_keys, write_whole
 from torchbft.cli.output import Json, emit, say
 from torchbft.cli.request import MAX_REQUEST_BYTES, parse_request
-from torchbft.node import entries, wish
-from torchbft.node.storage.lock import holder_of
+from torchbft.node import admin as wish
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
@@ -30,7 +29,9 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.primitives.toml import decode_toml
 from torchbft.protocols.round.changes import Admit, Change, Remove, Rotate, described, is_certified
-from torchbft.report.gather import read_status
+from torchbft.report.run_view import read_status
+from torchbft.storage import keystore as entries
+from torchbft.storage.lock import holder_of
 
 
 class Action(StrEnum):

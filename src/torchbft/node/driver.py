@@ -19,12 +19,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, cast
 
-from torchbft.node import wish
-from torchbft.node.chronicle import Chronicle
-from torchbft.node.copying import STATE, Copying
-from torchbft.node.ending import FINISHED, Ending
+from torchbft.cometbft.adapter import ENGINE, Engine, Ordering, has_no_chain, orderer_of
+from torchbft.cometbft.sync.state_sync import Head
+from torchbft.net.control import ControlChannel
+from torchbft.net.endpoint import Endpoint as NetEndpoint
+from torchbft.net.metering import Meter
+from torchbft.net.payloads.plane import DataPlane
+from torchbft.node import admin as wish
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
-from torchbft.node.link import (
+from torchbft.node.ipc import (
     Abstain,
     DataDigest,
     Delivery,
@@ -35,26 +38,17 @@ from torchbft.node.link import (
     Stop,
     Submit,
 )
-from torchbft.node.members import Members
-from torchbft.node.metrics import MetricsServer
-from torchbft.node.model import Applied, ModelKeeper
-from torchbft.node.ordering.joining import Head
-from torchbft.node.ordering.orderer import ENGINE, Engine, Ordering, has_no_chain, orderer_of
+from torchbft.node.membership import Members
+from torchbft.node.model_store import Applied, ModelKeeper
 from torchbft.node.payload_service import PayloadService
-from torchbft.node.statecopy import StateCopies
-from torchbft.node.storage.checkpoints import Checkpoints
-from torchbft.node.storage.earlier import use_for
-from torchbft.node.storage.lock import FolderLock
-from torchbft.node.storage.log import AppendLog
-from torchbft.node.storage.payloads import PayloadStore
-from torchbft.node.storage.saved import load_value, save_value
+from torchbft.node.shutdown import FINISHED, Ending
+from torchbft.node.state_sync.protocol import StateCopies
+from torchbft.node.state_sync.service import STATE, Copying
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED
-from torchbft.node.trainer import Assigned, Ended, TrainerPort
-from torchbft.node.transports.control import ControlChannel
-from torchbft.node.transports.data import DataPlane
-from torchbft.node.transports.endpoint import Endpoint as NetEndpoint
-from torchbft.node.transports.metering import Meter
-from torchbft.primitives import trace
+from torchbft.node.telemetry.prometheus import MetricsServer
+from torchbft.node.telemetry.recorder import Chronicle
+from torchbft.node.trainer_port import Assigned, Ended, TrainerPort
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.errors import ConfigError, HaltError, TorchbftError
 from torchbft.primitives.evidence import Fault
@@ -69,8 +63,14 @@ from torchbft.protocols.round.assignment import Share, positions
 from torchbft.protocols.round.events import OpeningsClosed
 from torchbft.protocols.round.messages import secret_for
 from torchbft.protocols.round.state import Phase
+from torchbft.storage.atomic_file import load_value, save_value
+from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.lock import FolderLock
+from torchbft.storage.payloads import PayloadStore
+from torchbft.storage.run_archive import use_for
+from torchbft.storage.wal import AppendLog
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.recipe import Recipe
+from torchbft.tensors.pipeline import Recipe
 from torchbft.tensors.state import AgreedState
 
 LOGS = ("votes", "blocks", "statements")

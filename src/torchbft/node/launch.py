@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchbft.node.entries import VOTING_KEY, entry, is_erased, oldest_key, own_entry
-from torchbft.node.link import Endpoint, endpoints, refusal
-from torchbft.node.storage.lock import LEAVE_SECONDS
+from torchbft.node.ipc import Endpoint, endpoints, refusal
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, load_key, save_key
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.storage.keystore import VOTING_KEY, entry, is_erased, oldest_key, own_entry
+from torchbft.storage.lock import LEAVE_SECONDS
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
@@ -122,8 +122,8 @@ def run_node(
     """
     import torch
 
+    from torchbft.cometbft.sync.state_sync import parse_head
     from torchbft.node.driver import PeerHost
-    from torchbft.node.ordering.joining import parse_head
     from torchbft.protocols.peer import peer_of
 
     torch.set_num_threads(1)
@@ -214,7 +214,7 @@ def terminate(process: subprocess.Popen[bytes]) -> None:
 
 def main(arguments: list[str]) -> int:
     """``python -m torchbft.node RUN FOLDER [DESCRIPTOR|-] [HOST:PORT|-] [HEAD|-] [METRICS]``."""
-    from torchbft.node.transports.ports import parse_address
+    from torchbft.net.ports import parse_address
 
     run_path, folder = Path(arguments[0]), Path(arguments[1])
     run = load_run(run_path)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from torchbft.node.copying import InThread
-from torchbft.node.model import GONE, ModelKeeper
-from torchbft.node.storage.payloads import PayloadStore
-from torchbft.node.transports.data import DataPlane
+from torchbft.net.payloads.plane import DataPlane
+from torchbft.node.model_store import GONE, ModelKeeper
+from torchbft.node.state_sync.service import InThread
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.application import Application
 from torchbft.protocols.round.state import Accepted
+from torchbft.storage.payloads import PayloadStore
 
 MAX_VERDICTS = 512
 """Verdicts kept: those of 64 members in the four rounds around the current one, twice."""

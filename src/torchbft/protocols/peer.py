@@ -21,18 +21,18 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.chain import evidence as chain
-from torchbft.protocols.chain.messages import chain_id_of
-from torchbft.protocols.ledger import machine as ledger
-from torchbft.protocols.ledger import state as ledger_effects
-from torchbft.protocols.ledger.certificates import Validator, ValidatorSet, check_double_vote
-from torchbft.protocols.ledger.messages import Transaction
+from torchbft.protocols.cometbft import evidence as chain
+from torchbft.protocols.cometbft.messages import chain_id_of
+from torchbft.protocols.pbft import machine as ledger
+from torchbft.protocols.pbft import state as ledger_effects
+from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, check_double_vote
+from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.admissible import OWN_CHECKS, EvidenceChecks
 from torchbft.protocols.round.application import Application, proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 from torchbft.protocols.round.membership import spent_keys
 from torchbft.protocols.round.state import GenesisConfig, LedgerState
+from torchbft.protocols.round.validation import OWN_CHECKS, EvidenceChecks
 
 LEDGER, ROUND, TRANSACTION = b"\x00", b"\x01", b"\x02"
 """First byte of a control message: the ordering engine's, the round's, or a transaction."""

@@ -7,9 +7,9 @@ from collections import Counter
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from torchbft.primitives.patience import told_after
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.link import RoundOutcome, RunOver
+from torchbft.primitives.timers import told_after
+from torchbft.pytorch.links.base import RoundOutcome, RunOver
 
 _LATE = (
     "it arrived too late. That is normal after a restart; otherwise this member is slower than the"

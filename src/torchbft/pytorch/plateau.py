@@ -18,8 +18,8 @@ import msgspec
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchbft.node.storage.durable import replace_file
 from torchbft.primitives.errors import StorageError
+from torchbft.storage.fsync import replace_file
 
 PLATEAU_FILE = "plateau.json"
 

@@ -13,13 +13,13 @@ from contextlib import ExitStack
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.patience import told_after
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.link import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.primitives.timers import told_after
+from torchbft.pytorch.links.base import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.local_round import RoundWork
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.progress import MetricsSink, ProgressBar
 from torchbft.pytorch.randomness import RoundRandomness
-from torchbft.pytorch.work import RoundWork
 from torchbft.tensors.state import AgreedState
 
 Measured = float | tuple[float, float | None] | None

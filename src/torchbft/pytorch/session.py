@@ -33,11 +33,13 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch import connection, group
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
-from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.links import connect as connection
+from torchbft.pytorch.links import ddp as group
+from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.local_round import RoundWork, initial_state
 from torchbft.pytorch.member_data import MemberData, RoundReader
 from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
@@ -46,7 +48,6 @@ from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_work
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
 from torchbft.pytorch.sampling import RoundBatchSampler
-from torchbft.pytorch.work import RoundWork, initial_state
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

@@ -22,9 +22,9 @@ from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, R
 from torchbft.protocols.fingerprints import mismatch
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
-from torchbft.pytorch.link import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.recipe import Recipe
+from torchbft.tensors.pipeline import Recipe
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 

@@ -23,7 +23,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, MapStyle
-from torchbft.pytorch.work import initial_state
+from torchbft.pytorch.local_round import initial_state
 from torchbft.tensors.state import AgreedState
 
 

@@ -9,9 +9,9 @@ import torch
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch import connection
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.link import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.links import connect as connection
+from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate, source_digest

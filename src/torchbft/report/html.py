@@ -11,8 +11,12 @@ from datetime import UTC, datetime
 from html import escape
 from importlib.resources import files
 
-from torchbft import __version__
-from torchbft.report.answers import (
+from torchbft._version import __version__
+from torchbft.report.chart import Series, line_chart, stacked_bars
+from torchbft.report.consensus_stats import ordering
+from torchbft.report.formatting import LEGEND, look, percent, seconds, sentence, size
+from torchbft.report.run_view import AGREEMENT, Cell, RoundCost, RunView
+from torchbft.report.summary import (
     cost,
     liars,
     paragraph,
@@ -21,11 +25,7 @@ from torchbft.report.answers import (
     threshold,
     without_engine,
 )
-from torchbft.report.chart import Series, line_chart, stacked_bars
-from torchbft.report.findings import Verdict
-from torchbft.report.gather import AGREEMENT, Cell, RoundCost, RunView
-from torchbft.report.ordering import ordering
-from torchbft.report.words import LEGEND, look, percent, seconds, sentence, size
+from torchbft.verify.findings import Verdict
 
 MAX_MATRIX_ROUNDS = 400
 """Columns of the matrix; the page of a longer run shows the last ones and says so."""

@@ -21,11 +21,10 @@ from rich.table import Table
 from rich.text import Text
 
 from torchbft.primitives.evidence import Outcome
-from torchbft.primitives.trace import RoundEnded
+from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.chart import DRAWABLE
-from torchbft.report.gather import VOID, Follower, Matrix, PeerView, RunView
-from torchbft.report.ordering import ordering
-from torchbft.report.words import (
+from torchbft.report.consensus_stats import ordering
+from torchbft.report.formatting import (
     DOWN_WEIGHTED,
     LEGEND,
     TERMINAL,
@@ -36,6 +35,7 @@ from torchbft.report.words import (
     seconds,
     span,
 )
+from torchbft.report.run_view import VOID, Follower, Matrix, PeerView, RunView
 
 REFRESH_SECONDS = 0.5
 """Looks alive; a picture of seven peers and 200 rounds takes 20 ms, so 4 % of a core."""

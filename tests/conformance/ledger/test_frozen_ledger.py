@@ -16,8 +16,8 @@ import pytest
 
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import Wire, encode
-from torchbft.protocols.ledger.certificates import double_vote
-from torchbft.protocols.ledger.messages import (
+from torchbft.protocols.pbft.certificates import double_vote
+from torchbft.protocols.pbft.messages import (
     Blocks,
     Body,
     Kind,
@@ -28,8 +28,8 @@ from torchbft.protocols.ledger.messages import (
     Want,
     block_digest,
 )
-from torchbft.sim.ledgers import Ledgers
-from torchbft.sim.puppets import Puppets
+from torchbft.sim.pbft.harness import Ledgers
+from torchbft.sim.pbft.scripted import Puppets
 
 FROZEN = Path(__file__).parent / "frozen.json"
 TABLE = Puppets()

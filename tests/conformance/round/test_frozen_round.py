@@ -6,16 +6,12 @@ To approve one: ``python tests/conformance/round/test_frozen_round.py`` rewrites
 
 import hashlib
 import json
-import sys
 from functools import cache
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "unit" / "round"))
-
 from round_world import RUN, World
-
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.assignment import Slice, genesis_beacon, pass_key, positions

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchbft import attacks
-from torchbft.attacks.agents.agent import Agent
+from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId, Round

@@ -18,10 +18,10 @@ from torch.utils.data import TensorDataset
 import torchbft
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import own_positions, part_of
-from torchbft.pytorch.inner import InnerState
+from torchbft.pytorch.inner_optimizer import InnerState
+from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.partition import dirichlet_shards, fraction_shards
 from torchbft.pytorch.solo import LocalSwarm, Slices, local_run
-from torchbft.pytorch.work import initial_state
 
 QUICK = settings(max_examples=40, deadline=None)
 FEW = settings(max_examples=8, deadline=None)

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from round_oracle import Item, Oracle
-from round_world import World
 
+from round_world import World
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import reader
+from torchbft.protocols.round import transition as reader
 from torchbft.protocols.round.changes import Change, Remove, Rotate
 from torchbft.protocols.round.messages import Status
-from torchbft.protocols.round.reader import apply_block
 from torchbft.protocols.round.state import Phase, decode_state
+from torchbft.protocols.round.transition import apply_block
 
 ROUNDS = 6
 _CACHE: dict[tuple, bytes] = {}

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.agents.agent import Agent
+from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.ids import PeerId
-from torchbft.sim.liars import BuildMachine, agent
-from torchbft.sim.network import Conditions
-from torchbft.sim.peers import Peers, run_of
+from torchbft.sim.round.adversaries import BuildMachine, agent
+from torchbft.sim.round.harness import Peers, run_of
+from torchbft.sim.runtime.network import Conditions
 
 
 class Attacked(Peers):

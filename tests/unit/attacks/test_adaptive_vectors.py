@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from torchbft import attacks, robust
-from torchbft.attacks.vectors.bounded import DIRECTIONS, MinMax, orthogonal
-from torchbft.attacks.vectors.directed import beyond_extremes
-from torchbft.attacks.vectors.known import Known, by_products, by_running, searched
-from torchbft.attacks.vectors.poisoning import Backdoor, stamped
-from torchbft.attacks.vectors.search import line
+from torchbft.attacks.gradient.bounded import DIRECTIONS, MinMax, orthogonal
+from torchbft.attacks.gradient.directed import beyond_extremes
+from torchbft.attacks.gradient.known import Known, by_products, by_running, searched
+from torchbft.attacks.gradient.poisoning import Backdoor, stamped
+from torchbft.attacks.gradient.search import line
 from torchbft.primitives.errors import PreconditionError
 
 Matrix = np.ndarray

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.agents.agent import MAX_SCHEDULED, Agent, Screened
-from torchbft.attacks.agents.contribution import OVERSIZED_LENGTH
-from torchbft.attacks.agents.delivery import REMEMBERED
+from torchbft.attacks.protocol.agent import MAX_SCHEDULED, Agent, Screened
+from torchbft.attacks.protocol.contribution import OVERSIZED_LENGTH
+from torchbft.attacks.protocol.delivery import REMEMBERED
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import MAX_ITEM_BYTES, WIRE_VERSION, encode
-from torchbft.protocols.ledger.certificates import check_double_vote, double_vote
-from torchbft.protocols.ledger.messages import (
+from torchbft.protocols.pbft.certificates import check_double_vote, double_vote
+from torchbft.protocols.pbft.messages import (
     Block,
     Kind,
     Proposal,
@@ -30,7 +30,6 @@ from torchbft.protocols.ledger.messages import (
     vote_is_signed,
 )
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
-from torchbft.protocols.round.admissible import check_equivocation
 from torchbft.protocols.round.interface import OfferPayload, PayloadStored, Trained
 from torchbft.protocols.round.messages import (
     Attestation,
@@ -44,6 +43,7 @@ from torchbft.protocols.round.messages import (
     sign,
 )
 from torchbft.protocols.round.outcomes import check_bad_opening
+from torchbft.protocols.round.validation import check_equivocation
 
 RUN, ME = b"\7" * 32, PeerId("liar")
 PEERS = tuple(PeerId(name) for name in ("anna", "bert", "liar", "mate", "zoe"))

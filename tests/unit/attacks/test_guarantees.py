@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.agents.agent import Agent
+from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.errors import ConfigError
 
 PAGE = Path(__file__).parents[3] / "docs" / "guarantees.md"

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.agents.agent import Agent
-from torchbft.attacks.agents.liar import LiarPeer, builder
+from torchbft.attacks.protocol.agent import Agent
+from torchbft.attacks.protocol.byzantine_peer import LiarPeer, builder
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.ledger.messages import decode_finalized
+from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import PeerMachine
 from torchbft.protocols.round.interface import Halt
 from torchbft.protocols.round.messages import Opening, parse
@@ -48,7 +48,7 @@ def test_an_equivocator_goes_on_where_an_honest_machine_halts(
     swarm: Make, monkeypatch: pytest.MonkeyPatch, peer_class: type[PeerMachine]
 ) -> None:
     """Statements of its key that it did not log stop an honest peer (lost signing state)."""
-    monkeypatch.setattr("torchbft.attacks.agents.liar.LiarPeer", peer_class)
+    monkeypatch.setattr("torchbft.attacks.protocol.byzantine_peer.LiarPeer", peer_class)
     run = swarm("equivocator", rounds=3, peers=4, liars=("peer-2",))
     halts: list[object] = []
 

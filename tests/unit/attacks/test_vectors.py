@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from torchbft import attacks
-from torchbft.attacks.vectors.alie import ALittleIsEnough, optimal_z, published_z
-from torchbft.attacks.vectors.poisoning import LabelFlip
+from torchbft.attacks.gradient.alie import ALittleIsEnough, optimal_z, published_z
+from torchbft.attacks.gradient.poisoning import LabelFlip
 from torchbft.primitives.errors import PreconditionError
 
 N_HONEST, D = 5, 7

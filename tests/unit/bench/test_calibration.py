@@ -6,7 +6,7 @@ from torch import Tensor
 
 from torchbft.bench import calibration
 from torchbft.bench.calibration import Finding, between, found, separation, with_words
-from torchbft.tensors.tolerance import Tolerance
+from torchbft.tensors.verification.tolerance import Tolerance
 
 REQUESTS, T, V = 20, 3, 8
 

@@ -327,7 +327,7 @@ def test_a_rule_gets_its_inputs_and_the_aggregator_contributes_nothing(rule: str
 def test_liars_try_a_rule_with_inputs_on_some_coordinates(
     monkeypatch: pytest.MonkeyPatch, rule: str, attack: str
 ) -> None:
-    monkeypatch.setattr("torchbft.attacks.vectors.known.SEARCH_COORDINATES", 100)
+    monkeypatch.setattr("torchbft.attacks.gradient.known.SEARCH_COORDINATES", 100)
     values = COMMON | {"rule": rule, "contribution": "pseudo_gradient", "local_steps": 2}
     run = training(**values, attack=attack)
     updates_ND = run._contributions(0)

@@ -10,7 +10,7 @@ import pytest
 
 import torchbft.cli.output as output
 from torchbft.cli.main import main
-from torchbft.node.transports.ports import free_ports
+from torchbft.net.ports import free_ports
 
 
 @dataclass(frozen=True)

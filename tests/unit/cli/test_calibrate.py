@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from torchbft.bench import calibration
-from torchbft.tensors.tolerance import Tolerance
+from torchbft.tensors.verification.tolerance import Tolerance
 
 
 def test_the_command_measures_a_model_and_writes_the_file(

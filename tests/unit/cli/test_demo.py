@@ -16,9 +16,9 @@ import typer
 
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary, HonestWitness
-from torchbft.attacks.agents.agent import Agent
 from torchbft.attacks.declaration import Knowledge
-from torchbft.attacks.vectors.view import VectorAttack
+from torchbft.attacks.gradient.view import VectorAttack
+from torchbft.attacks.protocol.agent import Agent
 from torchbft.cli import demo as module
 from torchbft.cli.demo import (
     References,
@@ -36,19 +36,19 @@ from torchbft.cli.demo import (
     undefended,
 )
 from torchbft.cli.local import Local, Plan, create
-from torchbft.primitives import trace
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Data, RunSpec, dump_run, new_member
 from torchbft.primitives.wire import encode
-from torchbft.report.findings import Findings, Problem, Verdict, VerifiedRound
-from torchbft.report.gather import PeerView, RunView
-from torchbft.report.logs import LogRecord
-from torchbft.report.replay import Chain
-from torchbft.sim.puppets import Puppets
+from torchbft.report.run_view import PeerView, RunView
+from torchbft.sim.pbft.scripted import Puppets
 from torchbft.tensors import aggregation
+from torchbft.verify.findings import Findings, Problem, Verdict, VerifiedRound
+from torchbft.verify.logs import LogRecord
+from torchbft.verify.replay import Chain
 
 NAMES = tuple(PeerId(f"peer-{number}") for number in range(1, 8))
 LIARS = (NAMES[1], NAMES[4])
@@ -585,7 +585,7 @@ def staged(swarm: Local, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     monkeypatch.setattr(module, "create", create)
     monkeypatch.setattr(module, "run_swarm", run)
     monkeypatch.setattr(module, "judge", judged)
-    monkeypatch.setattr("torchbft.report.verify.verify", verified)
+    monkeypatch.setattr("torchbft.verify.run.verify", verified)
     monkeypatch.setattr("torchbft.report.html.render", render)
     return done
 

@@ -12,16 +12,14 @@ import pytest
 
 import torchbft.cli.doctor as doctor
 from torchbft.cli.doctor import clock, examine, reachability
+from torchbft.cometbft import binary
+from torchbft.cometbft.genesis import chain_id
+from torchbft.cometbft.home import FOLDER, Home
+from torchbft.cometbft.privval.sign_state import SignState, state_path
+from torchbft.net import clock_skew as clocks
+from torchbft.net.clock_skew import Reading
+from torchbft.net.ports import free_ports
 from torchbft.node.launch import Keys
-from torchbft.node.ordering import binary
-from torchbft.node.ordering.genesis import chain_id
-from torchbft.node.ordering.home import FOLDER, Home
-from torchbft.node.ordering.signstate import SignState, state_path
-from torchbft.node.storage.lock import FolderLock
-from torchbft.node.storage.log import AppendLog
-from torchbft.node.transports import clock as clocks
-from torchbft.node.transports.clock import Reading
-from torchbft.node.transports.ports import free_ports
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
     Ledger,
@@ -31,6 +29,8 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
+from torchbft.storage.lock import FolderLock
+from torchbft.storage.wal import AppendLog
 
 Torchbft = Callable[..., Any]
 
@@ -192,7 +192,7 @@ def test_a_clock_an_hour_behind_the_runs_files_fails(run_file: Path) -> None:
 
 
 def test_a_clock_behind_another_members_trace_fails(run_file: Path) -> None:
-    from torchbft.primitives.trace import Notice, TraceWriter
+    from torchbft.primitives.telemetry import Notice, TraceWriter
 
     writer = TraceWriter(run_file.parent / "peers" / "a" / "trace.jsonl")
     writer.write(Notice(at=time.time() + 7200, text="from a member whose clock is right"))

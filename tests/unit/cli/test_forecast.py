@@ -13,7 +13,7 @@ from torch import nn
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import ModelSize, forecast
 from torchbft.cli.quantities import format_bytes, parse_bytes
-from torchbft.node.transports.ports import free_ports
+from torchbft.net.ports import free_ports
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training, new_member
 from torchbft.tensors.state import AgreedState

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from torchbft.node import entries
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, load_run
+from torchbft.storage import keystore as entries
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]

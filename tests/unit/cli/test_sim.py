@@ -7,7 +7,7 @@ import pytest
 
 from torchbft.cli import sim as command
 from torchbft.cli.main import main
-from torchbft.sim.swarm import Parameters, SimResult
+from torchbft.sim.round.fuzz import Parameters, SimResult
 
 
 def result(seed: int, *, safety: tuple[str, ...] = (), liveness: tuple[str, ...] = ()) -> SimResult:

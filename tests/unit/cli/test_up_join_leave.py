@@ -21,16 +21,16 @@ from torchbft.cli import local
 from torchbft.cli import up as starting
 from torchbft.cli import void as voiding
 from torchbft.cli.local import Plan
+from torchbft.net.ports import free_ports
+from torchbft.node.admin import taken
 from torchbft.node.launch import Keys
-from torchbft.node.storage import lock as locks
-from torchbft.node.storage.lock import FolderLock
-from torchbft.node.transports.ports import free_ports
-from torchbft.node.wish import taken
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, load_run
-from torchbft.primitives.trace import Evaluated, Notice, RoundEnded, TraceWriter
-from torchbft.pytorch.link import RunOver
+from torchbft.primitives.telemetry import Evaluated, Notice, RoundEnded, TraceWriter
+from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.solo import SoloNode
+from torchbft.storage import lock as locks
+from torchbft.storage.lock import FolderLock
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]
@@ -98,7 +98,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         asked.append((run_file, folder, listen))
         return SoloNode(load_run(run_file))
 
-    monkeypatch.setattr("torchbft.pytorch.connection.connect", connect)
+    monkeypatch.setattr("torchbft.pytorch.links.connect.connect", connect)
     return asked
 
 
@@ -434,11 +434,11 @@ def test_voiding_asks_the_running_node_and_says_whether_it_looked(
 ) -> None:
     folder, told = run_file.parent / "peers" / "lab-0", []
     looks = SimpleNamespace(kill=lambda pid, number: told.append((pid, number, taken(folder))))
-    monkeypatch.setattr("torchbft.node.wish.os", looks)
+    monkeypatch.setattr("torchbft.node.admin.os", looks)
     ran = torchbft("void", run_file, "--reason", "two versions", "--json")
     assert (ran.code, ran.data) == (0, {"name": "lab-0", "asked": True})
     assert told == [(os.getpid(), signal.SIGURG, "two versions")]
-    monkeypatch.setattr("torchbft.node.wish.os", SimpleNamespace(kill=lambda *given: None))
+    monkeypatch.setattr("torchbft.node.admin.os", SimpleNamespace(kill=lambda *given: None))
     monkeypatch.setattr(voiding, "time", Watch())
     ran = torchbft("void", run_file)
     assert ran.code == 1

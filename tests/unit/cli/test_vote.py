@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from torchbft.cli import vote as module
-from torchbft.node import entries as kept
-from torchbft.node import wish
+from torchbft.node import admin as wish
 from torchbft.node.launch import Keys
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.protocols.round.changes import Admit, Remove, Rotate, is_certified
+from torchbft.storage import keystore as kept
 
 Make = Callable[[int], list[Path]]
 

@@ -1,12 +1,9 @@
 """Makes ``framework_members`` importable, and isolates Accelerate's process-wide state."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
 
 
 @pytest.fixture(autouse=True)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+
 from framework_members import (
     BATCH,
     RATE,
@@ -24,7 +25,6 @@ from framework_members import (
     with_lightning,
     with_trainer,
 )
-
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.solo import SoloNode

@@ -10,6 +10,7 @@ import peft
 import pytest
 import torch
 import transformers
+
 from framework_members import (
     LABELS,
     ROUNDS,
@@ -23,7 +24,6 @@ from framework_members import (
     tiny_gpt2,
     with_trainer,
 )
-
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.solo import SoloNode

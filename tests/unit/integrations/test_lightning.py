@@ -7,6 +7,10 @@ from typing import Any
 
 import pytest
 import torch
+from lightning.pytorch import LightningDataModule, callbacks
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.utils.data import DataLoader, SubsetRandomSampler
+
 from framework_members import (
     BATCH,
     RATE,
@@ -21,10 +25,6 @@ from framework_members import (
     tiny_gpt2,
     with_lightning,
 )
-from lightning.pytorch import LightningDataModule, callbacks
-from lightning.pytorch.strategies import ModelParallelStrategy
-from torch.utils.data import DataLoader, SubsetRandomSampler
-
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.solo import SoloNode
 

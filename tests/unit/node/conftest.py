@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,18 +11,17 @@ import pytest
 import torch
 from torch import nn
 
-from torchbft.node.model import ModelKeeper
-from torchbft.node.storage.checkpoints import Checkpoints
-from torchbft.node.storage.payloads import PayloadStore
+from torchbft.node.model_store import ModelKeeper
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, Task, Training, new_member
+from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.recipe import Recipe
+from torchbft.tensors.pipeline import Recipe
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
-sys.path.insert(0, str(Path(__file__).parent))  # for ``node_swarm``
 NAMES = tuple(PeerId(f"peer-{letter}") for letter in "abcd")
 
 

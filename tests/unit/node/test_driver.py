@@ -19,28 +19,30 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-import node_swarm
 import pytest
 import torch
-from node_swarm import LIMIT, PATIENT, LocalSwarm, honest, initial_state, run_swarm, update
 
-from torchbft.attacks.agents.liar import builder
-from torchbft.attacks.agents.ordering import DoubleVoter
-from torchbft.node import copying, driver, ending, payload_service
-from torchbft.node.copying import STATE
+import node_swarm
+from node_swarm import LIMIT, PATIENT, LocalSwarm, honest, initial_state, run_swarm, update
+from torchbft.attacks.protocol.byzantine_peer import builder
+from torchbft.attacks.protocol.ordering import DoubleVoter
+from torchbft.net.payloads import plane as data
+from torchbft.node import driver, payload_service
+from torchbft.node import shutdown as ending
 from torchbft.node.driver import PeerHost
-from torchbft.node.storage.log import AppendLog, read_log
+from torchbft.node.state_sync import service as copying
+from torchbft.node.state_sync.service import STATE
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED
-from torchbft.node.transports import data
-from torchbft.primitives import trace
+from torchbft.primitives import telemetry as trace
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.errors import ConfigError, CorruptLogError, StorageError
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.ledger import catchup
+from torchbft.protocols.pbft import catchup
 from torchbft.protocols.peer import ROUND, Order, PeerMachine
 from torchbft.protocols.round.roots import read_vote
 from torchbft.protocols.round.state import Phase
+from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
 
 A, B, C, D = (PeerId(f"peer-{letter}") for letter in "abcd")

@@ -3,21 +3,21 @@
 import threading
 
 import msgspec
-import node_swarm
 import pytest
 import torch
-from node_swarm import LocalSwarm, run_swarm
 from torch import nn
 from torch.utils.data import TensorDataset
 
+import node_swarm
 import torchbft
-from torchbft.node import ending
+from node_swarm import LocalSwarm, run_swarm
+from torchbft.node import shutdown as ending
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import Data, Task, dump_run
-from torchbft.pytorch.process import ProcessLink
+from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.work import initial_state
-from torchbft.report.verify import verify
+from torchbft.verify.run import verify
 
 A, B, C, D = (f"peer-{letter}" for letter in "abcd")
 SAMPLES = torch.linspace(-1, 1, 256).view(64, 4)

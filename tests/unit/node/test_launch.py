@@ -11,16 +11,16 @@ from typing import Any
 
 import msgspec
 import pytest
-from node_swarm import LocalSwarm, Trainee, honest
 
+from node_swarm import LocalSwarm, Trainee, honest
 from torchbft.node import launch
+from torchbft.node.ipc import Endpoint, Over, endpoints
 from torchbft.node.launch import Keys, peer_name, run_node
-from torchbft.node.link import Endpoint, Over, endpoints
-from torchbft.node.storage.lock import FolderLock, holder_of
 from torchbft.node.supervisor import EXIT_FINISHED, EXIT_REFUSED
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, Training, dump_run
+from torchbft.storage.lock import FolderLock, holder_of
 
 A, B = PeerId("peer-a"), PeerId("peer-b")
 LIMIT = 60.0
@@ -117,7 +117,7 @@ def test_what_keeps_a_node_from_starting_is_raised_and_told_to_its_trainer(
 def test_a_node_runs_in_this_process_until_its_end(
     swarm: LocalSwarm, tmp_path: Path, link: tuple[Endpoint, Endpoint], monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("torchbft.node.ending.SPAN", 0.1)
+    monkeypatch.setattr("torchbft.node.shutdown.SPAN", 0.1)
     node, trainer = link
     Trainee(A, trainer, honest).start()
     code = run_node(

@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm, update
 
+from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm, update
 from torchbft.cli.main import main
-from torchbft.node.model import ModelKeeper
+from torchbft.node.model_store import ModelKeeper
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Storage, Timing, dump_run
-from torchbft.report import verify as verify_module
-from torchbft.report.verify import verify
+from torchbft.verify import run as verify_module
+from torchbft.verify.run import verify
 
 ROUNDS, KEPT = 10, 5
 ROUND_BYTES = 4 * len(update(1.0))

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.agents.liar import LiarPeer, OrderedLiar, builder
+from torchbft.attacks.protocol.byzantine_peer import LiarPeer, OrderedLiar, builder
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.errors import MisuseError, StorageError

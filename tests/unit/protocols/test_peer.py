@@ -21,7 +21,7 @@ from torchbft.primitives.ids import Height, PeerId, Round, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, RunSpec, Training, new_member
 from torchbft.primitives.wire import encode
-from torchbft.protocols.ledger.messages import (
+from torchbft.protocols.pbft.messages import (
     Kind,
     Proposal,
     SignedVote,
@@ -31,7 +31,7 @@ from torchbft.protocols.ledger.messages import (
     decode_message,
     sign_vote,
 )
-from torchbft.protocols.ledger.state import Accuse, Suspect
+from torchbft.protocols.pbft.state import Accuse, Suspect
 from torchbft.protocols.peer import (
     LEDGER,
     ROUND,

@@ -10,8 +10,8 @@ from torch.nn import functional
 
 import torchbft
 from torchbft.primitives.errors import DecodeError, MisuseError
+from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.solo import LocalSwarm, local_run
-from torchbft.pytorch.work import initial_state
 from torchbft.tensors.state import AgreedState
 
 TRAINING = {"rounds": 4, "inner_steps": 3, "batch_size": 8}

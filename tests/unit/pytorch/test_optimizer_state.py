@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import nn
 
-from torchbft.pytorch.inner import InnerState
+from torchbft.pytorch.inner_optimizer import InnerState
+from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.optimizer_state import OptimizerState
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.work import initial_state
 
 
 class CountsInGroups(torch.optim.SGD):

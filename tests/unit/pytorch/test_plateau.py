@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
 
-from torchbft.pytorch.inner import InnerState
+from torchbft.pytorch.inner_optimizer import InnerState
+from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.work import initial_state
 
 STEPS = 2
 LOSSES = [3.0, 2.0, 2.0, 2.0, 2.0, 2.0, 1.0, 1.0, 1.0, 1.0]

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import torchbft
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.link import NodeLink, RoundOutcome, RunOver
+from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RunOver
 from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
 from torchbft.pytorch.tasks import get_task
 from torchbft.pytorch.train import train_with

@@ -18,11 +18,11 @@ from torch.utils.data import IterableDataset, TensorDataset
 
 import torchbft
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.pytorch.link import RoundStart, RunOver
+from torchbft.pytorch.links.base import RoundStart, RunOver
+from torchbft.pytorch.local_round import initial_state, own_defaults
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
-from torchbft.pytorch.trace import LEAF_STEPS
-from torchbft.pytorch.work import initial_state, own_defaults
+from torchbft.pytorch.transcript import LEAF_STEPS
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

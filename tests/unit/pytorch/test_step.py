@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.link import RoundStart, RunOver
+from torchbft.pytorch.links.base import RoundStart, RunOver
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from torchbft.bench.baselines import simulate
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.cohort import simulate
 from torchbft.pytorch.data import dataset_digest
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate

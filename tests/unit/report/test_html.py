@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 import torchbft.report.html as html
-from torchbft.primitives.trace import Accused, Notice, Refusal, RoundEnded
-from torchbft.report.answers import cost, refusals, threshold
+from torchbft.primitives.telemetry import Accused, Notice, Refusal, RoundEnded
 from torchbft.report.chart import MAX_BARS, Scale, Series, line_chart, nice_ticks, stacked_bars
-from torchbft.report.findings import MemberResult, Problem, Verdict, VerifiedRound
-from torchbft.report.gather import gather
 from torchbft.report.html import render
+from torchbft.report.run_view import gather
+from torchbft.report.summary import cost, refusals, threshold
+from torchbft.verify.findings import MemberResult, Problem, Verdict, VerifiedRound
 
 Make = Callable[..., Path]
 VOID_ELEMENTS = {"meta", "br", "hr", "img", "input", "link", "circle", "rect", "line", "polyline"}

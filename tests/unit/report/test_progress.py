@@ -9,11 +9,11 @@ from rich.console import Console
 
 from torchbft.cli.status import summary
 from torchbft.primitives.runspec import dump_run
-from torchbft.primitives.trace import Refusal, RoundEnded, RunEnded, TraceWriter
-from torchbft.report.gather import RunView, gather
+from torchbft.primitives.telemetry import Refusal, RoundEnded, RunEnded, TraceWriter
 from torchbft.report.html import render
+from torchbft.report.run_view import RunView, gather
 from torchbft.report.terminal import picture, round_line
-from torchbft.sim.peers import run_of
+from torchbft.sim.round.harness import run_of
 
 NAMES = ("a", "b", "c", "d")
 STOPPED = "stopped early by vote"

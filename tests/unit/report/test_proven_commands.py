@@ -9,7 +9,7 @@ import pytest
 
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import load_run
-from torchbft.primitives.trace import RunStarted, TraceWriter
+from torchbft.primitives.telemetry import RunStarted, TraceWriter
 
 Ran = tuple[int, str, str]
 Torchbft = Callable[..., Ran]

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from torchbft.primitives.evidence import Outcome
-from torchbft.primitives.trace import (
+from torchbft.primitives.telemetry import (
     NOT_CONNECTED,
     VOTED_OUT,
     Accused,
@@ -23,9 +23,10 @@ from torchbft.primitives.trace import (
     RunEnded,
     VoteCount,
 )
-from torchbft.report.answers import cost as cost_answer
-from torchbft.report.gather import Cell, PeerStatus, gather
+from torchbft.report.formatting import LEGEND, look, seconds, sentence, size, span
 from torchbft.report.html import render
+from torchbft.report.run_view import Cell, PeerStatus, gather
+from torchbft.report.summary import cost as cost_answer
 from torchbft.report.terminal import (
     LiveView,
     phase_of,
@@ -34,7 +35,6 @@ from torchbft.report.terminal import (
     seen,
     sparkline,
 )
-from torchbft.report.words import LEGEND, look, seconds, sentence, size, span
 
 Make = Callable[..., Path]
 NOW = 1_800_000_020.0

@@ -13,8 +13,8 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.allreduce.interface import Advanced
 from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, Item, parse
-from torchbft.protocols.allreduce.reader import apply_block, expected, refusal
 from torchbft.protocols.allreduce.state import Group, GroupState
+from torchbft.protocols.allreduce.transition import apply_block, expected, refusal
 
 VERDICT_BYTES = 16 * 1024 * 1024
 """Of transactions whose judgement is remembered between two blocks."""

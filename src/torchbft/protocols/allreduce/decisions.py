@@ -11,7 +11,7 @@ from collections import Counter
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.allreduce import replicas, slices
-from torchbft.protocols.allreduce.holding import (
+from torchbft.protocols.allreduce.availability import (
     ABSENT,
     EQUIVOCATED,
     accept,

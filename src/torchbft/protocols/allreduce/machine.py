@@ -77,7 +77,8 @@ from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import WIRE_VERSION, encode
-from torchbft.protocols.allreduce import arithmetic, decisions, evidence, holding, replicas, slices
+from torchbft.protocols.allreduce import arithmetic, decisions, evidence, replicas, slices
+from torchbft.protocols.allreduce import availability as holding
 from torchbft.protocols.allreduce import messages as m
 from torchbft.protocols.allreduce.application import CollectiveApplication
 from torchbft.protocols.allreduce.interface import (
@@ -94,7 +95,7 @@ from torchbft.protocols.allreduce.interface import (
     Submit,
     Suspect,
 )
-from torchbft.protocols.allreduce.own import Own
+from torchbft.protocols.allreduce.local_call import Own
 from torchbft.protocols.allreduce.state import CALLS_AHEAD, Call, GroupState, Kind, Pair
 
 RESEND_SECONDS = 0.5

@@ -10,7 +10,7 @@ from collections import Counter
 
 from torchbft.primitives.digests import DIGEST_BYTES
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.holding import BAD_OPENING, EQUIVOCATED, WITHHELD
+from torchbft.protocols.allreduce.availability import BAD_OPENING, EQUIVOCATED, WITHHELD
 from torchbft.protocols.allreduce.messages import commitment
 from torchbft.protocols.allreduce.state import Call, GroupState
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from torchbft.primitives.digests import DIGEST_BYTES
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import reduction
-from torchbft.protocols.allreduce.holding import (
+from torchbft.protocols.allreduce.availability import (
     EQUIVOCATED,
     accept,
     contributors,

@@ -9,9 +9,9 @@ from torchbft.primitives.evidence import NAMES, Fault, Outcome
 from torchbft.primitives.ids import Round as RoundNumber
 from torchbft.protocols.round.events import Convicted, MemberOutcome, RoundFixed, RoundVoid
 from torchbft.protocols.round.interface import Accuse
-from torchbft.protocols.round.reader import closings_that_count
 from torchbft.protocols.round.roots import RootVotes
 from torchbft.protocols.round.state import LedgerState, RoundState
+from torchbft.protocols.round.transition import closings_that_count
 
 _FAULT_OF = {
     Outcome.ABSENT: Fault.ABSENT,

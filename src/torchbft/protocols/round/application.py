@@ -26,17 +26,8 @@ from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionErr
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Bytes32, Count, Wire, decode, encode
-from torchbft.protocols.round.admissible import (
-    OWN_CHECKS,
-    UNCONVINCING,
-    EvidenceChecks,
-    admissible,
-    crowded,
-    unconvincing,
-)
 from torchbft.protocols.round.membership import validator_updates
 from torchbft.protocols.round.messages import ABSTAIN_SLOT, EvidenceTx, parse
-from torchbft.protocols.round.reader import CODE_REFUSED, Applied, apply_block, record
 from torchbft.protocols.round.state import (
     MAX_STATE_BYTES,
     QUOTA,
@@ -48,6 +39,15 @@ from torchbft.protocols.round.state import (
     decode_state,
     genesis_state,
     state_digest,
+)
+from torchbft.protocols.round.transition import CODE_REFUSED, Applied, apply_block, record
+from torchbft.protocols.round.validation import (
+    OWN_CHECKS,
+    UNCONVINCING,
+    EvidenceChecks,
+    admissible,
+    crowded,
+    unconvincing,
 )
 
 SNAPSHOTS_KEPT = 2

@@ -8,11 +8,11 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
 from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.arrivals import Sightings
 from torchbft.protocols.round.interface import Abstained, PayloadStored, Trained
 from torchbft.protocols.round.progress import stop_voters
-from torchbft.protocols.round.sightings import Sightings
+from torchbft.protocols.round.signed_log import Statements
 from torchbft.protocols.round.state import LedgerState, Phase, fits, opening_of
-from torchbft.protocols.round.statements import Statements
 
 Head = Callable[[int], tuple[int, bytes, int, int, str]]
 """Returns the fields that this peer's statements for a round begin with."""

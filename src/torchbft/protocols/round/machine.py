@@ -30,8 +30,8 @@ from torchbft.protocols.round import accusations as told
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import progress
 from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.arrivals import Sightings
 from torchbft.protocols.round.contributor import Contributor
-from torchbft.protocols.round.deadlines import Deadlines
 from torchbft.protocols.round.events import Convicted, Event, RootSigned, RoundFixed, RoundVoid
 from torchbft.protocols.round.interface import (
     Abstained,
@@ -60,9 +60,10 @@ from torchbft.protocols.round.interface import (
     Want,
 )
 from torchbft.protocols.round.outcomes import holders
-from torchbft.protocols.round.questions import awaits, fetch, is_at, is_void, need
+from torchbft.protocols.round.proposals import Wishes
+from torchbft.protocols.round.queries import awaits, fetch, is_at, is_void, need
 from torchbft.protocols.round.roots import RootVotes, read_vote
-from torchbft.protocols.round.sightings import Sightings
+from torchbft.protocols.round.signed_log import Statements
 from torchbft.protocols.round.state import (
     Accepted,
     LedgerState,
@@ -73,9 +74,8 @@ from torchbft.protocols.round.state import (
     Verdict,
     committed,
 )
-from torchbft.protocols.round.statements import Statements
+from torchbft.protocols.round.timeouts import Deadlines
 from torchbft.protocols.round.windows import Windows
-from torchbft.protocols.round.wishes import Wishes
 
 RESEND_SECONDS = 1.0
 """A submission or root vote is repeated so often: above a block's time, below any time-out."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import MAX_MEMBERS
-from torchbft.primitives.trace import VoteCount
+from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.changes import (
     Admit,
@@ -73,7 +73,7 @@ def _need(genesis: GenesisConfig, n: int, f: int) -> int:
     its start: only others bring the rules, and torch with them."""
     if not genesis.rule or n == sum(member.contributor for member in genesis.members):
         return 0
-    from torchbft.tensors.recipe import needs_of
+    from torchbft.tensors.pipeline import needs_of
 
     needs = needs_of(genesis.rule)
     return needs[f] if f < len(needs) else 0

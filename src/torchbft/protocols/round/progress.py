@@ -7,9 +7,9 @@ voted to stop. See ``docs/rounds.md``.
 
 from __future__ import annotations
 
-from torchbft.primitives.trace import VoteCount
+from torchbft.primitives.telemetry import VoteCount
 from torchbft.protocols.round.messages import STOP_SLOT
-from torchbft.protocols.round.questions import need
+from torchbft.protocols.round.queries import need
 from torchbft.protocols.round.state import (
     CountedRounds,
     LedgerState,

@@ -8,11 +8,11 @@ follows the arrivals of the round itself. See ``docs/rounds.md``.
 from __future__ import annotations
 
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.deadlines import Deadlines
+from torchbft.protocols.round.arrivals import Sightings
 from torchbft.protocols.round.messages import ABSTAIN_SLOT, Status
-from torchbft.protocols.round.questions import need
-from torchbft.protocols.round.sightings import Sightings
+from torchbft.protocols.round.queries import need
 from torchbft.protocols.round.state import RoundState
+from torchbft.protocols.round.timeouts import Deadlines
 
 STRAGGLER_FACTOR = 1.5
 """Once a round can count, the remaining members get this multiple of the (n - f)-th arrival. It is

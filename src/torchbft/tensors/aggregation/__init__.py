@@ -18,14 +18,6 @@ from torchbft.tensors.aggregation.coordinate import (
     SignMajority,
     TrimmedMean,
 )
-from torchbft.tensors.aggregation.inputs import (
-    check_updates,
-)
-from torchbft.tensors.aggregation.parameters import (
-    Outcome,
-    aggregate,
-    stream,
-)
 from torchbft.tensors.aggregation.preaggregation import (
     ARC,
     NNM,
@@ -67,9 +59,17 @@ from torchbft.tensors.aggregation.sparse import (
     aggregate_sparse,
 )
 from torchbft.tensors.aggregation.stages import pre_aggregate
+from torchbft.tensors.aggregation.state_dict import (
+    Outcome,
+    aggregate,
+    stream,
+)
 from torchbft.tensors.aggregation.trust import (
     FLTrust,
     Zeno,
+)
+from torchbft.tensors.aggregation.validation import (
+    check_updates,
 )
 
 __all__ = [

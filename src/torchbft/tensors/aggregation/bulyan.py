@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from torchbft.tensors.aggregation.coordinate import ClosestToMedian
-from torchbft.tensors.aggregation.geometry import squared_distances
+from torchbft.tensors.aggregation.gram import squared_distances
 from torchbft.tensors.aggregation.rule import Case, Plan, PreAggregation
 from torchbft.tensors.aggregation.span import krum_scores
 from torchbft.tensors.exact import Float64s

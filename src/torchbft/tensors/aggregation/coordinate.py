@@ -16,17 +16,8 @@ from operator import add
 import numpy as np
 import torch
 
-from torchbft.tensors.aggregation.geometry import PLAIN_COLUMNS, plain_product
+from torchbft.tensors.aggregation.gram import PLAIN_COLUMNS, plain_product
 from torchbft.tensors.aggregation.mixture import Mixture, shares
-from torchbft.tensors.aggregation.network import (
-    Block,
-    as_block,
-    functions_of,
-    mean_of,
-    mean_of_ranks,
-    order_statistics,
-    pairs,
-)
 from torchbft.tensors.aggregation.rule import (
     AggregationInfo,
     Case,
@@ -35,6 +26,15 @@ from torchbft.tensors.aggregation.rule import (
     Rule,
     Work,
     replaced_after,
+)
+from torchbft.tensors.aggregation.sorting_network import (
+    Block,
+    as_block,
+    functions_of,
+    mean_of,
+    mean_of_ranks,
+    order_statistics,
+    pairs,
 )
 from torchbft.tensors.exact import (
     Blocks,

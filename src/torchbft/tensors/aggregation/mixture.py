@@ -18,7 +18,7 @@ from types import MappingProxyType
 
 import numpy as np
 
-from torchbft.tensors.aggregation.geometry import beyond_norm_bound, lengths_from
+from torchbft.tensors.aggregation.gram import beyond_norm_bound, lengths_from
 from torchbft.tensors.aggregation.rule import Case, PreAggregation
 from torchbft.tensors.exact import Float64s, matmul_in_order
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors.aggregation.geometry import kth_smallest, lengths_from, squared_distances
+from torchbft.tensors.aggregation.gram import kth_smallest, lengths_from, squared_distances
 from torchbft.tensors.aggregation.rule import ZERO, PreAggregation, Reads
 from torchbft.tensors.exact import Float64s
 

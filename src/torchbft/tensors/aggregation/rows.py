@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.aggregation.inputs import (
+from torchbft.tensors.aggregation.validation import (
     SUPPORTED_DTYPES,
     check_dense,
     odd_one,

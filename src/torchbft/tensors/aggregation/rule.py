@@ -19,8 +19,8 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
-from torchbft.tensors.aggregation.geometry import centred_gram
-from torchbft.tensors.aggregation.inputs import (
+from torchbft.tensors.aggregation.gram import centred_gram
+from torchbft.tensors.aggregation.validation import (
     Listed,
     as_rows,
     check_dense,

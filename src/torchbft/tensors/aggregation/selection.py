@@ -15,11 +15,11 @@ from math import comb
 import numpy as np
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors.aggregation.covers import cover_fits, first_without_conflict
-from torchbft.tensors.aggregation.geometry import squared_distances, squares_from
+from torchbft.tensors.aggregation.gram import squared_distances, squares_from
 from torchbft.tensors.aggregation.rule import ZERO
 from torchbft.tensors.aggregation.span import SpanRule, distances_to, equal_weights
 from torchbft.tensors.aggregation.spectrum import gram_about, least_spread, top_eigenpairs
+from torchbft.tensors.aggregation.vertex_cover import cover_fits, first_without_conflict
 from torchbft.tensors.exact import Float64s, sqrt, sum_in_order
 
 MOST_SETS = 1 << 16

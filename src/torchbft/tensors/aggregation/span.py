@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors.aggregation.geometry import kth_smallest, squared_distances
+from torchbft.tensors.aggregation.gram import kth_smallest, squared_distances
 from torchbft.tensors.aggregation.mixture import Mixture, shares
 from torchbft.tensors.aggregation.rule import (
     MODES,

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.aggregation.compose import get
-from torchbft.tensors.aggregation.inputs import SUPPORTED_DTYPES
 from torchbft.tensors.aggregation.rule import AggregationInfo, Rule
+from torchbft.tensors.aggregation.validation import SUPPORTED_DTYPES
 from torchbft.tensors.exact import MAX_MAGNITUDE
 
 

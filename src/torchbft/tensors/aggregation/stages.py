@@ -12,13 +12,12 @@ import torch
 from torch import Tensor
 
 from torchbft.tensors.aggregation.compose import get_stage
-from torchbft.tensors.aggregation.geometry import (
+from torchbft.tensors.aggregation.gram import (
     PLAIN_COLUMNS,
     beyond_norm_bound,
     centred_gram,
     plain_product,
 )
-from torchbft.tensors.aggregation.inputs import as_rows, check_values
 from torchbft.tensors.aggregation.rule import (
     ZERO,
     PreAggregation,
@@ -28,6 +27,7 @@ from torchbft.tensors.aggregation.rule import (
     delivered,
     room_for,
 )
+from torchbft.tensors.aggregation.validation import as_rows, check_values
 from torchbft.tensors.exact import (
     Float64s,
     Mixer,

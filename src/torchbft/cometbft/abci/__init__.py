@@ -1,0 +1,1 @@
+"""The ABCI server through which CometBFT drives the application."""

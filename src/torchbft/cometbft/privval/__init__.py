@@ -1,0 +1,1 @@
+"""The remote signer that holds a validator's voting key."""

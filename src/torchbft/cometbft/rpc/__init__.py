@@ -1,0 +1,1 @@
+"""Client of CometBFT's JSON-RPC interface."""

@@ -1,0 +1,1 @@
+"""Block following, light client and state sync."""

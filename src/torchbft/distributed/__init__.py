@@ -1,0 +1,1 @@
+"""A Byzantine fault-tolerant backend for ``torch.distributed``."""

@@ -1,0 +1,1 @@
+"""Verified inference: redundant voting, checked tensor parallelism and HTTP serving."""

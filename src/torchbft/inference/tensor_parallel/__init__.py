@@ -1,0 +1,1 @@
+"""Tensor parallelism whose matrix products are verified."""

@@ -1,0 +1,1 @@
+"""Transfer of payloads between peers: push, fetch and serve."""

@@ -1,0 +1,1 @@
+"""Transfer of the agreed model state to a peer that lags behind."""

@@ -1,0 +1,1 @@
+"""Event trace, status file and Prometheus metrics of a node."""

@@ -1,0 +1,1 @@
+"""Connections from a trainer to its node."""

@@ -1,0 +1,356 @@
+"""One peer's work in one round: from the agreed state through inner steps to a contribution.
+
+Shape suffix: D parameter values.
+
+What is submitted (``contribution`` of the run file):
+
+* ``pseudo_gradient``: start − end after H inner steps (DiLoCo, Douillard et al. 2023, alg. 1);
+* ``gradient`` (H = 1): the gradient g at the agreed start; with f = 0 this is data-parallel SGD;
+* ``momentum`` (H = 1): m ← β·m + (1 − β)·g, each peer's own average: without history no rule
+  resists attacks that are coupled over time (Karimireddy, He and Jaggi 2021, section 5).
+
+In a version 2 run a contribution contains only the tensors that changed in the round.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.model_sync import ModelSync
+from torchbft.pytorch.transcript import (
+    LEAF_STEPS,
+    RoundTrace,
+    inner_root,
+    model_root,
+    residual_root,
+)
+from torchbft.tensors.compression import PendingResidual, Residual
+from torchbft.tensors.exact import all_finite
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.tensor_file import evict_tensor
+from torchbft.tensors.update import Update, check, difference
+
+HISTORY_ROUNDS = 16
+"""Earlier aggregates kept for a test hook: enough for any attack at hand, bounded memory."""
+
+_log = logging.getLogger("torchbft")
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """What the node is handed: payload bytes, and two roots of 32 bytes.
+
+    A large payload is a view of memory that is shared with the node and reused in the next round.
+    """
+
+    payload: bytes | memoryview
+    trace_root: bytes = bytes(32)
+    local_root: bytes = bytes(32)
+    """Part of ``NodeLink.submit``, and not used."""
+    fault: str = ""
+    """Why the member should abstain instead of submitting this; empty for a valid update."""
+    is_empty: bool = False
+    """The update contains no parameter."""
+
+
+@contextmanager
+def own_defaults() -> Iterator[None]:
+    """PyTorch's first defaults, float32 on the CPU, while our code makes tensors: a training script
+    may have set others. Also a decorator."""
+    before = torch.get_default_dtype()
+    torch.set_default_dtype(torch.float32)
+    try:
+        with torch.device("cpu"):
+            yield
+    finally:
+        torch.set_default_dtype(before)
+
+
+@own_defaults()
+def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
+    """The state before round 0 with the values of ``model``; see ``AgreedState.initial``."""
+    rule = Recipe.of(run).rule
+    return AgreedState.initial(model, rule=rule, version=run.version, directory=directory)
+
+
+class RoundWork:
+    """A trainer's side of one round after another. ``begin``, ``batch_done`` …, ``finish``,
+    ``settle``; a round that ends without a contribution skips ``finish``.
+
+    ``traced`` False leaves out the commitments, for references that nobody audits. ``habits``: as
+    of ``InnerState``.
+    """
+
+    @own_defaults()
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[LRScheduler],
+        run: RunSpec,
+        *,
+        start: AgreedState,
+        hook: TrainerHook | None = None,
+        traced: bool = True,
+        habits: Path | None = None,
+    ) -> None:
+        training = run.training
+        if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
+            raise ConfigError(
+                f"contribution {training.contribution!r} needs inner_steps = 1,"
+                f" not {training.inner_steps}",
+                where="run file",
+                hint='with more inner steps the contribution is "pseudo_gradient"',
+            )
+        recipe = Recipe.of(run)
+        self.model, self.codec = model, recipe.codec
+        self._max_payload = run.transport.max_payload_bytes
+        if reason := self._size_error(start.layout):
+            raise ConfigError(
+                reason,
+                where="join",
+                hint="raise max_payload_bytes under [transport], or choose a smaller codec",
+            )
+        self._training, self._outer, self._hook = training, recipe.outer, hook
+        # Samples that the ledger deals are dealt once more, and a momentum holds what it was.
+        self._again = run.data.mode == "assigned" or training.contribution == "momentum"
+        self._inner = InnerState(
+            optimizers,
+            schedulers,
+            steps=training.inner_steps,
+            reset=training.inner_state == "reset",
+            habits=habits,
+        )
+        self._watch = (
+            None
+            if training.contribution == "pseudo_gradient"
+            else GradientWatch(optimizers, start.layout, model)
+        )
+        self._sync, self._traced = ModelSync(model), traced
+        self._state, self._round, self.batches = start, 0, 0
+        self._sent = start.layout
+        """The tensors of the latest update. The next three fields are aligned with them."""
+        self._residual: Residual | None = None
+        self._momentum_D: Tensor | None = None
+        self._pending: PendingResidual | None = None
+        self._trace: RoundTrace | None = None
+        self._buffer: memoryview | None = None
+        self._history: list[tuple[Tensor, StateLayout]] = []
+        self._warned: set[str] = set()
+        self._suspended: dict[str, Tensor] = {}
+
+    @property
+    def residual(self) -> Residual:
+        """What earlier payloads left out of the tensors in the latest update."""
+        return self._residual or Residual.zero(self._sent)
+
+    @own_defaults()
+    def resume(self, state: AgreedState) -> None:
+        """Go on from a state that other processes reached."""
+        self._state = state
+        self._sync.load(state)
+        self._inner.resume(state)
+        if (
+            self._training.contribution == "momentum"
+            and 0 < state.inner_step < self._training.rounds
+        ):
+            _log.warning(
+                "this member's gradient average is not saved, so it restarts at zero and its next"
+                " updates are smaller than the others'"
+            )
+
+    @own_defaults()
+    def load(self, state: AgreedState) -> None:
+        """Put the agreed weights into the model, discarding local progress."""
+        self._remember(state)
+        if state is not self._state:  # the start state stays mapped, for its frozen tensors
+            evict_tensor(self._state.parameters_D)
+        self._state, self._suspended = state, {}
+        self._sync.load(state)
+
+    @own_defaults()
+    def suspend(self) -> None:
+        """Put the agreed weights into the model, and keep the round's progress aside."""
+        live, changed = self._state.layout.tensors_of(self.model), self._sync.changed(self._state)
+        self._suspended |= {name: live[name].detach().to("cpu", copy=True) for name in changed}
+        self._sync.load(self._state)
+
+    def unsuspend(self) -> None:
+        """Undo ``suspend``; does nothing without it."""
+        if self._suspended:
+            live = self._state.layout.tensors_of(self.model)
+            for name, values in self._suspended.items():
+                live[name].detach().copy_(values)
+            self._suspended = {}
+
+    @own_defaults()
+    def begin(self, start: RoundStart) -> None:
+        """Load the agreed state and put the inner optimizers where the round starts."""
+        self._round, self.batches, self._pending = start.round, 0, None
+        self.load(start.state)
+        self._inner.begin(start.state)
+        if self._watch is not None:
+            self._watch.clear()
+        self._trace = RoundTrace(start.round, start.state.root()) if self._traced else None
+
+    def batch_done(self) -> None:
+        """After each batch; commits every ``LEAF_STEPS`` inner steps."""
+        self.batches += 1
+        step, rest = divmod(self.batches, self._training.accumulate)
+        if self._trace is not None and rest == 0 and step % LEAF_STEPS == 0:
+            with own_defaults():
+                self._trace.step(step, self._model_root(), inner_root(self._inner.optimizers))
+
+    @own_defaults()
+    def finish(self) -> Contribution:
+        """The contribution of the batches since ``begin``."""
+        layout = self._select()
+        if reason := self._size_error(layout):
+            return Contribution(b"", fault=reason)
+        buffer = self._buffer_for(layout)
+        in_place = self.codec.lossless and self._residual is None and self._hook is None
+        update = self._update(self.codec.values_in(buffer, layout) if in_place else None)
+        if isinstance(update, bytes):
+            return Contribution(update)
+        payload: bytes | memoryview
+        if self._hook is None:
+            payload, pending = self.codec.encode_into(buffer, update, self._residual)
+            if fault := check(replace(update, parameters_D=pending.sent_D), layout):
+                self._inner.reset()  # with inner_state = "keep" it would spoil the next round too
+                return Contribution(b"", fault=fault)
+            payload = bytes(payload) if self._buffer is None else payload
+        else:
+            payload, pending = self.codec.encode(update, self._residual)
+        self._pending = pending
+        return Contribution(
+            payload, self._trace_root(payload, pending), is_empty=not layout.parameter_count
+        )
+
+    @own_defaults()
+    def settle(self, outcome: RoundOutcome) -> None:
+        """Take over the agreed state after the round, and what the residual becomes."""
+        if self._pending is not None:
+            self._residual = self._residual_after(self._pending, outcome.accepted)
+            self._pending = None
+        self._inner.end(void=outcome.void)
+        self.load(outcome.state)
+        if outcome.accepted:
+            self._warn_of_discarded(outcome.state.layout)
+
+    @own_defaults()
+    def update(self) -> Update | bytes:
+        """The update of the batches since ``begin``, unencoded; call it in place of ``finish``."""
+        self._select()
+        return self._update(None)
+
+    def _select(self) -> StateLayout:
+        """Choose the tensors to send. One that has stopped training loses its residual."""
+        before, layout = self._sent, self._state.layout
+        if layout.version > 1:
+            names = self._sync.changed(self._state)
+            if self._watch is not None:
+                buffers = {name for name in names if layout.specs[name].kind != "parameter"}
+                names = buffers | self._watch.trainable()
+            layout = layout.select(names)
+        self._sent = layout
+        if self._residual is not None:
+            self._residual = Residual(layout.realign(self._residual.values_D, before))
+        if self._momentum_D is not None:
+            self._momentum_D = layout.realign(self._momentum_D, before)
+        return layout
+
+    def _size_error(self, layout: StateLayout) -> str:
+        size = self.codec.payload_bytes(layout)
+        if size <= self._max_payload:
+            return ""
+        return (
+            f"an update of this model takes up to {size:,} bytes with the codec {self.codec.name},"
+            f" and the run file allows {self._max_payload:,}"
+        )
+
+    def _buffer_for(self, layout: StateLayout) -> memoryview:
+        size = self.codec.payload_bytes(layout)
+        if size < MIN_MAPPED_BYTES:
+            self._buffer = None
+            return memoryview(bytearray(size))
+        if self._buffer is None or self._buffer.nbytes != size:
+            self._buffer = shared_buffer(size)
+        return self._buffer
+
+    def _update(self, out_D: Tensor | None) -> Update | bytes:
+        layout = self._sent
+        update = difference(self._state, self.model, layout, out_D)
+        if self._watch is not None:
+            update.parameters_D.copy_(self._with_momentum(self._watch.take(layout)))
+        if self._hook is None:
+            return update
+        history = tuple(layout.realign(values_D, own) for values_D, own in self._history)
+        made = self._hook.update(self._round, update, self.codec, layout, history)
+        return replace(made, layout=made.layout or layout) if isinstance(made, Update) else made
+
+    def _with_momentum(self, gradient_D: Tensor) -> Tensor:
+        if self._training.contribution != "momentum" or not all_finite(gradient_D):
+            return gradient_D
+        beta = self._training.momentum
+        before_D = torch.zeros_like(gradient_D) if self._momentum_D is None else self._momentum_D
+        self._momentum_D = before_D * beta + gradient_D * (1 - beta)
+        return self._momentum_D
+
+    def _residual_after(self, pending: PendingResidual, accepted: bool) -> Residual | None:
+        if accepted and self.codec.lossless:
+            return None
+        return self._residual if self._again and not accepted else pending.settled(accepted)
+
+    def _model_root(self) -> bytes:
+        layout = self._state.layout
+        live = layout.tensors_of(self.model)
+        names = (name for name in layout.specs if name in layout.places or live[name].requires_grad)
+        return model_root({name: live[name] for name in names})
+
+    def _trace_root(self, payload: bytes | memoryview, pending: PendingResidual) -> bytes:
+        if self._trace is None:
+            return bytes(32)
+        residuals = (self._residual, self._residual_after(pending, True))
+        before, after = (residual_root(each.values_D if each else None) for each in residuals)
+        end = self._model_root()
+        return self._trace.finish(self.batches, end, before, after, payload_root(payload))
+
+    def _warn_of_discarded(self, agreed: StateLayout) -> None:
+        sent = (spec.name for spec, _ in self._sent.group("parameter"))
+        names = [name for name in sent if name not in agreed.places and name not in self._warned]
+        if names:
+            self._warned.update(names)
+            _log.warning(
+                "this member trains %r%s, but too few others do, so the change is discarded."
+                " Freeze the same tensors at every member",
+                names[0],
+                f" and {len(names) - 1} more" if names[1:] else "",
+            )
+
+    def _remember(self, state: AgreedState) -> None:
+        """Keep the aggregate that led to ``state``, for a test hook."""
+        if self._hook is None or state.round == self._state.round:
+            return
+        before = self._state.select(state.layout.places)
+        if self._outer.momentum == 0:
+            aggregate_D = (before.parameters_D - state.parameters_D) / self._outer.lr
+        else:
+            aggregate_D = state.outer_momentum_D - before.outer_momentum_D * self._outer.momentum
+        self._history = [*self._history, (aggregate_D, state.layout)][-HISTORY_ROUNDS:]

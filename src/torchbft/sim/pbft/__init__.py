@@ -1,0 +1,1 @@
+"""Simulation of PBFT: harness, adversaries and invariants."""

@@ -1,0 +1,1 @@
+"""Simulation of training rounds: harness, adversaries and invariants."""

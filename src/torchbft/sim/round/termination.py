@@ -1,0 +1,102 @@
+"""Invariants of abstentions and of a run's end, checked outside the code under test."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.ids import Height, PeerId
+from torchbft.protocols.pbft.messages import FinalizedBlock
+from torchbft.protocols.peer import BlockDone
+from torchbft.protocols.round import events, interface
+from torchbft.protocols.round.messages import Abstention
+from torchbft.protocols.round.state import Seat
+from torchbft.sim.pbft.invariants import Checker
+from torchbft.sim.round.invariants import events_in, statements_in
+
+
+class AbstainersAreNotBlamed(Checker):
+    """An honest member whose abstention is on the ledger when a round ends has that outcome."""
+
+    def __init__(self, honest: Iterable[PeerId]) -> None:
+        super().__init__()
+        self._honest = frozenset(honest)
+        self.abstentions: dict[tuple[int, str], Height] = {}
+
+    def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
+        for message in statements_in(finalized):
+            said = message.statement
+            if isinstance(said, Abstention) and said.author in self._honest:
+                self.abstentions.setdefault((said.round, said.author), finalized.block.height)
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        if not isinstance(effect, BlockDone):
+            return
+        for event in effect.events:
+            if not isinstance(event, events.RoundFixed | events.RoundVoid):
+                continue
+            for one in event.outcomes:
+                height = self.abstentions.get((event.round, one.peer), effect.height + 1)
+                if height <= effect.height and one.outcome != Outcome.ABSTAINED:
+                    self.violations.append(
+                        f"{one.peer} abstained in round {event.round}, but is {one.outcome}"
+                    )
+
+
+class EndsAsAgreed(Checker):
+    """A peer finishes only after a round counted, and in version 2 only after all rounds counted or
+    enough honest contributors asked to stop. The round that a stop drops never gets a verdict.
+
+    Args:
+        version: The run file's version.
+        rounds: Its ``training.rounds``.
+        seats: Returns the seats of a round.
+        may_vote: The members that asked to stop or are Byzantine, kept up to date by the host.
+    """
+
+    def __init__(
+        self,
+        version: int,
+        rounds: int,
+        seats: Callable[[int], Sequence[Seat]],
+        may_vote: Collection[PeerId],
+    ) -> None:
+        super().__init__()
+        self._version, self._rounds, self._seats, self._may_vote = version, rounds, seats, may_vote
+        self._signed: set[int] = set()
+        self._decided: set[int] = set()
+        self.dropped: int | None = None
+        """The round that was open when the run was stopped."""
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        for event in events_in(effect):
+            if isinstance(event, events.RootSigned):
+                self._signed.add(event.round)
+            elif isinstance(event, events.RoundFixed | events.RoundVoid):
+                self._decided.add(event.round)
+            elif isinstance(event, events.RunStopped):
+                self._stopped(event.round)
+        if isinstance(effect, interface.Finished) and (error := self._finish_error(effect)):
+            self.violations.append(f"{peer} finished {error}")
+
+    def _stopped(self, number: int) -> None:
+        self.dropped = number
+        names = [seat.name for seat in self._seats(number) if seat.contributor]
+        votes = sum(name in self._may_vote for name in names)
+        if self._version == 1 or votes < FaultModel(len(names)).quorum:
+            self.violations.append(f"stopped in round {number} by at most {votes} of {len(names)}")
+
+    def _finish_error(self, effect: interface.Finished) -> str | None:
+        counted = len(self._signed)
+        if not counted:
+            return "although no round counted"
+        if bool(effect.reason) != (self.dropped is not None):
+            return f"with the wrong reason {effect.reason!r}"
+        if self.dropped in self._decided:
+            return f"with a verdict on the dropped round {self.dropped}"
+        is_short = counted != self._rounds and self.dropped is None
+        if self._version > 1 and (is_short or effect.rounds != counted):
+            return f"{effect.rounds} of {self._rounds} rounds, but {counted} counted"
+        return None

@@ -1,0 +1,1 @@
+"""Simulated clock, network and disks."""

@@ -1,0 +1,1 @@
+"""Checks of the outputs of untrusted workers."""

@@ -1,0 +1,146 @@
+"""Find the newest checkpoint whose root a quorum signed on the ledger.
+
+Checks the run file's signatures and the chain of blocks, but aggregates no round again, so it needs
+no payloads. ``verify`` does the full replay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.ids import Height, Round
+from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.protocols.peer import application_of
+from torchbft.protocols.round.events import RootSigned
+from torchbft.protocols.round.state import Phase
+from torchbft.storage.checkpoints import checkpoint_name
+from torchbft.tensors.state import AgreedState
+from torchbft.verify.cometbft import CometChain
+from torchbft.verify.findings import Findings
+from torchbft.verify.logs import log_records
+from torchbft.verify.replay import Chain, Ordered
+from torchbft.verify.run_directory import check_files, check_holds_run
+from torchbft.verify.validator_sets import Sets
+
+
+@dataclass(frozen=True)
+class SignedCheckpoint:
+    """A stored state that has a signed root.
+
+    Attributes:
+        run: The run that it belongs to.
+        state: The state. ``state.round`` is the number of ledger rounds before it.
+        folder: The directory of the member that stored it.
+        is_final: The run is finished and this is its last signed state.
+        skipped: Why checkpoints that were tried first were not used.
+    """
+
+    run: RunSpec
+    state: AgreedState
+    folder: Path
+    is_final: bool
+    skipped: tuple[str, ...]
+
+
+def member_folders(run_dir: Path) -> list[Path]:
+    """Return the directories of the members that are stored under a run directory."""
+    return sorted(path for path in run_dir.glob("peers/*") if path.is_dir())
+
+
+def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
+    """Return the newest checkpoint that has the root which a quorum signed for its round.
+
+    Args:
+        run_dir: The directory with ``run.toml`` and ``peers/``.
+        name: Use only this member's checkpoints. The ledger is read from all members' logs.
+
+    Raises:
+        ConfigError: There is no such run or member, or no round has been signed yet.
+        StorageError: The logs are damaged, or no checkpoint has a signed root.
+    """
+    check_holds_run(run_dir)
+    check_files(run_dir)
+    run = load_run(run_dir / "run.toml")
+    run.check_signed()
+    folders = member_folders(run_dir)
+    holders = [folder for folder in folders if name in ("", folder.name)]
+    if name and not holders:
+        raise ConfigError(
+            f"has no member named {name!r}",
+            where=str(run_dir / "peers"),
+            hint=f"--name is one of: {', '.join(folder.name for folder in folders)}",
+        )
+    roots, is_finished = _signed_roots(run, run_dir, folders)
+    skipped: list[str] = []
+    for signed in reversed(roots):
+        for folder, state in _matching(signed, holders, skipped):
+            is_final = is_finished and signed is roots[-1]
+            return SignedCheckpoint(run, state, folder, is_final, tuple(skipped))
+        if signed is roots[-1]:
+            skipped.append(f"the newest signed round, {signed.round + 1}, has no valid checkpoint")
+    raise StorageError(
+        f"no checkpoint has a root that a quorum signed ({skipped[0]})",
+        where=str(holders[0] if name else run_dir / "peers"),
+        hint="copy another member's directory (without its keys) into peers/, and omit --name",
+    )
+
+
+def _matching(
+    signed: RootSigned, folders: Sequence[Path], skipped: list[str]
+) -> Iterator[tuple[Path, AgreedState]]:
+    """Yield the valid checkpoints after a round; append the faults of others to ``skipped``."""
+    for folder in folders:
+        path = folder / "checkpoints" / checkpoint_name(Round(signed.round + 1))
+        if not path.exists():
+            continue
+        try:
+            state = AgreedState.load(path)
+        except TorchbftError as error:
+            skipped.append(str(error))
+            continue
+        if state.root() == signed.root:
+            yield folder, state
+        else:
+            skipped.append(f"{path}: does not have the root that a quorum signed")
+
+
+def _signed_roots(
+    run: RunSpec, run_dir: Path, folders: Sequence[Path]
+) -> tuple[list[RootSigned], bool]:
+    """Return the signed roots in the valid prefix of the ledger, and whether the run finished."""
+    findings = Findings()
+    chain: Ordered
+    if run.ledger.kind == "cometbft":
+        chain, log = CometChain(run, findings), CHAIN_LOG
+    else:
+        chain, log = Chain(run.run_id, Sets(run), findings), "blocks.log"
+    for folder in folders:
+        chain.add(list(log_records(folder / log, findings)))
+    application = application_of(run)
+    chain.begin(application)
+    roots: list[RootSigned] = []
+    height = 1
+    while height in chain.places and not chain.fault(height):
+        txs, misbehaviour = chain.txs(height), chain.misbehaviour(height)
+        result = application.finalize_block(Height(height), txs, misbehaviour)
+        application.commit()
+        chain.applied(height, result)
+        roots += [event for event in result.events if isinstance(event, RootSigned)]
+        height += 1
+    if roots:
+        return roots, application.state.phase == Phase.FINISHED
+    if findings.problems or height <= len(chain.places):
+        raise StorageError(
+            f"the ledger is missing or damaged at block {height}, before any signed root",
+            where=str(run_dir / "peers"),
+            hint="torchbft verify names the fault; copy another member's directory into peers/",
+        )
+    raise ConfigError(
+        "no round has been completed and signed yet, so there is no agreed model",
+        where=str(run_dir),
+        hint=f"see how far the run is: torchbft status {run_dir}",
+    )

@@ -1,0 +1,27 @@
+"""Where the recorded chain of ``conftest.py`` starts."""
+
+from typing import Any
+
+import msgspec
+
+from torchbft.cometbft.rpc.responses import time_of
+from torchbft.protocols.cometbft.checks import Genesis
+from torchbft.protocols.cometbft.hashes import consensus_hash
+from torchbft.protocols.cometbft.messages import Validator
+
+
+def genesis_of(recorded: dict[str, Any]) -> Genesis:
+    """From the genesis file alone, but for the kvstore's own version and first hash."""
+    file = recorded["genesis"]
+    block = file["consensus_params"]["block"]
+    return Genesis(
+        file["chain_id"],
+        time_of(file["genesis_time"]),
+        tuple(
+            Validator(msgspec.convert(v["pub_key"]["value"], bytes), int(v["power"]))
+            for v in file["validators"]
+        ),
+        consensus_hash(int(block["max_bytes"]), int(block["max_gas"])),
+        bytes(8),
+        1,
+    )

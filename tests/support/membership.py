@@ -1,0 +1,66 @@
+"""Changes of a local swarm's members, and how their operators wish for them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+import tomli_w
+
+from node_swarm import LocalSwarm, free_ports
+from torchbft.node.launch import Keys
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
+from torchbft.protocols.round.changes import Admit, Change, Rotate
+from torchbft.storage import keystore as entries
+
+
+def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
+    """A member's folder and keys, known to nobody yet, and the change that admits it."""
+    folder = swarm.folder / name
+    keys = swarm.keys[name] = Keys.create(folder)
+    port, ledger_port = free_ports(2)
+    member = new_member(name, keys.identity, keys.voting, port=port, ledger_port=ledger_port)
+    (folder / "member.toml").write_text(tomli_w.dumps(msgspec.to_builtins(member)))
+    swarm.entries[name] = member
+    return _admission(swarm, member, keys.voting.public)
+
+
+def returning(swarm: LocalSwarm, name: PeerId) -> Admit:
+    """What admits a member again that was voted out: it has a new voting key."""
+    key = entries.make_rotated_key(swarm.folder / name)
+    return _admission(swarm, swarm.run.member(name), key.public)
+
+
+def _admission(swarm: LocalSwarm, member: Member, voting: bytes) -> Admit:
+    name = PeerId(member.name)
+    return Admit(
+        name,
+        bytes.fromhex(member.identity),
+        voting,
+        _certificate(swarm, name, voting),
+        member.host,
+        member.port,
+        1,
+        True,
+        True,
+        member.ledger_id,
+        member.ledger_port,
+    )
+
+
+def rotation(swarm: LocalSwarm, name: PeerId) -> Rotate:
+    key = entries.make_rotated_key(swarm.folder / name)
+    return Rotate(name, key.public, _certificate(swarm, name, key.public))
+
+
+def _certificate(swarm: LocalSwarm, name: PeerId, voting: bytes) -> bytes:
+    body = voted_body(swarm.run.run_id, name, voting)
+    return swarm.keys[name].identity.sign(VOTED_DOMAIN, body)
+
+
+def all_want(swarm: LocalSwarm, *changes: Change, who: Sequence[PeerId]) -> None:
+    for name in who:
+        for change in changes:
+            entries.wish_for(swarm.folder / name, change)
+        swarm.hosts[name]._look_for_wish()

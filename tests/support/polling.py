@@ -1,0 +1,71 @@
+"""What tests of votes share: a host that lets workers answer in any order, without a clock."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from random import Random
+from typing import Any
+
+from torchbft.primitives.effects import Effect, Tick
+from torchbft.primitives.ids import PeerId
+from torchbft.protocols.redundancy.committee import Committee
+from torchbft.protocols.redundancy.interface import Answered, Ask, Begin, Decided
+from torchbft.protocols.redundancy.machine import VotingMachine
+
+SILENT = object()
+"""The answer of a worker that gives none."""
+
+TIMEOUT = 10.0
+
+
+def names(count: int) -> tuple[PeerId, ...]:
+    return tuple(PeerId(f"worker-{i:02d}") for i in range(count))
+
+
+def differ(one: object, other: object) -> float:
+    """0 or 1, for discrete answers."""
+    return float(one != other)
+
+
+def number_apart(one: float, other: float) -> float:
+    return abs(one - other)
+
+
+def decide(machine: VotingMachine, answers: Mapping[PeerId, Any], seed: int = 0) -> Decided:
+    """Run a vote to its end; whoever is silent is late."""
+    random, now = Random(seed), 0.0
+    effects = machine.start(now) + machine.handle(Begin(random.randbytes(32)), now)
+    waiting: list[PeerId] = []
+    while True:
+        for effect in effects:
+            if isinstance(effect, Decided):
+                return effect
+            assert isinstance(effect, Ask)
+            waiting += effect.workers
+        effects = _next(machine, answers, waiting, random, now)
+        if not effects and not waiting:
+            now = machine.deadline() or now
+            effects = machine.handle(Tick(), now)
+            assert effects, "a vote stands still"
+
+
+def _next(
+    machine: VotingMachine,
+    answers: Mapping[PeerId, Any],
+    waiting: list[PeerId],
+    random: Random,
+    now: float,
+) -> list[Effect]:
+    if not waiting:
+        return []
+    worker = waiting.pop(random.randrange(len(waiting)))
+    if answers[worker] is SILENT:
+        return []
+    return machine.handle(Answered(worker, answers[worker]), now)
+
+
+def vote(answers: list[Any], seed: int = 0, *, f: int = -1, k: int = -1) -> Decided:
+    """A vote over discrete answers, one for each worker."""
+    workers = names(len(answers))
+    machine = VotingMachine(Committee(workers, f, k), differ, timeout=TIMEOUT)
+    return decide(machine, dict(zip(workers, answers, strict=True)), seed)

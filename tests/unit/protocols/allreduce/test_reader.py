@@ -1,0 +1,274 @@
+"""What the ledger makes of statements, and what convinces a third party."""
+
+from contextlib import suppress
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from torchbft.primitives.errors import DecodeError, PreconditionError
+from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.wire import encode
+from torchbft.protocols.allreduce import application, arithmetic, evidence
+from torchbft.protocols.allreduce import messages as m
+from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES
+from torchbft.protocols.allreduce.state import CALLS_AHEAD, CALLS_KEPT, Group, GroupState
+from torchbft.protocols.allreduce.transition import apply_block, refusal
+
+NAMES = tuple(PeerId(name) for name in "abcd")
+KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
+GROUP = Group(bytes(32), {name: KEYS[name].public for name in NAMES})
+SPEC = m.Spec("all_reduce", "commitment", "sum", "float32", (2,))
+SALT = bytes(32)
+LEAVES = bytes(32)
+
+
+def item(author: str, window: int, body: bytes, call: int = 1, signer: str = "") -> bytes:
+    statement = m.Item(1, GROUP.id, call, author, window, body)
+    return m.sign(statement, KEYS[PeerId(signer or author)])
+
+
+def commit(
+    author: str, *, digest: bytes | None = None, spec: m.Spec = SPEC, call: int = 1
+) -> bytes:
+    found = m.commitment(GROUP.id, call, author, SALT, LEAVES) if digest is None else digest
+    return item(author, 0, encode(m.Commit(spec, found)), call)
+
+
+def closing(author: str, window: int, authors: set[int], call: int = 1) -> bytes:
+    statement = m.Closing(1, GROUP.id, call, author, window, m.to_map(authors, 4))
+    return m.sign(statement, KEYS[PeerId(author)])
+
+
+def opening(author: str, salt: bytes = SALT, call: int = 1) -> bytes:
+    return m.sign(m.Opening(1, GROUP.id, call, author, salt, LEAVES), KEYS[PeerId(author)])
+
+
+def test_a_window_closes_when_all_are_there_and_not_before() -> None:
+    state = GroupState(GROUP)
+    apply_block(state, [commit(name) for name in "abc"])
+    assert state.call(1).index == 0
+    apply_block(state, [commit("d")])
+    assert state.call(1).index == 1
+
+
+def test_a_closing_counts_once_what_it_lists_is_there() -> None:
+    state = GroupState(GROUP)
+    apply_block(state, [commit("a"), commit("b")])
+    apply_block(state, [closing(name, 0, {0, 1, 2}) for name in "abd"])
+    assert state.call(1).index == 0  # c is listed, and not there
+    apply_block(state, [commit("c")])
+    assert state.call(1).index == 1
+    assert state.call(1).excluded == {PeerId("d"): "absent: no commitment in time"}
+
+
+def test_two_closings_of_four_do_not_close() -> None:
+    state = GroupState(GROUP)
+    apply_block(state, [commit("a"), commit("b"), commit("c")])
+    apply_block(state, [closing(name, 0, {0, 1, 2}) for name in "ab"])
+    assert state.call(1).index == 0
+
+
+def test_f_of_four_cannot_make_a_contribution_count_nor_remove_it() -> None:
+    state = GroupState(GROUP)
+    apply_block(state, [commit(name) for name in "abcd"])
+    alone, all_ = bytes([0, 0, 0, 2]), bytes([2, 2, 2, 0])
+    apply_block(state, [item("d", 1, alone), item("a", 1, all_), item("b", 1, all_)])
+    assert state.call(1).accepted == NAMES[:3]
+    assert state.call(1).over
+
+
+def test_two_statements_for_a_slot_convict_and_leave_evidence() -> None:
+    state = GroupState(GROUP)
+    twice = [commit("a"), commit("a", digest=bytes(32))]
+    assert apply_block(state, twice) == [PeerId("a")]
+    found = state.convicted[PeerId("a")]
+    assert found.fault == Fault.EQUIVOCATION
+    assert evidence.check(found, GROUP)
+    apply_block(state, [commit(name) for name in "bcd"])
+    assert state.call(1).excluded[PeerId("a")].startswith("equivocated")
+    assert refusal(state, item("a", 1, b"")) == "its author is no member, or convicted"
+
+
+REFUSED = {
+    "noise": b"\x93",
+    "another's signature": item("a", 0, b"", signer="b"),
+    "an opening": opening("a"),
+    "a stranger": m.sign(m.Item(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
+    "another group": m.sign(m.Item(1, b"\1" * 32, 1, "a", 0, b""), KEYS[NAMES[0]]),
+    "a call far ahead": item("a", 0, b"", call=CALLS_AHEAD + 1),
+    "a window far ahead": item("a", 3, b""),
+    "a map of too many": m.sign(m.Closing(1, GROUP.id, 1, "a", 0, b"\xff"), KEYS[NAMES[0]]),
+    "the largest call": item("a", 0, b"", call=2**62),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_what_has_no_place_on_the_ledger(name: str) -> None:
+    state = GroupState(GROUP)
+    assert refusal(state, REFUSED[name]) is not None
+    apply_block(state, [REFUSED[name]])
+    assert not state.calls
+
+
+def test_the_same_statement_or_a_third_one_is_refused() -> None:
+    state = GroupState(GROUP)
+    apply_block(state, [commit("a")])
+    assert refusal(state, commit("a")) == "already on the ledger"
+    apply_block(state, [closing("b", 0, {0})])
+    assert refusal(state, closing("b", 0, {1})) == "too many for its slot"
+
+
+def test_old_calls_are_forgotten() -> None:
+    state = GroupState(GROUP)
+    for call in range(0, 2 * CALLS_KEPT, CALLS_AHEAD):
+        apply_block(state, [commit(name, call=call) for name in "ab"])
+    assert min(state.calls) >= state.newest - CALLS_KEPT > 0
+    assert refusal(state, commit("c", call=0)) is not None
+
+
+def test_what_is_refused_fills_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(application, "VERDICT_BYTES", 1000)
+    judged = application.CollectiveApplication(GROUP)
+    assert judged.refusal(bytes(MAX_STATEMENT_BYTES + 1)) is not None
+    assert not judged._verdicts
+    for number in range(100):
+        assert judged.refusal(bytes([number]) * 100) is not None
+        assert sum(map(len, judged._verdicts)) <= 1100
+
+
+def test_liars_alone_make_no_call_old() -> None:
+    """A call far ahead would otherwise push those of the others out of what is remembered."""
+    state = GroupState(GROUP)
+    for _ in range(4):
+        ahead = max(state.calls, default=0) + CALLS_AHEAD
+        apply_block(state, [commit("a", call=ahead)])
+    assert state.newest == 0
+    assert refusal(state, commit("b", call=0)) is None
+    assert len(state.calls) <= 1 + CALLS_AHEAD
+
+
+def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
+    good = evidence.bad_opening(commit("a"), opening("a", salt=b"\1" * 32))
+    assert evidence.check(good, GROUP)
+    forged = {
+        "a fitting opening": evidence.bad_opening(commit("a"), opening("a")),
+        "another call": evidence.bad_opening(commit("a"), opening("a", b"\1" * 32, call=2)),
+        "another author": replace(good, accused="b"),
+        "another signer": replace(
+            good,
+            statements=(
+                good.statements[0],
+                m.sign(m.Opening(1, GROUP.id, 1, "a", b"\1" * 32, LEAVES), KEYS[NAMES[1]]),
+            ),
+        ),
+        "one statement": replace(good, statements=good.statements[:1]),
+        "noise": replace(good, statements=(b"", b"")),
+        "another fault": replace(good, fault=Fault.EQUIVOCATION),
+        "a stranger": replace(good, accused="z"),
+        "the same twice": Evidence(Fault.EQUIVOCATION, "a", 1, (commit("a"), commit("a"))),
+        "two closings": Evidence(
+            Fault.EQUIVOCATION, "a", 1, (closing("a", 0, {0}), closing("a", 0, {1}))
+        ),
+    }
+    assert [name for name, one in forged.items() if evidence.check(one, GROUP)] == []
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.binary(max_size=200))
+def test_the_decoder_is_total(data: bytes) -> None:
+    with suppress(DecodeError):
+        m.parse(data)
+    assert refusal(GroupState(GROUP), data) is not None
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.data())
+def test_flipped_bits_are_never_admitted(data: st.DataObject) -> None:
+    tx = bytearray(commit("a"))
+    tx[data.draw(st.integers(0, len(tx) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    assert refusal(GroupState(GROUP), bytes(tx)) is not None
+
+
+def test_a_group_is_in_order_and_bounded() -> None:
+    with pytest.raises(PreconditionError):
+        Group(bytes(32), {NAMES[1]: b"", NAMES[0]: b""})
+    with pytest.raises(PreconditionError):
+        Group(bytes(32), {})
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
+def test_sums_are_those_of_the_wider_precision_in_order(dtype: torch.dtype) -> None:
+    rows = [
+        torch.randn(70_000, generator=torch.Generator().manual_seed(i)).to(dtype) for i in range(5)
+    ]
+    wide = torch.float64 if dtype == torch.float64 else torch.float32
+    total = rows[0].to(wide)
+    for row in rows[1:]:
+        total = total + row.to(wide)
+    spec = replace(SPEC, dtype=arithmetic.dtype_name(dtype))
+    kept = [row.clone() for row in rows]
+    assert torch.equal(arithmetic.combine(spec, rows, 5), total.to(dtype))
+    scaled = arithmetic.combine(spec, rows, 7)
+    assert torch.equal(scaled, (total * (7 / 5)).to(dtype))
+    mean = arithmetic.combine(replace(spec, op="mean"), rows, 7)
+    assert torch.equal(mean, (total / 5).to(dtype))
+    assert all(torch.equal(a, b) for a, b in zip(kept, rows, strict=True))
+
+
+def test_integers_are_added_exactly_and_never_scaled() -> None:
+    rows = [torch.tensor([2**60 + 1]), torch.tensor([3])]
+    spec = replace(SPEC, dtype="int64")
+    assert arithmetic.combine(spec, rows, 4).tolist() == [2**60 + 4]
+    for op, want in (("min", 3), ("max", 2**60 + 1)):
+        assert arithmetic.combine(replace(spec, op=op), rows, 4).tolist() == [want]
+
+
+@pytest.mark.parametrize(
+    ("op", "dtype"), [("mean", "int64"), ("sum", "bool"), ("sum", "complex64")]
+)
+def test_operations_without_a_meaning_are_refused(op: str, dtype: str) -> None:
+    with pytest.raises(PreconditionError):
+        arithmetic.check(replace(SPEC, op=op, dtype=dtype), 4)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.integers(0, 300), st.integers(1, 33))
+def test_parts_cover_a_tensor_once(elements: int, parts: int) -> None:
+    vector = torch.arange(elements, dtype=torch.float32)
+    pieces = arithmetic.cut(vector, parts)
+    assert torch.equal(torch.cat(pieces), vector)
+    assert max(map(len, pieces)) - min(map(len, pieces)) <= 1
+    spec = replace(SPEC, shape=(elements,))
+    sizes = [arithmetic.part_bytes(spec, parts, part) for part in range(parts)]
+    assert sizes == [arithmetic.raw(piece).nbytes for piece in pieces]
+    assert all(
+        torch.equal(arithmetic.from_raw(bytes(arithmetic.raw(piece)), spec), piece)
+        for piece in pieces
+    )
+
+
+def test_leaves_name_call_and_part() -> None:
+    piece = torch.zeros(4)
+    found = {
+        arithmetic.part_digest(group, call, part, arithmetic.raw(piece))
+        for group in (bytes(32), b"\1" * 32)
+        for call in (1, 2)
+        for part in (0, 1)
+    }
+    assert len(found) == 8
+
+
+def test_a_convict_that_closings_list_keeps_no_window_open() -> None:
+    """It spoke of a later call first, and twice: what it said of this one has no place any more."""
+    state = GroupState(GROUP)
+    apply_block(state, [commit("a"), commit("b")])
+    apply_block(state, [closing(name, 0, {0, 1, 3}) for name in "abc"])
+    assert not state.call(1).over
+    twice = [commit("d", call=2), commit("d", call=2, digest=bytes(32))]
+    assert apply_block(state, twice) == [PeerId("d")]
+    assert state.call(1).over

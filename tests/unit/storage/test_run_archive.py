@@ -1,0 +1,92 @@
+"""One folder for one run after another: each finds what it left, whenever a crash comes between."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from torchbft.primitives.errors import StorageError
+from torchbft.storage import run_archive as earlier
+from torchbft.storage.run_archive import EARLIER, use_for
+
+RUNS = [bytes([number]) * 32 for number in (1, 2, 3)]
+KEYS = ("voting.key", "member.toml", "lock", "node.log")
+
+
+class Crash(BaseException):
+    """The process is gone."""
+
+
+def crashing(after: int) -> pytest.MonkeyPatch:
+    """Let a crash come after so many effects on the disk."""
+    patch, left = pytest.MonkeyPatch(), [after]
+
+    def until_crash(effect: Callable[..., Any]) -> Callable[..., Any]:
+        def done(*given: Any) -> Any:
+            if left[0] == 0:
+                raise Crash
+            left[0] -= 1
+            return effect(*given)
+
+        return done
+
+    patch.setattr(earlier.os, "rename", until_crash(earlier.os.rename))
+    patch.setattr(earlier, "replace_file", until_crash(earlier.replace_file))
+    patch.setattr(earlier, "sync_folder", until_crash(earlier.sync_folder))
+    return patch
+
+
+@given(st.lists(st.tuples(st.sampled_from(RUNS), st.integers(0, 12)), min_size=1, max_size=8))
+def test_every_run_finds_what_it_left(starts: list[tuple[bytes, int]]) -> None:
+    folder = Path(tempfile.mkdtemp())
+    try:
+        for name in KEYS:
+            (folder / name).write_text(name)
+        left: dict[bytes, int] = {}
+        for count, (run, effects) in enumerate(starts):
+            patch = crashing(effects)
+            try:
+                use_for(folder, run)
+            except Crash:
+                continue
+            finally:
+                patch.undo()
+            signed = folder / "votes.log"
+            found = int(signed.read_text()) if signed.exists() else None
+            assert found == left.get(run)
+            assert (folder / "payloads" / "7").exists() == (run in left)
+            signed.write_text(str(count))
+            (folder / "payloads" / "7").mkdir(parents=True, exist_ok=True)
+            left[run] = count
+            assert [(folder / name).read_text() for name in KEYS] == list(KEYS)
+    finally:
+        shutil.rmtree(folder)
+
+
+def test_it_says_where_another_runs_files_went(tmp_path: Path) -> None:
+    assert use_for(tmp_path, RUNS[0]) is None
+    (tmp_path / "votes.log").write_text("0")
+    assert use_for(tmp_path, RUNS[0]) is None
+    aside = use_for(tmp_path, RUNS[1])
+    assert aside == tmp_path / EARLIER / RUNS[0].hex()
+    assert (aside / "votes.log").read_text() == "0"
+
+
+def test_files_without_a_mark_are_this_runs(tmp_path: Path) -> None:
+    (tmp_path / "votes.log").write_text("0")
+    assert use_for(tmp_path, RUNS[0]) is None
+    assert (tmp_path / "votes.log").exists()
+
+
+def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+    (tmp_path / EARLIER).write_text("a file in the way")
+    use_for(tmp_path, RUNS[0])
+    with pytest.raises(StorageError, match="earlier run"):
+        use_for(tmp_path, RUNS[1])
