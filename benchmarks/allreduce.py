@@ -39,9 +39,9 @@ from host import Host
 
 from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import GroupOptions
-from torchbft.net.metering import congestion_of
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.sim.collective.harness import Collectives
+from torchbft.net.metering import get_congestion_control
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.sim.collective.harness import CollectiveCluster
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
 MODES = {
@@ -73,16 +73,16 @@ D = 1000
 """Elements of a tensor under attack."""
 LIARS, SPREAD = (2, 5), 0.1
 """Honest tensors resemble each other: they differ by so many of their own deviations."""
-LIES = (agents.Noise, agents.Equivocator, agents.ReversedSlice)
+LIES = (agents.Noise, agents.CommitEquivocator, agents.ReversedSlice)
 """One of each kind. Nobody can tell the first from an honest tensor that is unlike the others."""
 
 
 def moved(members: int, elements: int, mode: str, seed: int) -> dict[str, Any]:
     """One call in simulation; what it moved."""
     kind, rule = MODES[mode]
-    group = Collectives(members, seed=seed)
+    group = CollectiveCluster(members, seed=seed)
     checks = CHECKS_PER_MILLE if kind == "robust" else 0
-    spec = Spec("all_reduce", kind, "mean", "float32", (elements,), rule, "", checks)  # type: ignore[arg-type]
+    spec = CallSpec("all_reduce", kind, "mean", "float32", (elements,), rule, "", checks)  # type: ignore[arg-type]
     generator = torch.Generator().manual_seed(seed)
     group.call(1, spec, {name: torch.randn(elements, generator=generator) for name in group.names})
     if not group.run(1, seconds=600.0):
@@ -91,19 +91,19 @@ def moved(members: int, elements: int, mode: str, seed: int) -> dict[str, Any]:
     return {
         "mode": mode,
         "members": members,
-        "payload_per_tensor": round(sum(group.moved.values()) / share, 3),
+        "payload_per_tensor": round(sum(group.payload_bytes.values()) / share, 3),
         "trusting_all_reduce": round(4 * (members - 1) / members, 3),
-        "control_kb_sent": round(sum(group.told.values()) / members / 1000, 1),
-        "control_kb_sent_most": round(max(group.told.values()) / 1000, 1),
+        "control_kb_sent": round(sum(group.control_bytes.values()) / members / 1000, 1),
+        "control_kb_sent_most": round(max(group.control_bytes.values()) / 1000, 1),
     }
 
 
 def attacked(mode: str, liar: type[agents.CollectiveAgent], elements: int, seed: int) -> Any:
     """Calls of seven members, two of them liars, until those are named or ten are over."""
     kind, rule = MODES[mode]
-    group = Collectives(7, seed=seed, liars=dict.fromkeys(LIARS, liar))
+    group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(LIARS, liar))
     checks = CHECKS_PER_MILLE if kind == "robust" else 0
-    spec = Spec("all_reduce", kind, "mean", "float32", (elements,), rule, "", checks)  # type: ignore[arg-type]
+    spec = CallSpec("all_reduce", kind, "mean", "float32", (elements,), rule, "", checks)  # type: ignore[arg-type]
     generator, error, named = torch.Generator().manual_seed(seed), 0.0, set[str]()
     first, liars = group.honest[0], {group.names[place] for place in LIARS}
     for call in range(1, CALLS + 1):
@@ -115,7 +115,7 @@ def attacked(mode: str, liar: type[agents.CollectiveAgent], elements: int, seed:
             raise SystemExit(f"{mode} with a {liar.__name__} did not end")
         honest = torch.stack([tensors[name] for name in group.honest]).mean(0)
         error = max(error, float((group.result(first, call) - honest).abs().max()))
-        named |= {*group.desks[first].decided[call].excluded}
+        named |= {*group.hosts[first].decided[call].excluded}
         if named >= liars:
             break
     return {
@@ -131,7 +131,7 @@ def applies(mode: str, liar: type[agents.CollectiveAgent]) -> bool:
     """Whether there is anything in this mode that the liar would lie about."""
     if liar is agents.WrongGram:
         return MODES[mode][1] == BY_DISTANCE
-    return mode != "commitment" or liar not in agents.REDUCERS
+    return mode != "commitment" or liar not in agents.REDUCER_ATTACKS
 
 
 def under_attack(mode: str, seed: int) -> dict[str, Any]:
@@ -251,7 +251,7 @@ def main() -> int:
         rows = [
             attacked(mode, liar, D, options.seed)
             for mode in MODES
-            for liar in (*agents.VALUES, *agents.PROTOCOL, *agents.REDUCERS)
+            for liar in (*agents.VALUE_ATTACKS, *agents.PROTOCOL_ATTACKS, *agents.REDUCER_ATTACKS)
             if applies(mode, liar)
         ]
     elif options.members:
@@ -261,7 +261,7 @@ def main() -> int:
         first = rows[0]
     if options.json:
         with socket.socket() as probe:
-            given = {"congestion": congestion_of(probe), "seed": options.seed}
+            given = {"congestion": get_congestion_control(probe), "seed": options.seed}
         print(json.dumps({**host.report(), **given, **first, "rows": rows}))
     else:
         show(rows)

@@ -21,8 +21,8 @@ from typing import Any
 import torch
 
 from torchbft import attacks
-from torchbft.cli.demo import References, draw_liars, run_demo, undefended
-from torchbft.cli.local import Local, Plan, create
+from torchbft.cli.demo import References, choose_attackers, run_demo, train_undefended
+from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run
 
 MEAN_GAP, MAX_GAP, LEAST_REFERENCE, BITE = 1.0, 2.0, 97.5, 10.0
 """Points: what the design promises for assigned data (issue "the main job")."""
@@ -49,7 +49,7 @@ def one(attack: str, seed: int, known: References | None, options: dict[str, Any
     """Run one demo in a folder that is removed after; returns (result, references)."""
     folder = Path(tempfile.mkdtemp(prefix="torchbft-attacks-"))
     try:
-        plan = Plan(out=folder / "run", seed=seed, **options)
+        plan = SwarmPlan(out=folder / "run", seed=seed, **options)
         if known is not None:
             known = with_undefended(known, plan, attack, folder / "probe")
         result = run_demo(plan, attack, BYZANTINE, known=known, quiet=True)
@@ -64,17 +64,17 @@ def references_in(result: dict[str, Any]) -> References:
     )
 
 
-def with_undefended(known: References, plan: Plan, attack: str, folder: Path) -> References:
+def with_undefended(known: References, plan: SwarmPlan, attack: str, folder: Path) -> References:
     """The references of this seed with the undefended accuracy under this attack."""
-    local: Local = create(Plan(**{**plan.__dict__, "out": folder}))
-    liars = draw_liars(local.names, BYZANTINE, plan.seed)
+    local: LocalRun = create_local_run(SwarmPlan(**{**plan.__dict__, "out": folder}))
+    liars = choose_attackers(local.names, BYZANTINE, plan.seed)
 
     def percent(**more: Any) -> float:
         from torchbft.bench.baselines import simulate
 
         return 100.0 * (simulate(local.task, local.run, evaluate_every=0, **more).accuracy or 0.0)
 
-    found = undefended(local, attack, liars, None, percent)
+    found = train_undefended(local, attack, liars, None, percent)
     return References(known.reference_accuracy, known.honest_only_accuracy, found)
 
 

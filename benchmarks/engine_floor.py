@@ -30,10 +30,10 @@ from host import Host
 from replay import children, cpu_of
 
 from torchbft.cometbft.abci.server import AbciServer
-from torchbft.cometbft.engine import CometEngine
-from torchbft.cometbft.home import FOLDER, Home
+from torchbft.cometbft.engine import CometBftEngine
+from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.cometbft.rpc.client import Rpc, RpcError
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.runspec import Ledger
 
@@ -45,7 +45,7 @@ WARM_UP = 6
 class Nothing:
     """An application that takes everything, and says something after each block."""
 
-    def __init__(self, name: PeerId, members: int, rpc: Rpc) -> None:
+    def __init__(self, name: PeerId, members: int, rpc: RpcClient) -> None:
         self._name, self._members, self._rpc = name, members, rpc
         self._height, self._said = 0, dict[bytes, None]()
         self._more = asyncio.Event()
@@ -90,7 +90,7 @@ class Nothing:
 
 
 def sockets(folder: Path, name: PeerId) -> Any:
-    return Home(folder / name / FOLDER).sockets()
+    return CometBftHome(folder / name / HOME_DIRNAME).sockets()
 
 
 def member(made: Members, name: PeerId, folder: Path) -> None:
@@ -99,7 +99,7 @@ def member(made: Members, name: PeerId, folder: Path) -> None:
     async def serve() -> None:
         over = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
-        engine = CometEngine(
+        engine = CometBftEngine(
             made.run,
             name,
             folder / name,
@@ -110,18 +110,18 @@ def member(made: Members, name: PeerId, folder: Path) -> None:
         )
         nothing = Nothing(name, len(made.identity), engine.rpc)
         server = AbciServer(nothing.answer, lambda error: print(error, file=sys.stderr))
-        await server.open(engine.application)
+        await server.open(engine.abci_socket)
         await engine.start()
         await over.wait()
         await engine.stop()
         await server.close()
-        engine.clear()
+        engine.remove_sockets()
 
     asyncio.run(serve())
 
 
-async def blocks(rpcs: list[Rpc], pids: list[int], count: int) -> dict[str, float]:
-    async def in_step(rpc: Rpc) -> bool:
+async def blocks(rpcs: list[RpcClient], pids: list[int], count: int) -> dict[str, float]:
+    async def in_step(rpc: RpcClient) -> bool:
         return bool(await rpc.connected()) and not await rpc.catching_up()
 
     for rpc in rpcs:
@@ -142,7 +142,7 @@ async def blocks(rpcs: list[Rpc], pids: list[int], count: int) -> dict[str, floa
     }
 
 
-async def _has(rpc: Rpc, height: int) -> bool:
+async def _has(rpc: RpcClient, height: int) -> bool:
     return await rpc.height() >= height
 
 
@@ -161,7 +161,7 @@ def floor(peers: int, count: int) -> dict[str, float]:
     try:
         for process in running:
             process.start()
-        rpcs = [Rpc(sockets(folder, name).rpc) for name in made.identity]
+        rpcs = [RpcClient(sockets(folder, name).rpc) for name in made.identity]
         return asyncio.run(blocks(rpcs, [process.pid or 0 for process in running], count))
     finally:
         for process in running:

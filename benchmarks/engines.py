@@ -47,15 +47,15 @@ from host import Host
 from replay import Blocks, blocks_of, cpu_of, replay
 
 from torchbft.cli import local
-from torchbft.cli.local import Plan, create, free_ports
-from torchbft.cometbft.engine import CometEngine
+from torchbft.cli.local import SwarmPlan, create_local_run, free_ports
+from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, EngineName, Ledger, RunSpec, new_member
-from torchbft.protocols.peer import application_of
+from torchbft.protocols.peer import create_application
 
 MAX_BLOCK_BYTES = 1 << 20
 LIMIT_SECONDS = 120.0
@@ -75,8 +75,8 @@ class Placed:
     net: Delayed | None
     number: int
 
-    def engine(self, *arguments: Any, **options: Any) -> CometEngine:
-        made = CometEngine(*arguments, **options)
+    def engine(self, *arguments: Any, **options: Any) -> CometBftEngine:
+        made = CometBftEngine(*arguments, **options)
         if self.net is not None:
             prepare = made._process._prepare
             there = f"--net=/proc/{os.getpid()}/fd/{self.net.namespaces[self.number]}"
@@ -96,7 +96,7 @@ def placed(
     once."""
     ports, run_node = local._ports, launch.run_node
 
-    def with_hosts(plan: Plan) -> list[dict[str, Any]]:
+    def with_hosts(plan: SwarmPlan) -> list[dict[str, Any]]:
         return [
             {**each, "host": host}
             for each, host in zip(ports(plan), hosts(plan.peers, net), strict=True)
@@ -216,11 +216,11 @@ def base64_of(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-async def _in_step(engine: CometEngine) -> bool:
+async def _in_step(engine: CometBftEngine) -> bool:
     return bool(await engine.rpc.connected()) and not await engine.rpc.catching_up()
 
 
-async def _has(engine: CometEngine, height: int) -> bool:
+async def _has(engine: CometBftEngine, height: int) -> bool:
     return await engine.rpc.height() >= height
 
 
@@ -261,13 +261,13 @@ def swarm(
 ) -> Swarm:
     """Trains (``round.py``), then orders the same again; the last ``away`` peers never start."""
     folder = Path(tempfile.mkdtemp(prefix="torchbft-engines-"))
-    plan = Plan(
+    plan = SwarmPlan(
         out=folder / "run", task=rounds.TASK, peers=peers, rounds=count, inner_steps=1, kind=kind
     )
     missing = plan.names[peers - away :]
     try:
         with placed(net, plan.names, missing):
-            made = create(plan)
+            made = create_local_run(plan)
             found = rounds.follow(made, missing)
             if found["status"] != "finished":
                 raise RuntimeError(f"the swarm under {kind} {found['status']}")
@@ -292,7 +292,7 @@ def application_cpu(run: RunSpec, blocks: Blocks) -> tuple[float, float]:
 
 
 def _application_cpu(run: RunSpec, blocks: Blocks) -> float:
-    application = application_of(run)
+    application = create_application(run)
     began = time.process_time()
     for height, txs in enumerate(blocks, start=1):
         for tx in txs:

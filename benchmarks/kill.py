@@ -33,12 +33,12 @@ from typing import Any, get_args
 
 import msgspec
 
-from torchbft.cli.local import Local, Plan, create, phase_of, run_swarm
+from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.cometbft.genesis import validator_address
-from torchbft.cometbft.home import FOLDER, Home
-from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, Signer
+from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
+from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
-from torchbft.cometbft.rpc.client import Rpc, RpcError
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives import telemetry as trace
@@ -47,7 +47,7 @@ from torchbft.primitives.runspec import EngineName
 from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import Proposal, Timeout, Vote, decode_vote_record
 from torchbft.protocols.round.messages import parse
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run import verify
@@ -64,7 +64,7 @@ class Killer:
 
     roles: tuple[str, ...] = ("node", "node", "node", "trainer")
 
-    def __init__(self, local: Local, kills: int, seed: int, apart: float) -> None:
+    def __init__(self, local: LocalRun, kills: int, seed: int, apart: float) -> None:
         self._local, self.left, self._apart = local, kills, apart
         self._random = random.Random(f"kill/{seed}")
         self._next = time.monotonic() + 3.0
@@ -95,7 +95,7 @@ class Killer:
         return dict(found)
 
     def _kill(self, running: Supervisor) -> None:
-        names = [n for n in self._local.names if phase_of(self._local, n) != "finished"]
+        names = [n for n in self._local.names if read_peer_phase(self._local, n) != "finished"]
         if not names:
             self.left = 0
             return
@@ -126,15 +126,15 @@ class EngineKiller(Killer):
     roles = ("engine", "node", "both")
     at: list[tuple[str, float]]
 
-    def __init__(self, local: Local, kills: int, seed: int, apart: float) -> None:
+    def __init__(self, local: LocalRun, kills: int, seed: int, apart: float) -> None:
         super().__init__(local, kills, seed, apart)
         self.at = []
         self._watch()
 
     def _watch(self) -> None:
-        answer, signed = Signer.answer, self._local.plan.out / SIGNED
+        answer, signed = PrivvalSigner.answer, self._local.plan.out / SIGNED
 
-        def told(signer: Signer, request: pb.Message) -> pb.Message:
+        def told(signer: PrivvalSigner, request: pb.Message) -> pb.Message:
             given = answer(signer, request)
             with open(signed, "a") as file:
                 for one in (
@@ -147,12 +147,12 @@ class EngineKiller(Killer):
                         file.write(f"{key}/{slot} {one.signature.hex()}\n")
             return given
 
-        Signer.answer = told  # type: ignore[method-assign]
+        PrivvalSigner.answer = told  # type: ignore[method-assign]
 
     def _leader(self, names: Sequence[PeerId]) -> str:
         """Who is to propose the block in the making; empty where the engine does not answer."""
-        folder = self._local.folder(self._random.choice(names)) / FOLDER
-        rpc = Rpc(Home(folder).sockets().rpc, seconds=1.0)
+        folder = self._local.folder(self._random.choice(names)) / HOME_DIRNAME
+        rpc = RpcClient(CometBftHome(folder).sockets().rpc, seconds=1.0)
         try:
             told = asyncio.run(rpc.call("consensus_state"))
             address = str(told["round_state"]["proposer"]["address"])
@@ -166,7 +166,7 @@ class EngineKiller(Killer):
         return self._random.choice(wanted or names)
 
     def _strike(self, running: Supervisor, name: PeerId, role: str) -> bool:
-        engine = engine_pid(self._local.folder(name) / FOLDER)
+        engine = engine_pid(self._local.folder(name) / HOME_DIRNAME)
         if role != "node" and engine is None:
             return False
         now = time.time()
@@ -191,12 +191,12 @@ def engine_pid(home: Path) -> int | None:
     return None
 
 
-def blocks_of(local: Local, name: str) -> list[trace.BlockFinalized]:
+def blocks_of(local: LocalRun, name: str) -> list[trace.BlockFinalized]:
     found = trace.read_trace(local.folder(name) / "trace.jsonl")
     return [record for record in found if isinstance(record, trace.BlockFinalized)]
 
 
-def returned(local: Local, killed: Sequence[tuple[str, float]]) -> list[float]:
+def returned(local: LocalRun, killed: Sequence[tuple[str, float]]) -> list[float]:
     """Seconds from each kill to the first block of the killed that nobody had when it died."""
     blocks = {name: blocks_of(local, name) for name in local.names}
     found = []
@@ -209,7 +209,7 @@ def returned(local: Local, killed: Sequence[tuple[str, float]]) -> list[float]:
     return found
 
 
-def lost(local: Local, verdict: Verdict) -> list[str]:
+def lost(local: LocalRun, verdict: Verdict) -> list[str]:
     """What a peer told as final and the proven ledger does not have. Empty if nothing."""
     held = verdict.checked.get("blocks", 0)
     roots = {each.round: each.root for each in verdict.rounds if not each.void}
@@ -223,7 +223,7 @@ def lost(local: Local, verdict: Verdict) -> list[str]:
     return found
 
 
-def engines_signed_twice(local: Local) -> list[str]:
+def engines_signed_twice(local: LocalRun) -> list[str]:
     """Slots for which different signatures left a signer, or stand in the logs of the chain."""
     signed: dict[str, set[str]] = defaultdict(set)
     for line in (local.plan.out / SIGNED).read_text().splitlines():
@@ -240,7 +240,7 @@ def engines_signed_twice(local: Local) -> list[str]:
     return [slot for slot, signatures in signed.items() if len(signatures) > 1]
 
 
-def signed_twice(local: Local) -> list[str]:
+def signed_twice(local: LocalRun) -> list[str]:
     """Slots in which a peer's own logs hold two different signed things. Empty if none."""
     found = engines_signed_twice(local) if local.plan.kind == "cometbft" else []
     for name in local.names:
@@ -269,17 +269,17 @@ def run(
 ) -> dict[str, Any]:
     folder = Path(tempfile.mkdtemp(prefix="torchbft-kill-"))
     try:
-        plan = Plan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, kind=kind)
-        local = create(plan)
+        plan = SwarmPlan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, kind=kind)
+        local = create_local_run(plan)
         killer = (EngineKiller if kind == "cometbft" else Killer)(local, kills, seed, apart)
         status, _ = run_swarm(local, local.names, seconds=RUN_SECONDS, quiet=True, tick=killer.tick)
-        view, verdict = gather(local.plan.out), verify(local.plan.out)
+        view, verdict = load_run_view(local.plan.out), verify(local.plan.out)
         roots = {
             p.ended.root for p in view.peers.values() if p.ended and p.ended.status == "finished"
         }
         if isinstance(killer, EngineKiller):
             killer.returns = returned(local, killer.at)
-        finished = [n for n in local.names if phase_of(local, n) == "finished"]
+        finished = [n for n in local.names if read_peer_phase(local, n) == "finished"]
         return {
             "machine": f"{platform.system()} {platform.machine()}",
             "seed": seed,

@@ -35,7 +35,7 @@ from torch import Tensor, nn
 
 import torchbft
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives import runspec
 from torchbft.primitives import telemetry as trace
 
@@ -137,7 +137,9 @@ def diloco(
 
 def create_run(directory: Path, members: int, rounds: int) -> None:
     """Write the keys and a signed run file, with the defaults of ``torchbft init``."""
-    keys = {f"m{rank}": Keys.create(directory / "peers" / f"m{rank}") for rank in range(members)}
+    keys = {
+        f"m{rank}": PeerKeys.create(directory / "peers" / f"m{rank}") for rank in range(members)
+    }
     roster = [
         runspec.new_member(name, own.identity, own.voting, port=port)
         for (name, own), port in zip(sorted(keys.items()), free_ports(members), strict=True)
@@ -192,7 +194,7 @@ def node_figures(directory: Path) -> dict[str, Any]:
     ended = [record for record in records if isinstance(record, trace.RoundEnded)]
     phases: dict[str, list[float]] = {}
     for record in records:
-        if isinstance(record, trace.Phase) and record.round >= WARM_UP_ROUNDS:
+        if isinstance(record, trace.PhaseTimed) and record.round >= WARM_UP_ROUNDS:
             phases.setdefault(record.name, []).append(record.seconds)
     return {
         "payload_bytes": max(record.payload_bytes for record in ended),

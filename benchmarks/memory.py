@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 from host import Host
 
-from torchbft.cli.local import Local, Plan, create, run_swarm
+from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
 
 WARM_UP = 50
@@ -44,7 +44,7 @@ def private_bytes(pid: int) -> int:
 class Sampler:
     """Notes (round, bytes) of every process of the swarm about once a second."""
 
-    def __init__(self, local: Local) -> None:
+    def __init__(self, local: LocalRun) -> None:
         self._local, self._next = local, 0.0
         self.samples: dict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
 
@@ -52,7 +52,7 @@ class Sampler:
         if time.monotonic() < self._next:
             return
         self._next = time.monotonic() + SAMPLE_SECONDS
-        for name, seat in running.seats.items():
+        for name, seat in running.peers.items():
             number = self._round(name)
             for role, pid in seat.pids.items():
                 held = private_bytes(pid)
@@ -78,8 +78,8 @@ def slope(samples: list[tuple[int, int]]) -> float:
 def run(peers: int, rounds: int, seed: int) -> dict[str, Any]:
     folder = Path(tempfile.mkdtemp(prefix="torchbft-memory-"))
     try:
-        local = create(
-            Plan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, inner_steps=1)
+        local = create_local_run(
+            SwarmPlan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, inner_steps=1)
         )
         sampler = Sampler(local)
         status, _ = run_swarm(

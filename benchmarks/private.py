@@ -22,8 +22,8 @@ import torch
 from attacks import BYZANTINE, parse_seeds
 
 from torchbft.bench.baselines import simulate
-from torchbft.cli.demo import POINTS, draw_liars, undefended
-from torchbft.cli.local import Plan, create
+from torchbft.cli.demo import PERCENT, choose_attackers, train_undefended
+from torchbft.cli.local import SwarmPlan, create_local_run
 
 BOUND = {0.5: 2.0}
 """Points: the mean gap that the design accepts at this parameter."""
@@ -32,21 +32,25 @@ BOUND = {0.5: 2.0}
 def one(alpha: float, seed: int, attack: str, rounds: int) -> dict[str, float]:
     """Accuracies in percent with one draw of shards."""
     with tempfile.TemporaryDirectory(prefix="torchbft-private-") as folder:
-        local = create(Plan(out=Path(folder) / "run", alpha=alpha, seed=seed, rounds=rounds))
+        local = create_local_run(
+            SwarmPlan(out=Path(folder) / "run", alpha=alpha, seed=seed, rounds=rounds)
+        )
     rule, f = local.run.aggregation.rule, local.run.contributor_faults.f
 
     def percent(rule: str, f: int, **more: Any) -> float:
         options = {"shards": local.shards, "evaluate_every": 0, **more, "checks": True}
-        return POINTS * (simulate(local.task, local.run, rule=rule, f=f, **options).accuracy or 0.0)
+        return PERCENT * (
+            simulate(local.task, local.run, rule=rule, f=f, **options).accuracy or 0.0
+        )
 
     def attacked(**more: Any) -> float:
         return percent(rule, f, **more)
 
-    liars = draw_liars(local.names, BYZANTINE, seed)
+    liars = choose_attackers(local.names, BYZANTINE, seed)
     return {
         "trusted_mean": percent("mean", 0),
         "rule": percent(rule, f),
-        "rule_with_liars": undefended(local, attack, liars, None, attacked) or 0.0,
+        "rule_with_liars": train_undefended(local, attack, liars, None, attacked) or 0.0,
     }
 
 

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from torchbft.cli.local import Local, phase_of
+from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED, Supervisor
@@ -29,9 +29,9 @@ from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import decode_finalized
-from torchbft.protocols.peer import peer_of
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.interface import Finished, LedgerAdvanced, Submit
+from torchbft.protocols.peer import create_peer
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.interface import Finished, LedgerAdvanced, SubmitTx
 from torchbft.protocols.round.messages import parse
 from torchbft.storage.wal import read_log
 
@@ -45,7 +45,7 @@ POLL_SECONDS = 0.05
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
-def blocks_of(local: Local) -> Blocks:
+def blocks_of(local: LocalRun) -> Blocks:
     """The transactions of each block of a run that ended; empty blocks are left out."""
     folder = local.folder(local.names[0])
     if local.plan.kind == "cometbft":
@@ -58,7 +58,7 @@ def blocks_of(local: Local) -> Blocks:
 class Script:
     """Takes the place of a peer's round machine, and says what the peer said before."""
 
-    def __init__(self, me: PeerId, application: Application, blocks: Blocks) -> None:
+    def __init__(self, me: PeerId, application: RoundApplication, blocks: Blocks) -> None:
         self._me, self._application, self._blocks = me, application, blocks
         self._done, self._again = 0, 0.0
 
@@ -80,14 +80,14 @@ class Script:
         return None
 
     def _ordered(self, txs: Sequence[bytes]) -> bool:
-        return all(self._application.refusal(tx) is not None for tx in txs)
+        return all(self._application.validation_error(tx) is not None for tx in txs)
 
     def _say(self, now: float) -> list[Effect]:
         self._again = now + AGAIN_SECONDS
         if self._done == len(self._blocks):
             return [Finished(self._application.state.current.number)]
         mine = [tx for tx in self._blocks[self._done] if parse(tx).statement.author == self._me]
-        return [Submit(tx) for tx in mine]
+        return [SubmitTx(tx) for tx in mine]
 
 
 @dataclass(frozen=True)
@@ -100,13 +100,13 @@ class Replayed:
     engine_cpu_ms: float
 
 
-def replay(local: Local, blocks: Blocks, out: Path) -> Replayed:
+def replay(local: LocalRun, blocks: Blocks, out: Path) -> Replayed:
     """Have a run's blocks ordered again, in new folders under ``out``. Raises RuntimeError."""
     again = replace(local, plan=replace(local.plan, out=out))
 
     def node(name: PeerId, sock: socket.socket) -> int:
         def build(*arguments: Any) -> Any:
-            machine = peer_of(*arguments)
+            machine = create_peer(*arguments)
             machine._round = Script(name, machine.application, blocks)  # type: ignore[assignment]
             return machine
 
@@ -127,10 +127,10 @@ def replay(local: Local, blocks: Blocks, out: Path) -> Replayed:
     return Replayed(median, *spent)
 
 
-def _spent_until_the_end(running: Supervisor, local: Local) -> tuple[float, float]:
+def _spent_until_the_end(running: Supervisor, local: LocalRun) -> tuple[float, float]:
     """Milliseconds of processor time per block of a node and of its engine, once all are up."""
     until, warm = time.monotonic() + SECONDS, None
-    while any(phase_of(local, name) != "finished" for name in local.names):
+    while any(read_peer_phase(local, name) != "finished" for name in local.names):
         if time.monotonic() > until:
             raise RuntimeError("the blocks of the run were not ordered again in time")
         time.sleep(POLL_SECONDS)
@@ -143,9 +143,9 @@ def _spent_until_the_end(running: Supervisor, local: Local) -> tuple[float, floa
     return 1e3 * nodes / blocks, 1e3 * engines / blocks
 
 
-def _spent(running: Supervisor, local: Local) -> tuple[float, float, int]:
+def _spent(running: Supervisor, local: LocalRun) -> tuple[float, float, int]:
     """Seconds of processor time of an average node and engine, and the number of blocks."""
-    nodes = [seat.pids["node"] for seat in running.seats.values()]
+    nodes = [seat.pids["node"] for seat in running.peers.values()]
     engines = [child for node in nodes for child in children(node)]
     return (
         sum(map(cpu_of, nodes)) / len(nodes),
@@ -154,12 +154,12 @@ def _spent(running: Supervisor, local: Local) -> tuple[float, float, int]:
     )
 
 
-def blocks_in_trace(local: Local, name: str) -> list[trace.BlockFinalized]:
+def blocks_in_trace(local: LocalRun, name: str) -> list[trace.BlockFinalized]:
     found = trace.read_trace(local.folder(name) / "trace.jsonl")
     return [record for record in found if isinstance(record, trace.BlockFinalized)]
 
 
-def spans(local: Local, name: str) -> list[float]:
+def spans(local: LocalRun, name: str) -> list[float]:
     """Milliseconds from each commit to the next, where both blocks hold transactions: an empty one
     is the engine's proof of a new application hash, and comes between two rounds."""
     blocks = blocks_in_trace(local, name)[WARM_UP:]

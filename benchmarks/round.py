@@ -24,10 +24,10 @@ import floor
 import torch
 from host import Host
 
-from torchbft.cli.demo import arm, draw_liars
-from torchbft.cli.local import Local, Plan, create, run_swarm
-from torchbft.node.telemetry.recorder import AGREEMENT
-from torchbft.report.run_view import PeerView, gather
+from torchbft.cli.demo import choose_attackers, install_attack
+from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
+from torchbft.node.telemetry.recorder import CONSENSUS_PHASES
+from torchbft.report.run_view import PeerView, load_run_view
 
 TASK = f"{Path(__file__).with_name('cnn.py')}:Cnn"
 PEERS, WITHHOLDERS = 7, 2
@@ -44,20 +44,22 @@ def measure(name: str, inner_steps: int, liars: int, **plan: Any) -> dict[str, A
     folder = Path(tempfile.mkdtemp(prefix="torchbft-round-"))
     try:
         fields = {"peers": PEERS, **plan}
-        local = create(Plan(out=folder / "run", task=TASK, inner_steps=inner_steps, **fields))
-        drawn = draw_liars(local.names, liars, local.plan.seed)
+        local = create_local_run(
+            SwarmPlan(out=folder / "run", task=TASK, inner_steps=inner_steps, **fields)
+        )
+        drawn = choose_attackers(local.names, liars, local.plan.seed)
         if drawn:
-            arm(local, "withholder", drawn, None)
+            install_attack(local, "withholder", drawn, None)
         return {"setting": name, "inner_steps": inner_steps, **follow(local, drawn)}
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def follow(local: Local, others: Collection[str]) -> dict[str, Any]:
+def follow(local: LocalRun, others: Collection[str]) -> dict[str, Any]:
     """Run a swarm to its end; the figures of all but ``others``, which lie or are away."""
     judged = [name for name in local.names if name not in others]
     status, _ = run_swarm(local, judged, seconds=SECONDS, quiet=True)
-    view = gather(local.plan.out)
+    view = load_run_view(local.plan.out)
     return {"status": status, **figures([view.peers[name] for name in judged])}
 
 
@@ -75,7 +77,7 @@ def figures(peers: list[PeerView]) -> dict[str, Any]:
     phases = {
         phase: 1e3
         * statistics.median(peer.phases[n].get(phase, 0.0) for peer in peers for n in rounds)
-        for phase in ("train", "wait", *AGREEMENT)
+        for phase in ("train", "wait", *CONSENSUS_PHASES)
     }
     ended = [peer.rounds[n] for peer in peers for n in rounds if n in peer.rounds]
     blocks = [block.seconds for peer in peers for block in peer.blocks.values() if block.txs]

@@ -44,10 +44,10 @@ from pathlib import Path
 
 from host import Host
 
-from torchbft.net.aead import KEY_BYTES, SEALED_CHUNK, Direction
+from torchbft.net.aead import ENCRYPTED_CHUNK_BYTES, KEY_BYTES, TrafficKey
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.messages import SEGMENT_BYTES
-from torchbft.net.metering import Meter, Plane, congestion_of, set_congestion
+from torchbft.net.metering import Meter, Plane, get_congestion_control, set_congestion_control
 from torchbft.net.payloads import plane as data
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.primitives.digests import CHUNK_BYTES, chunk_digests, payload_root
@@ -83,7 +83,7 @@ class RawSender(asyncio.Protocol):
         self._transport = transport
         transport.set_write_buffer_limits(high=0)
         if self._congestion:
-            set_congestion(transport.get_extra_info("socket"), self._congestion)
+            set_congestion_control(transport.get_extra_info("socket"), self._congestion)
 
     def data_received(self, request: bytes) -> None:
         self._piece, self._cached = int.from_bytes(request[:4], "big"), bool(request[4])
@@ -127,7 +127,7 @@ async def time_raw(
         lambda: RawReceiver(total, size), "127.0.0.1", port
     )
     if congestion:
-        set_congestion(transport.get_extra_info("socket"), congestion)
+        set_congestion_control(transport.get_extra_info("socket"), congestion)
     began = time.perf_counter()
     transport.write(size.to_bytes(4, "big") + bytes([cached]))
     await receiver.done
@@ -197,11 +197,11 @@ def time_hash(total: int) -> float:
 
 def time_seal(total: int) -> float:
     """Seconds in which one thread encrypts so many bytes; opening them takes as long."""
-    block, room = os.urandom(CHUNK_BYTES), memoryview(bytearray(SEALED_CHUNK))
-    seal = Direction(bytes(KEY_BYTES)).take(total)
+    block, room = os.urandom(CHUNK_BYTES), memoryview(bytearray(ENCRYPTED_CHUNK_BYTES))
+    seal = TrafficKey(bytes(KEY_BYTES)).reserve(total)
     began = time.perf_counter()
     for number in range(total // len(block)):
-        seal.close_into(number, block, room)
+        seal.encrypt_into(number, block, room)
     return time.perf_counter() - began
 
 
@@ -412,7 +412,7 @@ def report(
     result: dict[str, object] = {
         "bytes": total,
         "repeats": len(times["raw"]),
-        "congestion_default": congestion_of(probe),
+        "congestion_default": get_congestion_control(probe),
         "gigabytes_per_second": {
             name: round(total / statistics.median(seconds) / 1e9, 3)
             for name, seconds in times.items()

@@ -24,7 +24,22 @@ MOVED_MODULES = {
 }
 """Released module path to current path."""
 
-RENAMED: dict[str, dict[str, str]] = {}
+RENAMED = {
+    "torchbft.attacks": {"Leaves": "EvidenceKind"},
+    "torchbft.distributed.process_group": {
+        "StrangersGroup": "ProcessGroupBFT",
+        "strangers": "get_process_group",
+    },
+    "torchbft.inference.tensor_parallel.module": {
+        "Member": "TensorParallelRank",
+        "USUAL": "DEFAULT_PLAN",
+    },
+    "torchbft.primitives.errors": {"CANNOT_TAKE": "INPUT_ERRORS", "ForeignError": "UserCodeError"},
+    "torchbft.pytorch.session": {"HABITS": "SCHEDULER_CADENCE_FILE"},
+    "torchbft.pytorch.task": {"rehearse": "dry_run", "seeded": "derive_seed"},
+    "torchbft.tensors.exact": {"Apart": "RowList", "singles": "float32_blocks"},
+    "torchbft.tensors.update": {"check": "update_error"},
+}
 """Per current module, released name to current name. Both may be ``Class.member``."""
 
 
@@ -41,6 +56,8 @@ class _RenamingLoader(SourceFileLoader):
             *path, name = old.split(".")
             owner = reduce(getattr, path, module)
             setattr(owner, name, vars(owner)[new.rpartition(".")[2]])
+            if new in getattr(owner, "__all__", ()):
+                owner.__all__.append(name)
 
 
 class _Finder(MetaPathFinder):

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import torchbft
 from torchbft import attacks, robust
-from torchbft.attacks.gradient.known import Known
+from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.aggregation.compose import _PRE_AGGREGATIONS, _RULES, STANDARD
@@ -143,7 +143,7 @@ def test_a_stream(device: torch.device, name: str, mode: str) -> None:
 @pytest.mark.parametrize("name", attacks.known("vector"))
 def test_an_attack(device: torch.device, name: str, rule: str) -> None:
     def call(x_ND: Tensor) -> Any:
-        attack, known = attacks.get(name)(), Known(robust.get(rule), 3)
+        attack, known = attacks.get(name)(), StatefulRule(robust.get(rule), 3)
         views = [
             attacks.VectorView(x_ND[0], x_ND, [*x_ND[:t]], 15, 3, t, rule=known) for t in (0, 2)
         ]

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from fake_engine import genesis_call
 from round_world import World
-from torchbft.cometbft.abci.handlers import Calls
+from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.abci.server import parse_request
 from torchbft.cometbft.framing import Frames, framed
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.errors import DecodeError, TorchbftError
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 
 WORLD = World(4)
 READIES = [WORLD.ready(name) for name in WORLD.names]
@@ -77,9 +77,9 @@ class Answering:
     """Calls over a fresh application, in the middle of a block or not."""
 
     def __init__(self) -> None:
-        self.application = Application(WORLD.genesis)
+        self.application = RoundApplication(WORLD.genesis)
         self.told: list[object] = []
-        self.calls = Calls(
+        self.calls = AbciHandlers(
             self.application,
             genesis_call(WORLD.genesis),
             frozenset,

@@ -10,32 +10,32 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import Genesis, link_fault, record_fault
+from torchbft.protocols.cometbft.checks import Genesis, link_error, record_error
 from torchbft.protocols.cometbft.evidence import (
-    SignedVote,
-    check_double_vote,
-    convict,
-    double_vote,
-    evidence_fault,
+    CometSignedVote,
+    double_vote_evidence,
+    duplicate_vote_error,
+    find_fork_evidence,
+    is_double_vote_proof,
 )
 from torchbft.protocols.cometbft.messages import (
     MAX_RECORD_BYTES,
     ChainRecord,
+    CometValidator,
     Timestamp,
-    Validator,
     address_of,
     decode_record,
 )
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.sim.cometbft_chain import ChainBuilder
 
 KEYS = [SigningKey.derive(bytes(32), f"fuzz/{i}") for i in range(4)]
 GENESIS = Genesis(
-    "fuzz", Timestamp(0, 0), tuple(Validator(key.public, 10) for key in KEYS), bytes(32), b""
+    "fuzz", Timestamp(0, 0), tuple(CometValidator(key.public, 10) for key in KEYS), bytes(32), b""
 )
 
 
 def made() -> tuple[ChainRecord, ...]:
-    maker = ChainMaker(GENESIS, KEYS)
+    maker = ChainBuilder(GENESIS, KEYS)
     maker.block([b"one"])
     maker.block([b"two"], nil=[1], evidence=[maker.double_vote(maker.validators[0], 1)])
     maker.block([b"three"], absent=[2])
@@ -45,7 +45,7 @@ def made() -> tuple[ChainRecord, ...]:
 RECORDS = made()
 BYTES = [encode(record) for record in RECORDS]
 FOUND = RECORDS[1].evidence[0]
-EVIDENCE = double_vote("fuzz", PeerId("liar"), FOUND.first, FOUND.second)
+EVIDENCE = double_vote_evidence("fuzz", PeerId("liar"), FOUND.first, FOUND.second)
 LIAR = next(key for key in KEYS if address_of(key.public) == FOUND.first.address)
 
 
@@ -67,9 +67,9 @@ def test_a_record_is_read_or_refused_and_never_raises_otherwise(data: bytes) -> 
     except DecodeError:
         return
     assert encode(record) == data, "one encoding for one value"
-    wrong = record_fault(record, "fuzz")
+    wrong = record_error(record, "fuzz")
     if wrong is None:
-        following = [link_fault(before, record) for before in RECORDS]
+        following = [link_error(before, record) for before in RECORDS]
         assert data in BYTES or all(following), "only the true ones follow"
 
 
@@ -81,11 +81,11 @@ def test_a_fork_of_nonsense_convicts_nobody_who_did_not_sign(data: bytes) -> Non
     except DecodeError:
         return
     names = {address_of(key.public): PeerId(f"p{i}") for i, key in enumerate(KEYS)}
-    for evidence in convict(RECORDS[0], record, names):
+    for evidence in find_fork_evidence(RECORDS[0], record, names):
         public = KEYS[int(evidence.accused[1:])].public
-        assert not check_double_vote(evidence, public, "fuzz")
+        assert not is_double_vote_proof(evidence, public, "fuzz")
     for one in record.evidence:
-        assert one == FOUND or evidence_fault(one, RECORDS[0]) is not None
+        assert one == FOUND or duplicate_vote_error(one, RECORDS[0]) is not None
 
 
 @given(damaged(list(EVIDENCE.statements)), st.booleans())
@@ -95,7 +95,7 @@ def test_damaged_evidence_convicts_nobody(data: bytes, first: bool) -> None:
     statements = (data, two) if first else (one, data)
     evidence = msgspec.structs.replace(EVIDENCE, statements=statements)
     same = evidence == EVIDENCE
-    assert check_double_vote(evidence, LIAR.public, "fuzz") is same
+    assert is_double_vote_proof(evidence, LIAR.public, "fuzz") is same
 
 
 @given(
@@ -108,16 +108,16 @@ def test_invented_evidence_convicts_nobody(
     statements: list[bytes], round_: int, fault: str
 ) -> None:
     evidence = Evidence(fault, "liar", round_, tuple(statements))
-    assert not check_double_vote(evidence, LIAR.public, "fuzz")
+    assert not is_double_vote_proof(evidence, LIAR.public, "fuzz")
 
 
 def test_too_much_is_refused_before_it_is_read() -> None:
     with pytest.raises(DecodeError, match="at most"):
         decode_record(bytes(MAX_RECORD_BYTES + 1))
-    assert len(encode(SignedVote("fuzz", FOUND.first))) < 300
+    assert len(encode(CometSignedVote("fuzz", FOUND.first))) < 300
 
 
 def test_the_controls_are_good() -> None:
-    assert [record_fault(decode_record(data), "fuzz") for data in BYTES] == [None] * 3
-    assert check_double_vote(EVIDENCE, LIAR.public, "fuzz")
-    assert evidence_fault(FOUND, RECORDS[0]) is None
+    assert [record_error(decode_record(data), "fuzz") for data in BYTES] == [None] * 3
+    assert is_double_vote_proof(EVIDENCE, LIAR.public, "fuzz")
+    assert duplicate_vote_error(FOUND, RECORDS[0]) is None

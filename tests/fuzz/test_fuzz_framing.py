@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from torchbft.net import messages
-from torchbft.net.aead import Direction, Keys
+from torchbft.net.aead import SessionKeys, TrafficKey
 from torchbft.net.framing import HEAD, FrameDecoder, frame
 from torchbft.net.messages import (
     DATA,
@@ -133,7 +133,7 @@ class Owner:
         link.abort(reason)
 
 
-def deliver(data: bytes, cuts: list[int], keys: Keys | None = None) -> Owner:
+def deliver(data: bytes, cuts: list[int], keys: SessionKeys | None = None) -> Owner:
     """Feed a data connection as a transport would."""
 
     async def story() -> Owner:
@@ -205,6 +205,6 @@ def test_a_payload_arrives_the_same_however_the_stream_is_cut(data: bytes, cuts:
 @settings(max_examples=100, deadline=None)
 @given(st.binary(min_size=64, max_size=400), st.lists(st.integers(0, 10**6), max_size=8))
 def test_bytes_that_nobody_sealed_say_nothing_and_name_nobody(data: bytes, cuts: list[int]) -> None:
-    owner = deliver(data, cuts, Keys(Direction(bytes(32)), Direction(bytes(32))))
+    owner = deliver(data, cuts, SessionKeys(TrafficKey(bytes(32)), TrafficKey(bytes(32))))
     assert owner.told == []
     assert owner.faults == []

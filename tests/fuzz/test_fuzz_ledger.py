@@ -12,43 +12,43 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import (
-    check_double_vote,
-    double_vote,
-    verify_finalized,
+    double_vote_evidence,
+    finalized_block_error,
+    is_double_vote_proof,
 )
 from torchbft.protocols.pbft.messages import (
-    Blocks,
-    Body,
-    Kind,
-    Prepared,
-    SignerState,
-    Status,
-    Want,
+    BlockBatch,
+    BlockRequest,
+    BlockResponse,
+    HeightStatus,
+    PreparedRecord,
+    SignerRecord,
+    VoteKind,
     block_digest,
     decode_finalized,
     decode_message,
     decode_vote_record,
 )
-from torchbft.protocols.pbft.state import Accuse, Finalized
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.protocols.pbft.state import Finalized, PbftAccusation
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
-TABLE = Puppets()
+TABLE = ScriptedValidators()
 BLOCK = TABLE.block(b"tx", b"another")
 DIGEST = block_digest(BLOCK)
-PREPARED = TABLE.certificate(Kind.PREPARE, DIGEST)
+PREPARED = TABLE.certificate(VoteKind.PREPARE, DIGEST)
 FINALIZED = TABLE.finalized(BLOCK)
 MESSAGES = [
-    TABLE.vote("p1", Kind.PREPARE, DIGEST),
-    TABLE.vote("p2", Kind.FINALIZE, DIGEST),
+    TABLE.vote("p1", VoteKind.PREPARE, DIGEST),
+    TABLE.vote("p2", VoteKind.FINALIZE, DIGEST),
     TABLE.proposal(BLOCK),
     TABLE.proposal(BLOCK, view=1, justification=TABLE.timeouts(0, PREPARED)),
     TABLE.timeout("p2"),
     TABLE.timeout("p3", 2, PREPARED),
     TABLE.timeouts(3, PREPARED),
-    Status(Height(5)),
-    Want(Height(1), DIGEST),
-    Body(BLOCK),
-    Blocks(Height(2), (encode(FINALIZED),)),
+    HeightStatus(Height(5)),
+    BlockRequest(Height(1), DIGEST),
+    BlockResponse(BLOCK),
+    BlockBatch(Height(2), (encode(FINALIZED),)),
 ]
 DECODERS = [decode_message, decode_vote_record, decode_finalized]
 HOSTILE = [
@@ -131,20 +131,20 @@ def variants(data: bytes):
                 yield msgspec.msgpack.encode(changed(tree, path, new))
 
 
-def is_unmoved(table: Puppets) -> bool:
+def is_unmoved(table: ScriptedValidators) -> bool:
     """Nothing was finalized that a quorum did not sign, nobody honest accused, nothing grew."""
     for finalized in table.applied(Finalized):
         record = decode_finalized(table.records["blocks"][finalized.height - 1])
-        if verify_finalized(record, table.validators, table.run_id) is not None:
+        if finalized_block_error(record, table.validators, table.run_id) is not None:
             return False
     state = table.machine._state
     held = sum(len(votes) for votes in state.votes.values())
-    return not table.applied(Accuse) and held <= 40 and len(state.bodies) <= 64
+    return not table.applied(PbftAccusation) and held <= 40 and len(state.bodies) <= 64
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
 def test_c25_every_integer_and_index_of_every_message(message) -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     table.give("p1", TABLE.proposal(BLOCK))
     for data in variants(encode(message)):
         for sender in ("p1", "p2"):
@@ -168,7 +168,7 @@ def test_the_variants_reach_behind_the_decoder() -> None:
 
 
 def test_random_damage_moves_nobody() -> None:
-    random, table = Random(5), Puppets()
+    random, table = Random(5), ScriptedValidators()
     table.give("p1", TABLE.proposal(BLOCK))
     for _ in range(1500):
         data = bytearray(encode(random.choice(MESSAGES)))
@@ -181,7 +181,7 @@ def test_random_damage_moves_nobody() -> None:
 def test_every_message_from_every_sender_in_any_order_is_harmless() -> None:
     random = Random(6)
     for _ in range(40):
-        table = Puppets()
+        table = ScriptedValidators()
         for _ in range(40):
             table.give(random.choice([*table.others, "stranger"]), random.choice(MESSAGES))
             assert is_unmoved(table)
@@ -189,8 +189,8 @@ def test_every_message_from_every_sender_in_any_order_is_harmless() -> None:
 
 def test_records_with_hostile_numbers_are_refused_or_harmless() -> None:
     for record in (
-        SignerState(TABLE.run_id, TABLE.keys["p0"].public),
-        Prepared(PREPARED),
+        SignerRecord(TABLE.run_id, TABLE.keys["p0"].public),
+        PreparedRecord(PREPARED),
         MESSAGES[3],
         MESSAGES[5],
     ):
@@ -203,13 +203,13 @@ def test_records_with_hostile_numbers_are_refused_or_harmless() -> None:
 
 
 def test_bent_evidence_never_convicts_and_never_raises() -> None:
-    votes = [TABLE.vote("p2", Kind.PREPARE, d * 32) for d in (b"1", b"2")]
-    good = double_vote(TABLE.run_id, *votes)
+    votes = [TABLE.vote("p2", VoteKind.PREPARE, d * 32) for d in (b"1", b"2")]
+    good = double_vote_evidence(TABLE.run_id, *votes)
     public = TABLE.keys["p2"].public
-    assert check_double_vote(good, public)
+    assert is_double_vote_proof(good, public)
     for index in (0, 1):
         for data in variants(good.statements[index]):
             statements = [*good.statements]
             statements[index] = data
             bent = Evidence(good.fault, good.accused, good.round, tuple(statements))
-            assert not check_double_vote(bent, public)
+            assert not is_double_vote_proof(bent, public)

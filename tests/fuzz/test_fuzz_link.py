@@ -12,11 +12,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchbft.node.ipc import MAX_BLOBS, MAX_HEADER_BYTES, Delivery, Hello, Submit, endpoints
+from torchbft.node.ipc import (
+    MAX_BLOBS,
+    MAX_HEADER_BYTES,
+    IpcDelivery,
+    SubmitUpdate,
+    TrainerHello,
+    endpoint_pair,
+)
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import encode
 
-BODIES = [encode(Hello(bytes(32))), encode(Submit(0, bytes(32), bytes(32), 0.5))]
+BODIES = [encode(TrainerHello(bytes(32))), encode(SubmitUpdate(0, bytes(32), bytes(32), 0.5))]
 WORDS = st.integers(0, 2**32 - 1)
 LIMIT = 20.0
 
@@ -31,11 +38,11 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def receive_all(data: bytes, memories: int) -> list[Delivery]:
+def receive_all(data: bytes, memories: int) -> list[IpcDelivery]:
     """What the other end makes of these bytes until the end or an error."""
-    left, right = endpoints()
+    left, right = endpoint_pair()
     right.socket.settimeout(LIMIT)
-    found: list[Delivery] = []
+    found: list[IpcDelivery] = []
     try:
         with tempfile.TemporaryFile() as file:
             file.write(b"memory")

@@ -19,8 +19,8 @@ from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.primitives.telemetry import (
     Accused,
     Evaluated,
-    Phase,
-    Refusal,
+    Exclusion,
+    PhaseTimed,
     RoundEnded,
     RunStarted,
     TraceWriter,
@@ -28,7 +28,7 @@ from torchbft.primitives.telemetry import (
 from torchbft.report.chart import Series, line_chart, nice_ticks, stacked_bars
 from torchbft.report.formatting import printable, seconds, size, span
 from torchbft.report.html import render
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.report.terminal import LiveView, picture, sparkline
 
 QUICK = settings(
@@ -37,7 +37,7 @@ QUICK = settings(
 Names = st.text(max_size=12)
 Floats = st.floats(width=32)
 Counts = st.integers(min_value=0, max_value=2**40)
-Refusals = st.lists(st.builds(Refusal, Names, Names, Names, Names), max_size=3).map(tuple)
+Refusals = st.lists(st.builds(Exclusion, Names, Names, Names, Names), max_size=3).map(tuple)
 Rounds = st.one_of(st.integers(0, 3), st.sampled_from((-1, 10**9, 2**62)))
 Times = st.one_of(Floats, st.just(1.0))
 Records = st.one_of(
@@ -59,7 +59,7 @@ Records = st.one_of(
         f=st.integers(-2, 4),
     ),
     st.builds(Evaluated, at=Times, round=Rounds, loss=Floats, accuracy=Floats),
-    st.builds(Phase, at=Times, round=Rounds, name=Names, seconds=Floats),
+    st.builds(PhaseTimed, at=Times, round=Rounds, name=Names, seconds=Floats),
     st.builds(
         Accused, at=Times, peer=Names, fault=Names, round=Rounds,
         named=st.booleans(), reason=Names,
@@ -90,7 +90,7 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
 def test_any_bytes_in_a_folder_are_shown(
     folder: Callable[..., Path], trace: bytes, status: bytes, demo: bytes
 ) -> None:
-    view = gather(folder(trace=trace, status=status, demo=demo))
+    view = load_run_view(folder(trace=trace, status=status, demo=demo))
     assert render(view).startswith("<!doctype html>")
     picture(view, now=1.0)
 
@@ -106,7 +106,7 @@ def test_any_records_are_shown_and_never_as_markup(
     for record in records:
         writer.write(record)  # type: ignore[arg-type]
     writer.close()
-    view = gather(run_dir)
+    view = load_run_view(run_dir)
     text = render(view)
     assert text.count("<script>") == 1
     assert text.count("<html") == 1

@@ -15,12 +15,12 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import Application, proposal_complete
+from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed
 from torchbft.protocols.round.state import decode_state
 from torchbft.protocols.round.transition import apply_block
-from torchbft.protocols.round.validation import admissible, check_equivocation
+from torchbft.protocols.round.validation import check_equivocation, tx_error
 
 WORLD = World(4, rounds=9).start()
 WORLD.play_round(0)
@@ -54,18 +54,18 @@ SAMPLES = samples()
 def resigned(fields: list, key: str = "peer-0") -> bytes:
     """A transaction of these raw fields, bounds or not, signed as an insider would."""
     body = RAW.encode(fields)
-    return encode(m.Signed(body, WORLD.keys[key].sign(m.SIGN_DOMAIN, body)))
+    return encode(m.SignedStatement(body, WORLD.keys[key].sign(m.SIGN_DOMAIN, body)))
 
 
 def survives(tx: bytes) -> None:
     """Everything that looks at a stranger's transaction, at once."""
-    reason = admissible(tx, WORLD.state)
+    reason = tx_error(tx, WORLD.state)
     applied = apply_block(WORLD.state, [tx])
     assert (applied.results[0].code == 1) == (reason is not None)
     if reason is not None:
         assert applied.state == WORLD.state
-    proposal_complete(WORLD.state, [tx])
-    application = Application(WORLD.genesis)
+    is_proposal_complete(WORLD.state, [tx])
+    application = RoundApplication(WORLD.genesis)
     application.state = WORLD.state
     assert application.process_proposal(1, [tx]) == (reason is None)
 
@@ -97,7 +97,7 @@ def test_c25_nobody_speaks_for_another(kind: str) -> None:
     fields = msgspec.msgpack.decode(m.parse(SAMPLES[kind]).body)
     for author in ("peer-1", "peer-9", "", "PEER-0", "a" * 33):
         tx = resigned(put(fields, (5,), author))
-        assert admissible(tx, WORLD.state) is not None
+        assert tx_error(tx, WORLD.state) is not None
         survives(tx)
 
 
@@ -133,7 +133,7 @@ def test_garbled_transactions(kind: str, seed: int) -> None:
         if not tx:
             break
     if bytes(tx) != SAMPLES[kind]:
-        assert admissible(bytes(tx), WORLD.state) is not None, "signed bytes changed"
+        assert tx_error(bytes(tx), WORLD.state) is not None, "signed bytes changed"
     survives(bytes(tx))
 
 
@@ -155,7 +155,7 @@ def test_deep_and_large_bytes_cost_little() -> None:
         bytes(10**6),
     ):
         survives(data)
-    assert "more than" in admissible(bytes(MAX_ITEM_BYTES + 1), WORLD.state)
+    assert "more than" in tx_error(bytes(MAX_ITEM_BYTES + 1), WORLD.state)
 
 
 def test_evidence_checks_are_total() -> None:
@@ -168,7 +168,7 @@ def test_evidence_checks_are_total() -> None:
             assert not check_equivocation(evidence, public)
             assert not check_equivocation(evidence, b"short")
             assert not check_bad_opening(evidence, public)
-            assert not check_malformed(evidence, WORLD.state.current.seats, 1)
+            assert not check_malformed(evidence, WORLD.state.current.members, 1)
 
 
 @settings(max_examples=60, deadline=None)
@@ -179,23 +179,23 @@ def test_evidence_checks_are_total() -> None:
     sender=st.sampled_from(["peer-0", "peer-1", "peer-3", "stranger"]),
 )
 def test_the_machine_does_nothing_durable_on_hostile_messages(data: bytes, sender: str) -> None:
-    application = Application(WORLD.genesis)
+    application = RoundApplication(WORLD.genesis)
     machine = RoundMachine(
         RoundConfig(PeerId("peer-2")), WORLD.keys["peer-2"], b"s" * 32, application
     )
     machine.start(0.0)
-    for event in (io.Heard(data), Received(PeerId(sender), data)):
+    for event in (io.TxReceived(data), Received(PeerId(sender), data)):
         effects = machine.handle(event, 0.1)
-        assert not [effect for effect in effects if isinstance(effect, Persist | io.Submit)]
+        assert not [effect for effect in effects if isinstance(effect, Persist | io.SubmitTx)]
 
 
 def test_a_flood_of_other_peoples_items_is_bounded() -> None:
-    application = Application(WORLD.genesis)
+    application = RoundApplication(WORLD.genesis)
     machine = RoundMachine(
         RoundConfig(PeerId("peer-2")), WORLD.keys["peer-2"], b"s" * 32, application
     )
     machine.start(0.0)
     for i in range(300):
         for number in (0, 1, 2, 7):
-            machine.handle(io.Heard(WORLD.commit("peer-1", number, str(i).encode())), 0.1)
+            machine.handle(io.TxReceived(WORLD.commit("peer-1", number, str(i).encode())), 0.1)
     assert sum(len(txs) for txs in machine._seen._heard.values()) <= 2 * 2

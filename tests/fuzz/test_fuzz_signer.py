@@ -10,7 +10,7 @@ from comet_run import CHAIN, NAMES, VOTING, proposal, vote
 from torchbft.cometbft.framing import Frames, framed
 from torchbft.cometbft.privval import signer as signing
 from torchbft.cometbft.privval.sign_state import SignState
-from torchbft.cometbft.privval.signer import Signer, parse
+from torchbft.cometbft.privval.signer import PrivvalSigner, parse
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.primitives.errors import DecodeError
 
@@ -19,13 +19,13 @@ GOOD = [message.SerializeToString() for message in (vote(1, 5), vote(2, 5, of=No
 
 
 @pytest.fixture(scope="module")
-def signer(tmp_path_factory: pytest.TempPathFactory) -> Signer:
+def signer(tmp_path_factory: pytest.TempPathFactory) -> PrivvalSigner:
     path = tmp_path_factory.mktemp("signer") / "state"
     SignState.create(path, KEY.public, CHAIN)
-    return Signer(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
+    return PrivvalSigner(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
 
 
-def answered(signer: Signer, data: bytes) -> pb.Message | None:
+def answered(signer: PrivvalSigner, data: bytes) -> pb.Message | None:
     """The answer, or None where the connection is dropped. Nothing else may happen."""
     before = signer.state.last.slot
     try:
@@ -39,7 +39,7 @@ def answered(signer: Signer, data: bytes) -> pb.Message | None:
 
 @settings(max_examples=150, deadline=None)
 @given(data=st.binary(max_size=300))
-def test_any_bytes(signer: Signer, data: bytes) -> None:
+def test_any_bytes(signer: PrivvalSigner, data: bytes) -> None:
     answered(signer, data)
 
 
@@ -50,7 +50,9 @@ def test_any_bytes(signer: Signer, data: bytes) -> None:
     change=st.binary(min_size=1, max_size=6),
     cut=st.integers(0, 6),
 )
-def test_damaged_requests(signer: Signer, good: bytes, at: int, change: bytes, cut: int) -> None:
+def test_damaged_requests(
+    signer: PrivvalSigner, good: bytes, at: int, change: bytes, cut: int
+) -> None:
     """What is signed of them is a vote or a proposal with every field in its bounds."""
     at %= len(good)
     answer = answered(signer, good[:at] + change + good[at + cut :])

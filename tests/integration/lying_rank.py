@@ -8,20 +8,20 @@ import runpy
 import sys
 from typing import Any
 
-from torchbft.distributed.host import CollectiveNode
-from torchbft.distributed.process_group import StrangersGroup
+from torchbft.distributed.host import CollectiveHost
+from torchbft.distributed.process_group import ProcessGroupBFT
 from torchbft.protocols.allreduce import reduction
-from torchbft.protocols.allreduce.state import Kind
+from torchbft.protocols.allreduce.state import WindowKind
 
 FALSE_VALUES = 20
 """Sums to which it contributes wrong values."""
 
 script, *arguments = sys.argv[1:]
-honest_call, honest_work = StrangersGroup.call, reduction.work
+honest_call, honest_work = ProcessGroupBFT.call, reduction.compute_slice
 sums = 0
 
 
-def call(group: StrangersGroup, spec: Any, tensor: Any, *more: Any, **named: Any) -> Any:
+def call(group: ProcessGroupBFT, spec: Any, tensor: Any, *more: Any, **named: Any) -> Any:
     global sums
     sums += spec.op in ("sum", "mean")
     lies = spec.op in ("sum", "mean") and sums <= FALSE_VALUES
@@ -30,10 +30,10 @@ def call(group: StrangersGroup, spec: Any, tensor: Any, *more: Any, **named: Any
 
 def work(spec: Any, order: Any, rows: Any, members: int) -> Any:
     found = honest_work(spec, order, rows, members)
-    return found * -10 if sums > FALSE_VALUES and order.kind is Kind.RESULT else found
+    return found * -10 if sums > FALSE_VALUES and order.kind is WindowKind.RESULT else found
 
 
-StrangersGroup.call = call  # type: ignore[method-assign]
-CollectiveNode.__init__.__kwdefaults__["reduce"] = work
+ProcessGroupBFT.call = call  # type: ignore[method-assign]
+CollectiveHost.__init__.__kwdefaults__["reduce"] = work
 sys.argv = [script, *arguments]
 runpy.run_path(script, run_name="__main__")

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from torchbft.attacks.parts import noise
 from torchbft.inference import serving
-from torchbft.inference.http import Front
+from torchbft.inference.http import InferenceServer
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS, Block
 
 LIAR, RANKS = 2, 4
@@ -36,14 +36,14 @@ def tokenizer(texts: list[str], **_: object) -> dict[str, Tensor]:
     return {"input_ids": ids, "attention_mask": (ids > 0).long()}
 
 
-def tiny() -> serving.Encoder:
+def tiny() -> serving.TextEncoder:
     torch.manual_seed(0)
-    return serving.Encoder(Tiny().eval(), tokenizer)
+    return serving.TextEncoder(Tiny().eval(), tokenizer)
 
 
-def writer() -> serving.Writer:
+def writer() -> serving.TextGenerator:
     torch.manual_seed(0)
-    return serving.Writer(GPT(5).eval(), "abcde", HEADS, CONTEXT)
+    return serving.TextGenerator(GPT(5).eval(), "abcde", HEADS, CONTEXT)
 
 
 KINDS = {"encoder": tiny, "writer": writer}
@@ -58,14 +58,14 @@ def main() -> None:
     served, front = KINDS[sys.argv[4]](), None
     if rank == LIAR and redundancy:
         serving.embed = lambda model, tokens: 3 * torch.ones(tokens.shape[1], 64)  # type: ignore[assignment]
-        serving.Writer.write = lambda *given: "eeeee"  # type: ignore[method-assign]
+        serving.TextGenerator.write = lambda *given: "eeeee"  # type: ignore[method-assign]
     elif rank == LIAR:
         serving.parallelize = partial(serving.parallelize, lies={LIAR: lie})  # type: ignore[assignment]
     if rank == 0:
-        front = Front("127.0.0.1", 0, "tiny", served.path)
+        front = InferenceServer("127.0.0.1", 0, "tiny", served.path)
         print(front.server_port, flush=True)
         threading.Thread(target=lambda: front.asked.put(sys.stdin.read() or None)).start()
-    serving.run(served, rank, RANKS, place, redundancy, front)
+    serving.serve_rank(served, rank, RANKS, place, redundancy, front)
 
 
 if __name__ == "__main__":

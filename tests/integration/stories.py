@@ -16,10 +16,17 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from torchbft.cli.local import Local, Plan, create, phase_of, supervisor, watch
+from torchbft.cli.local import (
+    LocalRun,
+    SwarmPlan,
+    create_local_run,
+    read_peer_phase,
+    supervisor,
+    watch,
+)
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives import telemetry as trace
-from torchbft.protocols.peer import PeerMachine
+from torchbft.protocols.peer import PbftPeer
 from torchbft.verify.run import verify
 
 LIMIT = 200.0
@@ -34,8 +41,8 @@ class Story:
     """A swarm of four honest peers, and what its tick does to it."""
 
     def __init__(self, out: Path, rounds: int) -> None:
-        self.local: Local = create(
-            Plan(out=out, peers=PEERS, rounds=rounds, inner_steps=INNER, batch_size=16)
+        self.local: LocalRun = create_local_run(
+            SwarmPlan(out=out, peers=PEERS, rounds=rounds, inner_steps=INNER, batch_size=16)
         )
         self.running: Supervisor | None = None
         self.facts: dict[str, Any] = {}
@@ -63,7 +70,7 @@ class Story:
         ends = {n: [r for r in records[n] if isinstance(r, trace.RunEnded)] for n in names}
         return {
             "status": status,
-            "finished": [n for n in names if phase_of(self.local, n) == "finished"],
+            "finished": [n for n in names if read_peer_phase(self.local, n) == "finished"],
             "roots": sorted({e[-1].root for e in ends.values() if e}),
             "verified": verdict.ok,
             "problems": [f"{p.where}: {p.what}" for p in verdict.problems],
@@ -80,7 +87,7 @@ def freeze(out: Path) -> Any:
     at: dict[str, int] = {}
 
     def tick(running: Supervisor) -> None:
-        pid = running.seats[victim].pids.get("node")
+        pid = running.peers[victim].pids.get("node")
         done = story.rounds(witness)
         if "frozen" not in at and done >= 2 and pid:
             os.kill(pid, signal.SIGSTOP)
@@ -102,13 +109,13 @@ def kill_all(out: Path) -> Any:
     def tick(running: Supervisor) -> None:
         if moments and story.rounds(story.local.names[0]) >= moments[0]:
             moments.pop(0)
-            for seat in running.seats.values():
+            for seat in running.peers.values():
                 for pid in seat.pids.values():
                     os.kill(pid, signal.SIGKILL)
             story.facts["killed"] = 2 - len(moments)
 
     told = story.play(tick)
-    seats = story.running.seats.values() if story.running else ()
+    seats = story.running.peers.values() if story.running else ()
     return {**told, "restarts": [seat.restarts for seat in seats]}
 
 
@@ -117,9 +124,9 @@ def fill_disk(out: Path) -> Any:
     story = Story(out, rounds=12)
     victim = story.local.names[2]
 
-    def starved(*arguments: Any) -> PeerMachine:
+    def starved(*arguments: Any) -> PbftPeer:
         resource.setrlimit(resource.RLIMIT_FSIZE, (FULL_AT, resource.RLIM_INFINITY))
-        return PeerMachine(*arguments)
+        return PbftPeer(*arguments)
 
     story.local.builds[victim] = starved
     others = tuple(n for n in story.local.names if n != victim)

@@ -17,10 +17,10 @@ import torch
 from torchbft.cli.init import with_task
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import RunSpec, Training, dump_run, new_member
 from torchbft.pytorch.tasks import digits
-from torchbft.storage.lock import holder_of
+from torchbft.storage.lock import lock_holder
 from torchbft.storage.wal import AppendLog
 
 NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")
@@ -36,7 +36,7 @@ class Place:
     """A member's folder on its machine: the signed run file, and its own keys beside it."""
 
     folder: Path
-    keys: dict[str, Keys]
+    keys: dict[str, PeerKeys]
     run: RunSpec
 
     @property
@@ -57,7 +57,7 @@ class Place:
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Place:
     folder = tmp_path_factory.mktemp("original")
-    keys = {name: Keys.create(folder / "all" / name) for name in NAMES}
+    keys = {name: PeerKeys.create(folder / "all" / name) for name in NAMES}
     (port,) = free_ports(1)
     members = tuple(
         new_member(name, mine.identity, mine.voting, port=port if name == "bank-a" else 9 + number)
@@ -78,7 +78,7 @@ def place(original: Place, tmp_path: Path) -> Iterator[Place]:
     yield made
     torch.set_num_threads(threads)
     end = time.monotonic() + SECONDS
-    while holder_of(made.peer) is not None:
+    while lock_holder(made.peer) is not None:
         assert time.monotonic() < end, "a node was left behind"
         time.sleep(PAUSE)
 
@@ -131,7 +131,7 @@ def test_another_data_set(place: Place, refused: Refused) -> None:
 
 
 def test_a_peer_that_is_not_in_the_roster(place: Place, refused: Refused) -> None:
-    Keys.create(place.folder / "peers" / "eve")
+    PeerKeys.create(place.folder / "peers" / "eve")
     said = refused(2, "--name", "eve")
     assert "'eve' is not in the roster" in said
     assert "torchbft request" in said
@@ -139,7 +139,7 @@ def test_a_peer_that_is_not_in_the_roster(place: Place, refused: Refused) -> Non
 
 def test_a_name_with_somebody_elses_keys(place: Place, refused: Refused) -> None:
     shutil.rmtree(place.peer)
-    Keys.create(place.peer)
+    PeerKeys.create(place.peer)
     said = refused(2)
     assert f"{place.peer}: the identity key of 'bank-a' is not the one in the roster" in said
 

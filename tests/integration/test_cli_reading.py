@@ -16,8 +16,8 @@ from torchbft.cli.sim import parse_seeds
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.telemetry import (
     Evaluated,
+    Exclusion,
     Record,
-    Refusal,
     RoundEnded,
     RunEnded,
     RunStarted,
@@ -65,7 +65,7 @@ def trace(peer: str, status: str) -> list[Record]:
         contributors=4, f=1, quorum=3, rule="mean", codec="float32", engine="embedded",
         inner_steps=5, batch_size=8, encrypted=True, parameters=10, machine="m", versions={},
     )  # fmt: skip
-    refused = Refusal("d", "unopened", "no-opening")
+    refused = Exclusion("d", "unopened", "no-opening")
     rounds: list[Record] = []
     for number in range(2):
         rounds.append(RoundEnded(

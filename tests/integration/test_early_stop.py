@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli.local import Plan, create
+from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.cli.main import main
-from torchbft.cli.status import summary
+from torchbft.cli.status import status_data
 from torchbft.primitives.runspec import Task, Timing, dump_run
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.verify.run import verify
 
 sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
 
 def train(out: Path, engine: str) -> list[dict]:
     """Run the script at four members, and return each one's result."""
-    local = create(Plan(out=out, peers=4, rounds=400, inner_steps=2, kind=engine))
+    local = create_local_run(SwarmPlan(out=out, peers=4, rounds=400, inner_steps=2, kind=engine))
     run = replace(local.run, timing=PATIENT, task=Task(), signatures=())
     for name, keys in local.keys.items():
         run = run.signed(name, keys.identity)
@@ -57,9 +57,9 @@ def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: s
     results = train(out, engine)
     result_root = results[1]["roots"]["3"]
     assert [r["end"] for r in results] == [["finished", "stopped early by vote", result_root]] * 4
-    view, verdict = gather(out), verify(out)
+    view, verdict = load_run_view(out), verify(out)
     assert verdict.ok, verdict.problems
     assert [one.void for one in verdict.rounds] == [False, False, True, False, False]
     assert [view.matrix()["peer-3"][number].outcome for number in (1, 2)] == ["abstained"] * 2
-    status = summary(view, 0.0)
+    status = status_data(view, 0.0)
     assert (status["rounds"], status["rounds_void"], status["accusations"]) == (4, 1, [])

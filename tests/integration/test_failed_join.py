@@ -19,7 +19,7 @@ from torchbft.node import launch
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.local_round import RoundWork
+from torchbft.pytorch.local_round import LocalRound
 from torchbft.pytorch.session import Swarm
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
@@ -87,7 +87,7 @@ def test_a_busy_port_or_directory_fails_only_that_join(run_file: Path, nodes: No
     assert swarm.over.status == "finished"
 
 
-@pytest.mark.parametrize(("owner", "method"), [(ProcessLink, "start"), (RoundWork, "resume")])
+@pytest.mark.parametrize(("owner", "method"), [(ProcessLink, "start"), (LocalRound, "resume")])
 def test_an_interrupted_join_stops_its_node(
     run_file: Path, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
 ) -> None:

@@ -19,7 +19,7 @@ from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.runspec import load_run
-from torchbft.storage.lock import holder_of
+from torchbft.storage.lock import lock_holder
 from torchbft.verify.run import verify
 
 SECONDS = 180.0
@@ -108,7 +108,7 @@ class Members:
             process.kill()
             process.communicate()
         for name in NAMES:
-            pid = holder_of(self.peer(name))
+            pid = lock_holder(self.peer(name))
             if pid is not None:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

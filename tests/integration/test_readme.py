@@ -18,7 +18,7 @@ import pytest
 import torch
 
 import torchbft
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.pytorch.links import connect as connection
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -97,8 +97,8 @@ def test_the_commands_for_four_members_of_one_machine_make_a_run_that_can_start(
     run.check()
     assert len(run.countersigned_by()) == 4
     for member in run.members:
-        folder = connection.peer_folder(tmp_path / "run.toml", None, member.name)
-        Keys.load(folder).check(run, member.name)
+        folder = connection.member_directory(tmp_path / "run.toml", None, member.name)
+        PeerKeys.load(folder).check(run, member.name)
 
 
 def test_every_marked_block_is_known_and_every_block_compiles() -> None:

@@ -21,7 +21,7 @@ import pytest
 
 from torchbft.net import endpoint as endpoint_module
 from torchbft.net import messages, metering
-from torchbft.net.aead import Keys
+from torchbft.net.aead import SessionKeys
 from torchbft.net.challenge import prove_as_dialer
 from torchbft.net.endpoint import (
     PAYLOADS,
@@ -580,9 +580,9 @@ class Raw(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.lost = asyncio.Event()
-        self._keys: Keys | None = None
+        self._keys: SessionKeys | None = None
 
-    def takes(self, peer: PeerId, keys: Keys | None = None) -> Raw:
+    def takes(self, peer: PeerId, keys: SessionKeys | None = None) -> Raw:
         """For an endpoint to hand a connection to."""
         self._keys = keys
         return self
@@ -599,7 +599,7 @@ class Raw(asyncio.Protocol):
             self.write(self.on_wire(part))
 
     def on_wire(self, part: bytes) -> bytes:
-        return b"".join(self._keys.sending.seal(part)) if self._keys else part
+        return b"".join(self._keys.sending.encrypt(part)) if self._keys else part
 
     def tell(self, *frames: bytes) -> None:
         """Whole frames."""

@@ -4,12 +4,12 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.ids import PeerId
-from torchbft.sim.collective.harness import Collectives
+from torchbft.sim.collective.harness import CollectiveCluster
 
 D = 500
 
 
-def tensors(group: Collectives, seed: int = 0, d: int = D) -> dict[PeerId, Tensor]:
+def tensors(group: CollectiveCluster, seed: int = 0, d: int = D) -> dict[PeerId, Tensor]:
     generator = torch.Generator().manual_seed(seed)
     return {name: torch.randn(d, generator=generator) for name in group.names}
 
@@ -22,10 +22,10 @@ def added(values: list[Tensor]) -> Tensor:
     return total
 
 
-def agree(group: Collectives, call: int = 1) -> tuple[PeerId, ...]:
+def agree(group: CollectiveCluster, call: int = 1) -> tuple[PeerId, ...]:
     """All honest peers finished with one S and the same bits; S."""
     assert group.finished(call)
-    outcomes = [group.desks[name].decided[call] for name in group.honest]
+    outcomes = [group.hosts[name].decided[call] for name in group.honest]
     assert len({(o.accepted, o.failure) for o in outcomes}) == 1
     assert all(o.excluded == outcomes[0].excluded for o in outcomes)
     if not outcomes[0].failure:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torchbft.cometbft.abci.handlers import Calls, init_chain_of
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
 from torchbft.cometbft.abci.server import AbciServer
 from torchbft.cometbft.framing import Frames, framed
 from torchbft.cometbft.genesis import genesis_document
@@ -24,7 +24,7 @@ from torchbft.cometbft.rpc.client import RpcError, Submitted
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import CommitBlock
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.state import GenesisConfig
 
 MAX_BLOCK = 1 << 20
@@ -128,10 +128,10 @@ class Site:
 
     async def up(self) -> None:
         """Start from the disk."""
-        self.application = Application(self.genesis)
+        self.application = RoundApplication(self.genesis)
         if self.saved:
             self.application.resume(self.saved)
-        self.calls = Calls(
+        self.calls = AbciHandlers(
             self.application,
             genesis_call(self.genesis),
             lambda: frozenset({"friend"}),
@@ -273,7 +273,7 @@ class LiveEngine(Node):
 
     def __init__(self, chain: LiveChain, run: RunSpec, folder: Path) -> None:
         self.chain, self.rpc, self.process = chain, self, self
-        self.application = str(folder / "abci")
+        self.abci_socket = str(folder / "abci")
         self.mempool, self.connections = {}, {}
         self._genesis = init_chain_of(genesis_document(run))
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -281,7 +281,7 @@ class LiveEngine(Node):
 
     @property
     def address(self) -> str:
-        return f"unix://{self.application}"
+        return f"unix://{self.abci_socket}"
 
     @property
     def genesis(self) -> pb.RequestInitChain:
@@ -298,7 +298,7 @@ class LiveEngine(Node):
         self.die()
         self.chain.leave(self)
 
-    def clear(self) -> None:
+    def remove_sockets(self) -> None:
         """It has no sockets of its own."""
 
     async def submit(self, tx: bytes) -> Submitted:

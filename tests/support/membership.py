@@ -8,7 +8,7 @@ import msgspec
 import tomli_w
 
 from node_swarm import LocalSwarm, free_ports
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
 from torchbft.protocols.round.changes import Admit, Change, Rotate
@@ -18,7 +18,7 @@ from torchbft.storage import keystore as entries
 def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
     """A member's folder and keys, known to nobody yet, and the change that admits it."""
     folder = swarm.folder / name
-    keys = swarm.keys[name] = Keys.create(folder)
+    keys = swarm.keys[name] = PeerKeys.create(folder)
     port, ledger_port = free_ports(2)
     member = new_member(name, keys.identity, keys.voting, port=port, ledger_port=ledger_port)
     (folder / "member.toml").write_text(tomli_w.dumps(msgspec.to_builtins(member)))
@@ -28,7 +28,7 @@ def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
 
 def returning(swarm: LocalSwarm, name: PeerId) -> Admit:
     """What admits a member again that was voted out: it has a new voting key."""
-    key = entries.make_rotated_key(swarm.folder / name)
+    key = entries.create_rotated_key(swarm.folder / name)
     return _admission(swarm, swarm.run.member(name), key.public)
 
 
@@ -50,7 +50,7 @@ def _admission(swarm: LocalSwarm, member: Member, voting: bytes) -> Admit:
 
 
 def rotation(swarm: LocalSwarm, name: PeerId) -> Rotate:
-    key = entries.make_rotated_key(swarm.folder / name)
+    key = entries.create_rotated_key(swarm.folder / name)
     return Rotate(name, key.public, _certificate(swarm, name, key.public))
 
 
@@ -62,5 +62,5 @@ def _certificate(swarm: LocalSwarm, name: PeerId, voting: bytes) -> bytes:
 def all_want(swarm: LocalSwarm, *changes: Change, who: Sequence[PeerId]) -> None:
     for name in who:
         for change in changes:
-            entries.wish_for(swarm.folder / name, change)
+            entries.save_proposal(swarm.folder / name, change)
         swarm.hosts[name]._look_for_wish()

@@ -19,8 +19,16 @@ from torch import nn
 from torchbft.net.ports import free_ports
 from torchbft.node import shutdown as ending
 from torchbft.node.driver import PeerHost
-from torchbft.node.ipc import Close, Endpoint, Hello, Open, Over, Submit, endpoints
-from torchbft.node.launch import Keys
+from torchbft.node.ipc import (
+    CloseRound,
+    EndRun,
+    IpcEndpoint,
+    OpenRound,
+    SubmitUpdate,
+    TrainerHello,
+    endpoint_pair,
+)
+from torchbft.node.launch import PeerKeys
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.errors import HaltError
@@ -36,7 +44,7 @@ from torchbft.primitives.runspec import (
     Training,
     new_member,
 )
-from torchbft.protocols.peer import peer_of
+from torchbft.protocols.peer import create_peer
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -79,19 +87,19 @@ class Trainee:
     """A trainer in a thread: hands over a payload for each round that it is given."""
 
     name: PeerId
-    endpoint: Endpoint
+    endpoint: IpcEndpoint
     payload: Payload
     initial: AgreedState = field(default_factory=initial_state)
     opened: list[int] = field(default_factory=list)
-    closed: list[Close] = field(default_factory=list)
-    over: Over | None = None
+    closed: list[CloseRound] = field(default_factory=list)
+    over: EndRun | None = None
 
     def start(self) -> None:
         threading.Thread(target=self._train, daemon=True, name=f"trainee-{self.name}").start()
 
     def _train(self) -> None:
         try:
-            self.endpoint.send(Hello(self.initial.root()), self.initial.encode())
+            self.endpoint.send(TrainerHello(self.initial.root()), self.initial.encode())
             while (delivery := self.endpoint.receive()) is not None and self.over is None:
                 self._heard(delivery.message)
                 for blob in delivery.blobs:
@@ -101,13 +109,13 @@ class Trainee:
         self.endpoint.close()
 
     def _heard(self, message: Any) -> None:
-        if isinstance(message, Open):
+        if isinstance(message, OpenRound):
             self.opened.append(message.round)
             payload = self.payload(self.name, message.round)
-            self.endpoint.send(Submit(message.round, bytes(32), bytes(32), 0.0), payload)
-        elif isinstance(message, Close):
+            self.endpoint.send(SubmitUpdate(message.round, bytes(32), bytes(32), 0.0), payload)
+        elif isinstance(message, CloseRound):
             self.closed.append(message)
-        elif isinstance(message, Over):
+        elif isinstance(message, EndRun):
             self.over = message
 
 
@@ -126,7 +134,7 @@ class LocalSwarm:
         self.limit = limit
         names = [PeerId(f"peer-{letter}") for letter in "abcdefg"[:count]]
         self.folder = folder
-        self.keys = {name: Keys.create(folder / name) for name in names}
+        self.keys = {name: PeerKeys.create(folder / name) for name in names}
         ports = free_ports(2 * count)
         members = tuple(
             new_member(
@@ -162,14 +170,14 @@ class LocalSwarm:
         self,
         name: PeerId,
         payload: Payload = honest,
-        build: Any = peer_of,
+        build: Any = create_peer,
         engine: Any = None,
         metrics_port: int = 0,
         initial: AgreedState | None = None,
         **changes: Any,
     ) -> PeerHost:
         """Start a peer with a trainer of its own, or start it again."""
-        ours, theirs = endpoints()
+        ours, theirs = endpoint_pair()
         keys = self.keys[name]
         member = self.entries.get(name) or self.run.member(name)
         host = PeerHost(
@@ -191,7 +199,7 @@ class LocalSwarm:
         self.trainees[name].start()
         return host
 
-    async def _run(self, host: PeerHost, link: Endpoint) -> int:
+    async def _run(self, host: PeerHost, link: IpcEndpoint) -> int:
         try:
             return await host.run()
         finally:
@@ -262,6 +270,6 @@ def run_swarm(swarm: LocalSwarm, story: Callable[[LocalSwarm], Any]) -> None:
             await swarm.close()
             gc.collect()  # what was never retrieved is told when it is collected
 
-    ending.SPAN = 0.2
+    ending.LINGER_SECONDS = 0.2
     asyncio.run(told())
     assert not faults, faults

@@ -9,7 +9,12 @@ from typing import Any
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.redundancy.committee import Committee
-from torchbft.protocols.redundancy.interface import Answered, Ask, Begin, Decided
+from torchbft.protocols.redundancy.interface import (
+    AskWorkers,
+    BeginVote,
+    VoteResult,
+    WorkerAnswered,
+)
 from torchbft.protocols.redundancy.machine import VotingMachine
 
 SILENT = object()
@@ -31,16 +36,16 @@ def number_apart(one: float, other: float) -> float:
     return abs(one - other)
 
 
-def decide(machine: VotingMachine, answers: Mapping[PeerId, Any], seed: int = 0) -> Decided:
+def decide(machine: VotingMachine, answers: Mapping[PeerId, Any], seed: int = 0) -> VoteResult:
     """Run a vote to its end; whoever is silent is late."""
     random, now = Random(seed), 0.0
-    effects = machine.start(now) + machine.handle(Begin(random.randbytes(32)), now)
+    effects = machine.start(now) + machine.handle(BeginVote(random.randbytes(32)), now)
     waiting: list[PeerId] = []
     while True:
         for effect in effects:
-            if isinstance(effect, Decided):
+            if isinstance(effect, VoteResult):
                 return effect
-            assert isinstance(effect, Ask)
+            assert isinstance(effect, AskWorkers)
             waiting += effect.workers
         effects = _next(machine, answers, waiting, random, now)
         if not effects and not waiting:
@@ -61,10 +66,10 @@ def _next(
     worker = waiting.pop(random.randrange(len(waiting)))
     if answers[worker] is SILENT:
         return []
-    return machine.handle(Answered(worker, answers[worker]), now)
+    return machine.handle(WorkerAnswered(worker, answers[worker]), now)
 
 
-def vote(answers: list[Any], seed: int = 0, *, f: int = -1, k: int = -1) -> Decided:
+def vote(answers: list[Any], seed: int = 0, *, f: int = -1, k: int = -1) -> VoteResult:
     """A vote over discrete answers, one for each worker."""
     workers = names(len(answers))
     machine = VotingMachine(Committee(workers, f, k), differ, timeout=TIMEOUT)

@@ -144,7 +144,7 @@ class EmptyAttester(Liar):
     def submit(self, tx: bytes) -> None:
         if self.kind(tx) == "attest":
             statuses = m.parse(tx).statement.statuses
-            tx = self.again(tx, statuses=bytes([m.Status.MISSING]) * len(statuses))
+            tx = self.again(tx, statuses=bytes([m.PayloadStatus.MISSING]) * len(statuses))
         super().submit(tx)
 
 
@@ -154,7 +154,7 @@ class Slanderer(Liar):
     def submit(self, tx: bytes) -> None:
         if self.kind(tx) == "attest":
             statuses = m.parse(tx).statement.statuses
-            tx = self.again(tx, statuses=bytes([m.Status.MALFORMED]) * len(statuses))
+            tx = self.again(tx, statuses=bytes([m.PayloadStatus.MALFORMED]) * len(statuses))
         super().submit(tx)
 
 
@@ -170,7 +170,7 @@ class Replayer(Liar):
                 tx[:-1] + bytes([tx[-1] ^ 1]),
                 self.again(tx, author=self.name),
                 self.again(tx, round=statement.round + 1),
-                encode(m.Signed(m.parse(tx).body, bytes(64))),
+                encode(m.SignedStatement(m.parse(tx).body, bytes(64))),
             ):
                 for peer in self.swarm.peers:
                     self.swarm.deliver(self, peer, lambda p=peer, t=forged: p.hear_once(t))

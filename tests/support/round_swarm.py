@@ -22,7 +22,7 @@ from torchbft.primitives.runspec import Timing
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import Application, proposal_complete
+from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 
 PROPOSAL_WAIT = 0.05
@@ -70,7 +70,7 @@ class Peer:
     def start(self) -> None:
         self.life += 1
         self.up = True
-        self.application = Application(self.swarm.world.genesis)
+        self.application = RoundApplication(self.swarm.world.genesis)
         self.height = 0
         for txs in self.swarm.chain:
             self.height += 1
@@ -127,7 +127,7 @@ class Peer:
             case Persist():
                 assert effect.log == "statements"
                 self.disk.log.append(effect.record)
-            case io.Submit():
+            case io.SubmitTx():
                 self.note(effect.tx)
                 self.submit(effect.tx)
             case Broadcast():
@@ -157,7 +157,7 @@ class Peer:
                 self.finished = effect
             case io.RootAgreed():
                 self.agreed_at.setdefault(effect.round, self.swarm.now)
-            case io.Accuse() | io.Waiting():
+            case io.ReportFault() | io.Waiting():
                 pass
             case _:
                 raise AssertionError(effect)
@@ -169,7 +169,7 @@ class Peer:
             assert tx in self.disk.log, "sent before it was durable"
         if self.honest and parsed.slot == "open" and parsed.statement.author == self.name:
             known = self.application.state.round_of(parsed.statement.round)
-            assert known.reached_open, "opened before the commitments were final"
+            assert known.reached_reveal, "opened before the commitments were final"
         if parsed.statement.author == self.name:
             self.said.setdefault((parsed.statement.round, parsed.slot), set()).add(tx)
 
@@ -182,7 +182,7 @@ class Peer:
     def hear(self, tx: bytes) -> None:
         if len(self.mempool) < 10_000 and self.application.check_tx(tx).code == 0:
             self.mempool[tx] = None
-        self.tell(io.Heard(tx))
+        self.tell(io.TxReceived(tx))
         self.swarm.look()
 
     def hear_once(self, tx: bytes) -> None:
@@ -227,7 +227,7 @@ class Peer:
         if quality == "good":
             self.tell(io.PayloadStored(number, author, root))
         else:
-            self.tell(io.PayloadRefused(number, author, root, quality))
+            self.tell(io.PayloadRejected(number, author, root, quality))
 
     def fetch(self, effect: io.FetchPayload) -> None:
         def attempt() -> None:
@@ -304,7 +304,7 @@ class Swarm:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._count = itertools.count()
         self.chain: list[tuple[bytes, ...]] = []
-        self.reference = Application(self.world.genesis)
+        self.reference = RoundApplication(self.world.genesis)
         self.events: list[ev.Event] = []
         self._proposing = False
         self._waiting_since: float | None = None
@@ -370,7 +370,7 @@ class Swarm:
             self._waiting_since = self.now
             self.at(PROPOSAL_WAIT, self.look)
         late = self.now >= self._waiting_since + PROPOSAL_WAIT
-        if late or proposal_complete(self.reference.state, self.pending(leader)):
+        if late or is_proposal_complete(self.reference.state, self.pending(leader)):
             self._proposing = True
             self.at(3 * HOP, lambda: self.finalize(leader))
 
@@ -407,7 +407,7 @@ class Swarm:
 
     @property
     def fixed(self) -> dict[int, tuple[str, ...]]:
-        return {e.round: tuple(a.author for a in e.accepted) for e in self.told(ev.RoundFixed)}
+        return {e.round: tuple(a.author for a in e.accepted) for e in self.told(ev.RoundDecided)}
 
     @property
     def void(self) -> dict[int, str]:
@@ -415,7 +415,7 @@ class Swarm:
 
     @property
     def outcomes(self) -> dict[int, dict[str, ev.MemberOutcome]]:
-        ended = self.told(ev.RoundFixed) + self.told(ev.RoundVoid)
+        ended = self.told(ev.RoundDecided) + self.told(ev.RoundVoid)
         return {e.round: {o.peer: o for o in e.outcomes} for e in ended}
 
     def accused(self, *, named: bool) -> set[str]:
@@ -423,7 +423,7 @@ class Swarm:
             e.peer
             for p in self.honest
             for e in p.effects
-            if isinstance(e, io.Accuse) and e.named == named
+            if isinstance(e, io.ReportFault) and e.named == named
         }
 
     def check(self) -> Swarm:

@@ -7,16 +7,16 @@ from torchbft.primitives.runspec import VOTED_DOMAIN, voted_body
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.changes import Admit, Change, Rotate
-from torchbft.protocols.round.messages import SIGN_DOMAIN, Status, sign
+from torchbft.protocols.round.messages import SIGN_DOMAIN, PayloadStatus, sign
 from torchbft.protocols.round.state import (
     GenesisConfig,
     LedgerState,
     MemberConfig,
     RoundState,
     genesis_state,
-    seats_of,
+    next_round_members,
 )
-from torchbft.protocols.round.transition import Applied, apply_block
+from torchbft.protocols.round.transition import AppliedBlock, apply_block
 from torchbft.protocols.round.validation import root_vote_body
 
 RUN = b"r" * 32
@@ -74,7 +74,7 @@ class World:
 
     def key_of(self, author: str, number: int) -> SigningKey:
         known = self.state.round_of(number)
-        seat = (known.seat(author) if known else None) or self.state.member(author)
+        seat = (known.member(author) if known else None) or self.state.member(author)
         return self.secrets[seat.voting] if seat else self.keys[author]
 
     def ready(self, author: str, number: int | None = None) -> bytes:
@@ -118,19 +118,19 @@ class World:
         number = self.state.current.number if number is None else number
         return self.sign(m.MembershipVote(*self.head(author, number), change))
 
-    def pass_change(self, *changes: Change) -> Applied:
+    def pass_change(self, *changes: Change) -> AppliedBlock:
         """All validators of the current round vote for these changes."""
         voters = [seat.name for seat in self.state.current.validators]
         return self.block(*(self.vote(name, change) for change in changes for name in voters))
 
-    def get_ready(self) -> Applied:
+    def get_ready(self) -> AppliedBlock:
         """The next epoch's validators say that they are up."""
         return self.block(*(self.ready(seat.name) for seat in self.state.current.validators))
 
     def secret(self, author: str, purpose: str, number: int) -> bytes:
-        return m.secret_for(author.encode().ljust(32, b"."), purpose, RUN, number)
+        return m.derive_secret(author.encode().ljust(32, b"."), purpose, RUN, number)
 
-    def opening_of(self, author: str, number: int, tag: bytes = b"") -> m.Opening:
+    def opening_of(self, author: str, number: int, tag: bytes = b"") -> m.Reveal:
         secret = self.secret
         share = m.share_commit(
             m.beacon_hash(secret(author, "beacon", number)),
@@ -139,7 +139,7 @@ class World:
         beacon = secret(author, "beacon", number - 1) if number else b""
         audit = m.audit_hash(secret(author, "audit", number - 1)) if number else b""
         root = (author.encode() + tag).ljust(32, b"p")
-        return m.Opening(
+        return m.Reveal(
             *self.head(author, number), b"s" * 32, 100, root, b"t" * 32, share, beacon, audit
         )
 
@@ -159,21 +159,21 @@ class World:
 
     def seats(self, number: int) -> tuple[str, ...]:
         known = self.state.round_of(number)
-        seats = known.seats if known else seats_of(self.state.members)
+        seats = known.members if known else next_round_members(self.state.members)
         return tuple(seat.name for seat in seats)
 
     def closing(self, author: str, number: int, window: str, listed: tuple[str, ...]) -> bytes:
         seats = self.seats(number)
         listed_seats = {seats.index(name) for name in listed if name in seats}
-        bits = m.seat_map(listed_seats, len(seats))
-        return self.sign(m.Closing(*self.head(author, number), window, bits))
+        bits = m.encode_bitmap(listed_seats, len(seats))
+        return self.sign(m.WindowTimeout(*self.head(author, number), window, bits))
 
     def attest(
         self,
         author: str,
         number: int,
         but: dict[str, int] | None = None,
-        default: int = Status.HELD,
+        default: int = PayloadStatus.HELD,
     ) -> bytes:
         statuses = bytes((but or {}).get(name, default) for name in self.seats(number))
         return self.sign(m.Attestation(*self.head(author, number), statuses))
@@ -195,7 +195,7 @@ class World:
             signers = voters[: known.voting.quorum if known else self.quorum]
         places = {seats.index(name) for name in signers}
         bare = m.RootCertificate(
-            *self.head(author, number), root, m.seat_map(places, len(seats)), b""
+            *self.head(author, number), root, m.encode_bitmap(places, len(seats)), b""
         )
         signatures = b"".join(
             self.key_of(seats[i], number).sign(SIGN_DOMAIN, root_vote_body(bare, seats[i]))
@@ -219,7 +219,7 @@ class World:
 
     # play -----------------------------------------------------------------------------------
 
-    def block(self, *txs: bytes) -> Applied:
+    def block(self, *txs: bytes) -> AppliedBlock:
         applied = apply_block(self.state, txs)
         self.state = applied.state
         self.events += applied.events
@@ -229,11 +229,11 @@ class World:
         self.block(*(self.ready(name) for name in self.names))
         return self
 
-    def play_round(self, number: int, who: tuple[str, ...] | None = None) -> Applied:
+    def play_round(self, number: int, who: tuple[str, ...] | None = None) -> AppliedBlock:
         """A whole round of three blocks in which ``who`` (all) do their part in time."""
-        seated = tuple(seat.name for seat in self.state.current.seats)
+        seated = tuple(seat.name for seat in self.state.current.members)
         who = who or seated
-        previous = self.state.unsigned
+        previous = self.state.unsigned_round
         certificate = [self.rooted(self.certifier(previous), previous.number)] if previous else []
         closers = who if len(who) < len(seated) else ()
         self.block(

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from torchbft.attacks import registry
-from torchbft.attacks.protocol.byzantine_peer import builder
+from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.cometbft.genesis import chain_genesis
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.model_store import START
@@ -25,9 +25,9 @@ from torchbft.primitives.telemetry import (
     Accused,
     BlockFinalized,
     Evaluated,
-    Phase,
+    Exclusion,
+    PhaseTimed,
     Record,
-    Refusal,
     RoundEnded,
     RunEnded,
     RunStarted,
@@ -35,16 +35,16 @@ from torchbft.primitives.telemetry import (
 )
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import decode_finalized
-from torchbft.protocols.peer import PeerMachine, application_of
+from torchbft.protocols.peer import PbftPeer, create_application
 from torchbft.protocols.round import interface
-from torchbft.protocols.round.state import Phase as LedgerPhase
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.protocols.round.state import RoundPhase as LedgerPhase
+from torchbft.sim.cometbft_chain import ChainBuilder
 from torchbft.sim.runtime.cluster import Cluster, Records
-from torchbft.sim.runtime.network import Conditions, Network
-from torchbft.storage.checkpoints import Checkpoints
+from torchbft.sim.runtime.network import Network, NetworkConditions
+from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.advance import advance
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 from torchbft.verify.replay import fields_after
@@ -86,11 +86,11 @@ def started(peer: str) -> RunStarted:
     )  # fmt: skip
 
 
-def outcome(number: int) -> tuple[tuple[str, ...], tuple[Refusal, ...], dict[str, float]]:
+def outcome(number: int) -> tuple[tuple[str, ...], tuple[Exclusion, ...], dict[str, float]]:
     """The withholder never opens; every fourth round the poisoner sends NaN, else it is weighed."""
-    refusals = [Refusal(WITHHOLDER, "unopened", "committed, did not open")]
+    refusals = [Exclusion(WITHHOLDER, "unopened", "committed, did not open")]
     if number % 4 == 3:
-        refusals.append(Refusal(POISONER, "malformed", NAN, "f+1 signed observations"))
+        refusals.append(Exclusion(POISONER, "malformed", NAN, "f+1 signed observations"))
     gone = {refusal.peer for refusal in refusals}
     accepted = tuple(name for name in NAMES if name not in gone)
     honest = [name for name in accepted if name != POISONER]
@@ -103,7 +103,7 @@ def round_records(peer: str, number: int, *, void: bool = False) -> list[Record]
     at, skew = STARTED_AT + 0.4 * (number + 1), 1 + 0.05 * NAMES.index(peer)
     accepted, refusals, weights = outcome(number)
     records: list[Record] = [
-        Phase(at=at, round=number, name=name, seconds=length * skew)
+        PhaseTimed(at=at, round=number, name=name, seconds=length * skew)
         for name, length in PHASES.items()
     ]
     records += [
@@ -166,7 +166,7 @@ LIAR = "peer-d"
 
 
 class SimulatedRun:
-    """Hosts ``PeerMachine`` s, does their payloads and models, and writes what a node would.
+    """Hosts ``PbftPeer`` s, does their payloads and models, and writes what a node would.
 
     ``spoilt``: rounds in which the liar's payload holds NaN. ``attack``: the agent that the liar's
     machine is given to. ``away``: so many rounds go by before that peer, honest then, comes and
@@ -189,17 +189,17 @@ class SimulatedRun:
         torch.manual_seed(seed)
         model = torch.nn.Sequential(torch.nn.Linear(5, 4), torch.nn.BatchNorm1d(4))
         self.spec = self._spec(rounds, model)
-        self.recipe = Recipe.of(self.spec)
+        self.recipe = UpdatePipeline.from_run(self.spec)
         self.start = AgreedState.initial(model, rule=self.recipe.rule)
         self.states = dict.fromkeys(VERIFIED, self.start)
         self.payloads: dict[bytes, bytes] = {}
         self.rounds: dict[bytes, int] = {}
         self.events: list[object] = []
         self.cluster = Cluster(
-            VERIFIED, self._build, Network(Random(seed), Conditions()), Random(seed),
+            VERIFIED, self._build, Network(Random(seed), NetworkConditions()), Random(seed),
             on_effect=self._on_effect,
         )  # fmt: skip
-        self.machines: dict[str, PeerMachine] = {}
+        self.machines: dict[str, PbftPeer] = {}
 
     def _spec(self, rounds: int, model: torch.nn.Module) -> RunSpec:
         spec = RunSpec(
@@ -213,17 +213,17 @@ class SimulatedRun:
             training=Training(rounds=rounds, inner_steps=2, batch_size=4),
             data=Data(samples=64),
         )
-        start = AgreedState.initial(model, rule=Recipe.of(spec).rule)
+        start = AgreedState.initial(model, rule=UpdatePipeline.from_run(spec).rule)
         spec = msgspec.structs.replace(spec, task=Task(start_root=start.root().hex()))
         for name in VERIFIED[:3]:
             spec = spec.signed(name, self.keys[name])
         return spec
 
-    def _build(self, name: PeerId, records: Records) -> PeerMachine:
+    def _build(self, name: PeerId, records: Records) -> PbftPeer:
         secret = sha256("test/secret", name.encode())
-        make: Any = PeerMachine
+        make: Any = PbftPeer
         if name == LIAR and self.attack:
-            make = builder(registry.get(self.attack), seed=bytes(32), liars=[name])
+            make = peer_builder(registry.get(self.attack), seed=bytes(32), liars=[name])
         machine = make(self.spec, name, self.voting[name], secret, records)
         self.machines[name] = machine
         return machine
@@ -287,7 +287,7 @@ class SimulatedRun:
         try:
             self.recipe.codec.decode(self.payloads[root], self.start.layout)
         except DecodeError:
-            return interface.PayloadRefused(number, author, root, "not-finite")
+            return interface.PayloadRejected(number, author, root, "not-finite")
         return interface.PayloadStored(number, author, root)
 
     def _advanced(self, peer: PeerId, effect: interface.Advance) -> object:
@@ -324,18 +324,18 @@ class SimulatedRun:
                 path = folder / "payloads" / str(self.rounds[root]) / root.hex()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(payload)
-            Checkpoints(folder / "checkpoints").save(
+            CheckpointStore(folder / "checkpoints").save(
                 Round(self.states[name].round), self.states[name].encode()
             )
         for state in self.copies:
-            kept = Checkpoints(run_dir / "peers" / LIAR / "checkpoints")
+            kept = CheckpointStore(run_dir / "peers" / LIAR / "checkpoints")
             kept.save(Round(state.round), state.encode())
         return run_dir
 
-    def chain(self, peer: str = "peer-a") -> ChainMaker:
+    def chain(self, peer: str = "peer-a") -> ChainBuilder:
         """The same blocks as CometBFT would have made them, signed by all four."""
-        application = application_of(self.spec)
-        maker = ChainMaker(
+        application = create_application(self.spec)
+        maker = ChainBuilder(
             chain_genesis(self.spec, application.info().last_app_hash), self.voting.values()
         )
         records = self.cluster.nodes[PeerId(peer)].disk.read()["blocks"]

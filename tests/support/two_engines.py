@@ -12,12 +12,12 @@ from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Se
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
-from torchbft.protocols.pbft.state import Finalized, LedgerConfig
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.messages import Status
-from torchbft.protocols.round.state import LedgerState, Phase, committed
+from torchbft.protocols.pbft.state import Finalized, PbftConfig
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.messages import PayloadStatus
+from torchbft.protocols.round.state import LedgerState, RoundPhase, committed_authors
 
 MAX_STEPS = 80
 """A run of four rounds takes 20 or so."""
@@ -67,18 +67,18 @@ class Script:
 
     def _expected(self, state: LedgerState) -> list[bytes]:
         world, number = self._world, state.current.number
-        match Phase(state.phase):
-            case Phase.READY:
+        match RoundPhase(state.phase):
+            case RoundPhase.READY:
                 return [world.ready(name) for name in self._some(world.names)]
-            case Phase.COMMIT:
-                due = state.unsigned
+            case RoundPhase.COMMIT:
+                due = state.unsigned_round
                 certificate = [world.rooted(self._author(), due.number)] if due else []
                 return [*certificate, *self._window(state, "commit", world.names)]
-            case Phase.OPEN:
-                return self._window(state, "open", tuple(sorted(committed(state.current))))
-            case Phase.ATTEST:
+            case RoundPhase.REVEAL:
+                return self._window(state, "open", tuple(sorted(committed_authors(state.current))))
+            case RoundPhase.ATTEST:
                 return [self._attest(name, number) for name in self._some(world.names, 0.9)]
-            case Phase.ROOT:
+            case RoundPhase.ROOT:
                 return [world.rooted(self._author(), number)]
         return []
 
@@ -100,7 +100,7 @@ class Script:
         return items
 
     def _attest(self, name: str, number: int) -> bytes:
-        odd = (Status.MISSING, Status.MALFORMED, Status.NONE)
+        odd = (PayloadStatus.MISSING, PayloadStatus.MALFORMED, PayloadStatus.NONE)
         but = {self._author(): self._random.choice(odd)} if self._random.random() < 0.2 else {}
         return self._world.attest(name, number, but)
 
@@ -130,8 +130,8 @@ class Embedded:
             Validator(PeerId(name), world.keys[name].public, 1) for name in world.names
         )
         self.records: dict[str, dict[str, list[bytes]]] = {n: {} for n in world.names}
-        self.machines: dict[str, LedgerMachine] = {}
-        self.applications: dict[str, Application] = {}
+        self.machines: dict[str, PbftMachine] = {}
+        self.applications: dict[str, RoundApplication] = {}
         self.blocks: list[tuple[bytes, ...]] = []
         self.results: list[FinalizeResult] = []
         self._dying = ""
@@ -171,10 +171,10 @@ class Embedded:
             self._until(max(machine.tip.height for machine in self.machines.values()))
 
     def _up(self, name: str) -> None:
-        application = Application(self.world.genesis)
+        application = RoundApplication(self.world.genesis)
         application.init_chain(encode(self.world.genesis))
-        machine = LedgerMachine(
-            LedgerConfig(run_id=self.world.genesis.run_id, me=PeerId(name)),
+        machine = PbftMachine(
+            PbftConfig(run_id=self.world.genesis.run_id, me=PeerId(name)),
             self.world.keys[name],
             self._validators,
             application,

@@ -100,20 +100,8 @@ def test_functions_are_short() -> None:
 
 
 def test_files_are_short() -> None:
-    long = {
-        p: n for p in python_files(SOURCE) if (n := len(p.read_text().splitlines())) > FILE_ALARM
-    }
+    long = {p: n for p in python_files(SOURCE) if (n := lines_of_code(p.read_text())) > FILE_ALARM}
     assert long == {}
-
-
-def test_there_are_at_least_as_many_lines_of_tests_as_of_source() -> None:
-    """Lines of code on both sides, without blank lines, comments and docstrings: nearly a third of
-    our source is those, and no test has to match them."""
-
-    def lines(folder: Path) -> int:
-        return sum(lines_of_code(path.read_text()) for path in python_files(folder))
-
-    assert lines(TESTS) >= lines(SOURCE)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ What acts on tensors is loaded, and torch with it, once it is asked for.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from torchbft.attacks.declaration import Attack, Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import Attack, EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.registry import adaptive, expectation, get, known, names
 
 if TYPE_CHECKING:
@@ -21,10 +21,10 @@ __all__ = [
     "ALIE",
     "Adversary",
     "Attack",
+    "EvidenceKind",
     "Expectation",
     "HonestWitness",
     "Knowledge",
-    "Leaves",
     "Oracle",
     "VectorAttack",
     "VectorView",

@@ -20,7 +20,7 @@ class Knowledge(StrEnum):
     """Also the honest updates of this round, through an oracle outside the protocol."""
 
 
-class Leaves(StrEnum):
+class EvidenceKind(StrEnum):
     """What an attack leaves that others can show."""
 
     TRANSFERABLE = "transferable evidence"
@@ -52,7 +52,7 @@ class Attack:
     name: ClassVar[str]
     kind: ClassVar[Kind]
     knowledge: Knowledge
-    leaves: ClassVar[Leaves]
+    leaves: ClassVar[EvidenceKind]
     default_strength: ClassVar[float]
     """Meaning and unit in the docstring of each attack; 0 where an attack has no strength."""
     bites: ClassVar[bool] = False

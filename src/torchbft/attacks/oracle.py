@@ -96,7 +96,7 @@ class Oracle:
         return torch.from_numpy(values_D) if len(values_D) == size else None
 
 
-def create_folder() -> Path:
+def create_directory() -> Path:
     """A fresh folder for one demo, private to this user, in shared memory where there is any.
 
     Folders whose creating process is gone, and could not remove them, are removed.

@@ -18,12 +18,12 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.local_round import RoundWork, initial_state
+from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import LedgerFields, advance, integer_median
 from torchbft.tensors.aggregation import get
-from torchbft.tensors.pipeline import outer_of
+from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 from torchbft.tensors.update_rows import UpdateRows, buffer_rows
@@ -50,7 +50,7 @@ class CohortResult:
 @dataclass(frozen=True)
 class _Member:
     peer: PeerId
-    work: RoundWork
+    work: LocalRound
     step: TaskStep
     feed: Feed
     hook: TrainerHook | None
@@ -102,7 +102,7 @@ class _Cohort:
         shards: Mapping[str, MapStyle] | None,
     ) -> None:
         self._task, self._run, self._f, self._rule = task, run, f, get(rule)
-        self._outer = outer_of(run)
+        self._outer = outer_optimizer_for(run)
         self._model = build_model(task, run)
         initial = initial_state(self._model, run)
         history = self._rule.init(initial.layout.parameter_count)
@@ -118,7 +118,9 @@ class _Cohort:
         data = self._task.train_set if shards is None else shards[peer]
         return _Member(
             peer,
-            RoundWork(model, [optimizer], (), self._run, start=self.state, hook=hook, traced=False),
+            LocalRound(
+                model, [optimizer], (), self._run, start=self.state, hook=hook, traced=False
+            ),
             TaskStep(self._task, model, optimizer, self._run, peer),
             Feed(data, self._run.training.batch_size, peer=peer),
             hook,
@@ -175,7 +177,7 @@ class _Cohort:
     def _unchecked(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
         before = self.state.select(
-            {n for each in (self.state.layout, *layouts) for n in each.places}
+            {n for each in (self.state.layout, *layouts) for n in each.slices}
         )
         rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
         mean_D = UpdateRows(rows, before.layout)[:, :].mean(dim=0)

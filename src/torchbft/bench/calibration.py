@@ -53,16 +53,16 @@ SECONDS = 600
 
 
 @dataclass(frozen=True)
-class Finding:
+class Calibration:
     """One distance. honest: the largest to an answer that was computed plainly; lies: by cheat, the
     smallest. Both from one half of the requests; the shares are of the other half: of honest
     answers beyond ε, and of each cheat's."""
 
     tolerance: Tolerance
     honest: float
-    lies: Mapping[str, float]
+    cheats: Mapping[str, float]
     false_alarms: float
-    told_apart: Mapping[str, float]
+    detected: Mapping[str, float]
 
 
 Answers = Sequence[tuple[list[int], Tensor]]
@@ -71,7 +71,7 @@ Answers = Sequence[tuple[list[int], Tensor]]
 
 def calibrate(
     task: str, state: Path | None, steps: int, samples: int, dtypes: Sequence[str]
-) -> list[Finding]:
+) -> list[Calibration]:
     """Measure every distance for a task's model: an agreed state, or one trained here. The first
     finding is that of texts with logits, at the alpha that tells most apart."""
     loaded = load_task(task)
@@ -106,7 +106,7 @@ def widths() -> tuple[str, ...]:
 
 def found(
     tolerance: Tolerance, plain: Answers, variants: Sequence[Answers], lies: Mapping[str, Answers]
-) -> Finding:
+) -> Calibration:
     """Put ε between honest answers and cheats, on one half of the requests; try it on the other."""
     pairs = tolerance.distance == "text_and_logits"
 
@@ -124,7 +124,7 @@ def found(
     def beyond(distances: Sequence[float]) -> float:
         return sum(distance > epsilon for distance in distances) / len(distances)
 
-    return Finding(
+    return Calibration(
         Tolerance(tolerance.distance, epsilon, tolerance.alpha),
         spread,
         nearest,
@@ -141,14 +141,14 @@ def between(honest: float, lies: Iterable[float]) -> float:
     return math.sqrt(spread * min(beyond)) if beyond else 2 * spread
 
 
-def separation(finding: Finding) -> tuple[float, float]:
+def separation(finding: Calibration) -> tuple[float, float]:
     """How many times the honest spread the nearest cheat is away, in powers of two; of equals the
     alpha nearest to one half."""
-    ratio = min(finding.lies.values()) / max(finding.honest, ROUNDING)
+    ratio = min(finding.cheats.values()) / max(finding.honest, ROUNDING)
     return round(math.log2(max(ratio, ROUNDING))), -abs(finding.tolerance.alpha - 0.5)
 
 
-def machine() -> dict[str, Any]:
+def machine_info() -> dict[str, Any]:
     """Where it was measured."""
     return {
         "machine": platform.machine(),
@@ -158,9 +158,9 @@ def machine() -> dict[str, Any]:
     }
 
 
-def written(finding: Finding, measured: Mapping[str, Any], path: Path) -> None:
+def save_calibration(finding: Calibration, measured: Mapping[str, Any], path: Path) -> None:
     """Keep it where ``torchbft.vote`` finds it, with what it was measured on."""
-    facts = {"honest": finding.honest, "lies": dict(finding.lies), **measured}
+    facts = {"honest": finding.honest, "lies": dict(finding.cheats), **measured}
     msgspec.structs.replace(finding.tolerance, measured=facts).save(path)
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
+from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 
 Call = Callable[[torch.Tensor], Any]
 
@@ -72,7 +72,7 @@ def of_library(name: str, n: int, f: int) -> Call:
     def copied(updates_ND: torch.Tensor) -> Any:
         try:
             return call(updates_ND.clone()).clone()
-        except CANNOT_TAKE as error:
+        except INPUT_ERRORS as error:
             raise ConfigError(f"fails at n={n}, f={f}: {error!r:.200}", where=name) from None
 
     return copied

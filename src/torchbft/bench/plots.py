@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from torchbft.bench.grid import Grid
-from torchbft.bench.table import Cell, opened
+from torchbft.bench.table import AccuracyCell, opened
 from torchbft.primitives.errors import ConfigError
 
 FORMAT = "svg"
@@ -18,7 +18,7 @@ DEEPEST = 1000.0
 """The ratio of the deepest colour: so far out that black numbers stay legible."""
 
 
-def prepare(folder: Path) -> None:
+def prepare_plots(folder: Path) -> None:
     """Make the folder for plots. Raises ConfigError without matplotlib."""
     try:
         import matplotlib
@@ -30,12 +30,12 @@ def prepare(folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
 
 
-def heat_maps(grid: Grid, table: list[Cell], folder: Path) -> list[Path]:
+def heat_maps(grid: Grid, table: list[AccuracyCell], folder: Path) -> list[Path]:
     """Write ``worst-GROUP.svg`` for each group that has a worst case; return where they are.
 
     Raises ConfigError without matplotlib.
     """
-    prepare(folder)
+    prepare_plots(folder)
     written = []
     for group in grid.groups:
         known = [cell for cell in table if cell.worst_case(group) is not None]
@@ -46,7 +46,7 @@ def heat_maps(grid: Grid, table: list[Cell], folder: Path) -> list[Path]:
     return written
 
 
-def _heat_map(group: str, known: list[Cell], path: Path) -> None:
+def _heat_map(group: str, known: list[AccuracyCell], path: Path) -> None:
     from matplotlib import pyplot
 
     gammas = sorted({cell.gamma for cell in known})
@@ -76,7 +76,7 @@ def ratio_map(results: list[dict[str, Any]], field: str, folder: Path) -> list[P
 
     Raises ConfigError without matplotlib.
     """
-    prepare(folder)
+    prepare_plots(folder)
     from matplotlib import colors, pyplot
 
     known = {(each["rule"], (each["d"], each["n"])): each[field] for each in results if each[field]}

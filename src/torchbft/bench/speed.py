@@ -39,8 +39,8 @@ import torch
 from torchbft import robust
 from torchbft.bench.grid import Results, read_toml
 from torchbft.bench.libraries import ITERATIONS, Call, liars, libraries
-from torchbft.primitives.errors import CANNOT_TAKE, ConfigError, PreconditionError
-from torchbft.primitives.timers import told_after
+from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, PreconditionError
+from torchbft.primitives.timers import warn_if_slow
 from torchbft.tensors import kernels
 from torchbft.tensors.aggregation.compose import get_stage
 from torchbft.tensors.exact import all_finite
@@ -129,7 +129,7 @@ def run(points: Sequence[Point], results: Results, report: Callable[[str], None]
         assert process.stdout is not None
         for number, point in enumerate(left, start=1):
             place = f"{number} of {len(left)}"
-            with told_after(LONG_MS / 1e3, partial(report, f"{place}: measuring {point.key}…")):
+            with warn_if_slow(LONG_MS / 1e3, partial(report, f"{place}: measuring {point.key}…")):
                 raw = process.stdout.readline()
             found = json.loads(raw) if raw else {"error": f"ended with code {process.wait()}"}
             if "error" in found:
@@ -140,7 +140,7 @@ def run(points: Sequence[Point], results: Results, report: Callable[[str], None]
                     " or take a smaller grid; results so far are kept",
                 )
             results.add(found | {"versions": now})
-            report(f"{place}: {line(found)}")
+            report(f"{place}: {format_result(found)}")
 
 
 def cpu_ms(call: Call, updates_ND: torch.Tensor) -> float:
@@ -223,7 +223,7 @@ def _in_turns(
             writes = updates_ND._version
             try:
                 took = (cpu_ms if key in times else usable)(call, updates_ND)
-            except CANNOT_TAKE as error:
+            except INPUT_ERRORS as error:
                 if key not in others:
                     raise
                 failed[key] = _reason(error)
@@ -279,7 +279,7 @@ def versions() -> dict[str, str]:
     return found
 
 
-def slower(results: Sequence[dict[str, Any]]) -> dict[str, list[str]]:
+def slower_than_libraries(results: Sequence[dict[str, Any]]) -> dict[str, list[str]]:
     """For each mode, the keys of the results in which a library was faster."""
     return {
         mode: [result["key"] for result in results if (result[field] or 1.0) < 1.0]
@@ -287,7 +287,7 @@ def slower(results: Sequence[dict[str, Any]]) -> dict[str, list[str]]:
     }
 
 
-def line(result: dict[str, Any]) -> str:
+def format_result(result: dict[str, Any]) -> str:
     """One row of the table."""
     speedup = result["speedup_vs_best_library"]
     against = f"{speedup:6.2f}x {result['best_library']}" if speedup else "     – no library"
@@ -324,5 +324,5 @@ if __name__ == "__main__":
     try:
         for each in msgspec.json.decode(sys.argv[1], type=list[Point]):
             print(json.dumps(measure(each)), flush=True)
-    except CANNOT_TAKE as failure:
+    except INPUT_ERRORS as failure:
         print(json.dumps({"error": _reason(failure)}))

@@ -27,7 +27,7 @@ class Measured:
 
 
 @dataclass(frozen=True)
-class Cell:
+class AccuracyCell:
     """One row and column: what each attack left, and the worst of each group, by name."""
 
     row: str
@@ -52,7 +52,7 @@ def measured(lines: Iterable[Mapping[str, Any]]) -> Measured:
     )
 
 
-def cells(grid: Grid, lines: Mapping[str, Mapping[str, Any]]) -> list[Cell]:
+def build_cells(grid: Grid, lines: Mapping[str, Mapping[str, Any]]) -> list[AccuracyCell]:
     """The table, row by row. Results that are missing are left out, and worst cases with them: one
     over fewer seeds would look better, or worse."""
     shown = varying(grid.settings)
@@ -76,17 +76,17 @@ def _cell(
     gamma: float,
     attacks: dict[str, Measured],
     wanted: Counter[tuple[str, float, str]],
-) -> Cell:
+) -> AccuracyCell:
     whole = {label for label in attacks if attacks[label].seeds == wanted[row, gamma, label]}
     worst = {
         group: min(labels, key=lambda label: attacks[label].accuracy)
         for group, labels in grid.groups.items()
         if whole >= {*labels}
     }
-    return Cell(row, gamma, attacks, worst)
+    return AccuracyCell(row, gamma, attacks, worst)
 
 
-def text(grid: Grid, table: list[Cell]) -> str:
+def format_table(grid: Grid, table: list[AccuracyCell]) -> str:
     """The table for people: worst cases first, then every attack."""
     gammas = sorted({cell.gamma for cell in table})
     rows = list(dict.fromkeys(cell.row for cell in table))
@@ -114,7 +114,7 @@ def _line(
     row: str,
     width: int,
     gammas: list[float],
-    at: Mapping[tuple[str, float], Cell],
+    at: Mapping[tuple[str, float], AccuracyCell],
     group: str,
 ) -> str:
     shown = []
@@ -126,7 +126,7 @@ def _line(
     return f"{row:{width}}  " + "  ".join(shown)
 
 
-def targets(grid: Grid, table: list[Cell]) -> list[dict[str, Any]]:
+def check_targets(grid: Grid, table: list[AccuracyCell]) -> list[dict[str, Any]]:
     """Each target beside what was measured for its row, and whether it was reached."""
     judged = []
     for target in grid.targets:

@@ -24,7 +24,7 @@ from torch.nn import functional
 from torchbft import attacks
 from torchbft.attacks.adversary import HISTORY_ROUNDS
 from torchbft.attacks.declaration import Knowledge
-from torchbft.attacks.gradient.known import Known, searched
+from torchbft.attacks.gradient.known import StatefulRule, searched
 from torchbft.attacks.gradient.poisoning import Backdoor
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.bench.libraries import of_library
@@ -42,7 +42,7 @@ OWN, ROOT, SCORE = "own", "root", "score"
 
 
 @dataclass(frozen=True)
-class Outcome:
+class TrainingOutcome:
     """What came of one run. accuracy: of the last model on held-out data, 0 … 1; 0 if values that
     are no numbers ended it (``diverged``). attack_success_rate: of a backdoor."""
 
@@ -105,7 +105,7 @@ def check(setting: Setting) -> None:
         raise ConfigError(f"the task has {samples} samples", where="grid: clean_samples")
 
 
-def train(setting: Setting) -> Outcome:
+def train(setting: Setting) -> TrainingOutcome:
     """Run one setting. Deterministic in the setting on one machine; uses torch's threads."""
     return _Training(setting).run()
 
@@ -144,21 +144,21 @@ class _Training:
         places = own_positions(len(shard), 0, steps * size, seed)
         return torch.tensor(shard)[torch.tensor(places)].view(steps, size)
 
-    def run(self) -> Outcome:
+    def run(self) -> TrainingOutcome:
         for round in range(self._setting.steps // self._setting.local_steps):
             updates_ND = self._contributions(round)
             finite_N, f = torch.isfinite(updates_ND).all(dim=1), _declared(self._setting)
             refused = int((~finite_N).sum())  # as in a run: each is one liar less
             if refused > f or not bool(finite_N[: self._setting.honest].all()):
-                return Outcome(0.0, True)
+                return TrainingOutcome(0.0, True)
             self._apply(updates_ND[finite_N], f - refused)
         if not bool(torch.isfinite(self._parameters_D).all()):
-            return Outcome(0.0, True)
+            return TrainingOutcome(0.0, True)
         test = (self._data.test_images, self._data.test_labels)
         opened = None
         if isinstance(self._attack, Backdoor):
             opened = self._accuracy(*self._attack.held_out(*test))
-        return Outcome(self._accuracy(*test), False, opened)
+        return TrainingOutcome(self._accuracy(*test), False, opened)
 
     def _gradients(self, parameters_PD: Tensor, x: Tensor, y: Tensor) -> Tensor:
         """Each peer's gradient (P, D) at its own parameters on its own batch; parameters (1, D)
@@ -223,12 +223,14 @@ class _Training:
         logits_BC = self._outputs(self._parameters_D - self._rate * update_D, inputs)
         return -float(functional.cross_entropy(logits_BC, self._data.labels[self._root_B]))
 
-    def _known(self, f: int) -> Known:
+    def _known(self, f: int) -> StatefulRule:
         """The rule as liars try it on some coordinates; a loss there is known to first order."""
         if not isinstance(self._rule, aggregation.Zeno):
-            return Known(self._rule, f, self._state)
+            return StatefulRule(self._rule, f, self._state)
         descent_S = self._rate * searched(self._root_D[None])[0]
-        return Known(aggregation.Zeno(lambda x_S: float(descent_S @ x_S), self._rule.penalty), f)
+        return StatefulRule(
+            aggregation.Zeno(lambda x_S: float(descent_S @ x_S), self._rule.penalty), f
+        )
 
     def _walked(self, round: int) -> tuple[Tensor, Tensor]:
         """Pseudo-gradients: how far each honest peer went in its local steps, and how far it would

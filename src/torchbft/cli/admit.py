@@ -10,7 +10,7 @@ import typer
 
 from torchbft.cli.init import check_names, own_keys, write_whole
 from torchbft.cli.options import DEFAULT_RULE
-from torchbft.cli.output import Json, emit, say
+from torchbft.cli.output import Json, emit, print_status
 from torchbft.cli.request import MAX_REQUEST_BYTES, Request, parse_request
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
@@ -23,7 +23,7 @@ from torchbft.primitives.runspec import (
     parse_run,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.storage.run_archive import is_of
+from torchbft.storage.run_archive import belongs_to_run
 
 
 def admit(
@@ -48,7 +48,7 @@ def admit(
     run, (me, keys) = load_run(run_file), own_keys(run_file, name)
     requests, copies = _sorted_by_kind(files or [])
     folder = run_file.parent / "peers" / me
-    begun = any((folder / "checkpoints").glob("round-*")) and is_of(folder, run.run_id)
+    begun = any((folder / "checkpoints").glob("round-*")) and belongs_to_run(folder, run.run_id)
     if requests and begun:
         raise ConfigError(
             "the run has begun, and another run file would be another run",
@@ -144,21 +144,25 @@ def _tell(run: RunSpec, *, as_json: bool) -> None:
     missing = [member.name for member in run.members if member.name not in signed]
     ready = len(signed) >= need
     if ready:
-        say(
+        print_status(
             f"signed by {len(signed)} of {len(run.members)}, {need} needed: it can be run;"
             " send it to everybody"
         )
     else:
-        say(f"signed by {len(signed)}, {need} needed; not yet by {', '.join(missing)}")
-        say(
+        print_status(f"signed by {len(signed)}, {need} needed; not yet by {', '.join(missing)}")
+        print_status(
             "hint: each member runs torchbft admit run.toml on its copy, one after the other or all"
             " at once; whoever collects the copies merges their signatures: torchbft admit run.toml"
             " COPY..."
         )
     _tell_of_rule(run)
     if run.ledger.kind == "embedded" and len({member.host for member in run.members}) > 1:
-        say("note: members stand on different hosts, and the ledger is the embedded one; between")
-        say('owners set kind = "cometbft" under [ledger], and let all sign: docs/engines.md')
+        print_status(
+            "note: members stand on different hosts, and the ledger is the embedded one; between"
+        )
+        print_status(
+            'owners set kind = "cometbft" under [ledger], and let all sign: docs/engines.md'
+        )
     data = {
         "run_id": run.run_id.hex(),
         "members": [member.name for member in run.members],
@@ -173,9 +177,9 @@ def _tell_of_rule(run: RunSpec) -> None:
     """Say so if the rule does not hold: no error, since more members may be admitted yet."""
     if run.aggregation.rule == DEFAULT_RULE:
         return  # holds for any roster, and torch need not be loaded
-    from torchbft.tensors.pipeline import Recipe
+    from torchbft.tensors.pipeline import UpdatePipeline
 
     try:
-        Recipe.of(run)
+        UpdatePipeline.from_run(run)
     except ConfigError as error:
-        say(f"note: with these members it cannot be run: {error}; {error.hint}")
+        print_status(f"note: with these members it cannot be run: {error}; {error.hint}")

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, emit, say, stop
-from torchbft.cli.user_code import told_with_line
+from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
+from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError
 
 KINDS = {"accuracy": "digits", "aggregation": "speed"}
@@ -46,9 +46,9 @@ def bench(
     grid = grid or KINDS[kind]
     folder = out or Path("runs") / f"bench-{Path(grid).stem}"
     if plots:  # before hours are spent
-        from torchbft.bench.plots import prepare
+        from torchbft.bench.plots import prepare_plots
 
-        prepare(folder)
+        prepare_plots(folder)
     if kind == "aggregation":
         found, text = aggregation(grid, folder, plots=plots, table_only=table_only)
         emit(found, as_json=as_json, text=text)
@@ -69,14 +69,14 @@ def accuracy(
     grid = grids.load(name)
     results = grids.Results.open(folder / RESULTS)
     if not table_only:
-        grids.run(grid.settings, results, jobs=jobs, report=say, guard=told_with_line)
-    table = tables.cells(grid, results.lines)
+        grids.run(grid.settings, results, jobs=jobs, report=print_status, guard=user_code_errors)
+    table = tables.build_cells(grid, results.lines)
     drawn = []
     if plots:
         from torchbft.bench.plots import heat_maps
 
         drawn = heat_maps(grid, table, folder)
-    targets = tables.targets(grid, table)
+    targets = tables.check_targets(grid, table)
     missing = sum(setting.key not in results.lines for setting in grid.settings)
     found = {
         "grid": name,
@@ -88,7 +88,7 @@ def accuracy(
         "reached": all(target["reached"] for target in targets) and not (missing and grid.targets),
         "plots": [str(path) for path in drawn],
     }
-    lines = [tables.text(grid, table), *map(sentence, targets), *map(str, drawn)]
+    lines = [tables.format_table(grid, table), *map(sentence, targets), *map(str, drawn)]
     if missing:
         lines += [f"{missing} of {len(grid.settings)} runs are missing: start without --table-only"]
     return found, "\n".join(lines)
@@ -103,7 +103,7 @@ def aggregation(
 
     points, results = speed.load(name), Results.open(folder / RESULTS)
     if not table_only:
-        speed.run(points, results, say)
+        speed.run(points, results, print_status)
     rows = [results.lines[point.key] for point in points if point.key in results.lines]
     drawn: list[str] = []
     if plots:
@@ -111,10 +111,10 @@ def aggregation(
 
         for field in ("passes", *speed.SPEEDUPS.values()):
             drawn += map(str, ratio_map(rows, field, folder))
-    slower = speed.slower(rows)
+    slower = speed.slower_than_libraries(rows)
     found = {"versions": speed.versions(), "results": rows, "slower": slower, "plots": drawn}
     lost = [f"a library is faster than {mode}: {key}" for mode in slower for key in slower[mode]]
-    return found, "\n".join([*map(speed.line, rows), *lost, *drawn])
+    return found, "\n".join([*map(speed.format_result, rows), *lost, *drawn])
 
 
 def as_row(grid: Any, cell: Any) -> dict[str, Any]:

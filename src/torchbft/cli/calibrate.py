@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from torchbft.cli.options import A_TASK
-from torchbft.cli.output import Json, emit, patience, say
+from torchbft.cli.output import Json, emit, print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
-    from torchbft.bench.calibration import Finding
+    from torchbft.bench.calibration import Calibration
 
 KINDS = ("distance",)
 DTYPES = ("float32", "float64", "bfloat16")
@@ -53,20 +53,22 @@ def calibrate(
         )
     from torchbft.bench import calibration
 
-    with patience("the model answers in several ways"):
+    with report_if_slow("the model answers in several ways"):
         findings = calibration.calibrate(task, state, steps, samples, chosen)
-    measured = calibration.machine() | {"task": task, "samples": samples, "dtypes": dtypes}
+    measured = calibration.machine_info() | {"task": task, "samples": samples, "dtypes": dtypes}
     rows = [row(finding) for finding in findings]
     where = ", ".join(f"{name} {value}" for name, value in measured.items())
     text = "\n".join([where, *map(told, rows)])
     emit({"measured": measured, "distances": rows}, as_json=as_json, text=text)
     if out is not None:
         (found,) = (f for f in findings if f.tolerance.distance == distance)
-        calibration.written(found, measured, out)
-        say(f"{distance}: torchbft.tensors.verification.tolerance.Tolerance.load({str(out)!r})")
+        calibration.save_calibration(found, measured, out)
+        print_status(
+            f"{distance}: torchbft.tensors.verification.tolerance.Tolerance.load({str(out)!r})"
+        )
 
 
-def row(finding: Finding) -> dict[str, Any]:
+def row(finding: Calibration) -> dict[str, Any]:
     """One distance for JSON."""
     tolerance = finding.tolerance
     return {
@@ -74,9 +76,9 @@ def row(finding: Finding) -> dict[str, Any]:
         "epsilon": tolerance.epsilon,
         "alpha": tolerance.alpha if tolerance.distance == "text_and_logits" else None,
         "honest": finding.honest,
-        "lies": dict(finding.lies),
+        "lies": dict(finding.cheats),
         "false_alarms": finding.false_alarms,
-        "told_apart": dict(finding.told_apart),
+        "told_apart": dict(finding.detected),
     }
 
 

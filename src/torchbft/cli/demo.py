@@ -25,11 +25,11 @@ from torchbft.cli.finetuning import (
     measure_baseline,
 )
 from torchbft.cli.local import (
-    Local,
-    Plan,
-    create,
+    LocalRun,
+    SwarmPlan,
+    create_local_run,
     fresh_folder,
-    phase_of,
+    read_peer_phase,
     run_swarm,
 )
 from torchbft.cli.options import (
@@ -43,7 +43,7 @@ from torchbft.cli.options import (
     Seed,
     engine_here,
 )
-from torchbft.cli.output import ExitCode, Json, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 DEMO_SECONDS = 600.0
 """A demo that takes longer is stopped. A pretrained model adds its estimated training time."""
 NO_ATTACK = ("none", "")
-POINTS = 100.0
+PERCENT = 100.0
 """Accuracies are reported in percent; gaps in points."""
 FORK = "both certified"
 """How the verifier says that two blocks of one height have certificates (``report.replay``)."""
@@ -80,7 +80,7 @@ class References:
 
 def _size_option(what: str, field: str) -> Any:
     """An option whose default depends on the task."""
-    defaults = f"default {getattr(Plan, field)}, or {LORA_DEFAULTS[field]} with --data lora"
+    defaults = f"default {getattr(SwarmPlan, field)}, or {LORA_DEFAULTS[field]} with --data lora"
     return typer.Option(help=f"{what}; {defaults}.", min=1)
 
 
@@ -150,7 +150,7 @@ def demo(
     given = {"rounds": rounds, "inner_steps": inner_steps, "batch_size": batch_size}
     sizes: dict[str, Any] = dict(LORA_DEFAULTS) if data == "lora" else {}
     sizes |= {field: value for field, value in given.items() if value is not None}
-    plan = Plan(
+    plan = SwarmPlan(
         out=fresh_folder(out, "demo"),
         task=data,
         peers=peers,
@@ -180,7 +180,7 @@ def raise_for(result: Mapping[str, Any]) -> None:
         raise stop(ExitCode.CHECK_FAILED)
 
 
-def draw_liars(names: Sequence[PeerId], byzantine: int, seed: int) -> tuple[PeerId, ...]:
+def choose_attackers(names: Sequence[PeerId], byzantine: int, seed: int) -> tuple[PeerId, ...]:
     """Which peers lie. Raises ConfigError if there are not so many."""
     if byzantine > len(names):
         raise ConfigError(f"{byzantine} of {len(names)} peers cannot lie", where="--byzantine")
@@ -188,7 +188,7 @@ def draw_liars(names: Sequence[PeerId], byzantine: int, seed: int) -> tuple[Peer
 
 
 def run_demo(
-    plan: Plan,
+    plan: SwarmPlan,
     attack: str,
     byzantine: int,
     *,
@@ -205,21 +205,21 @@ def run_demo(
 
     from torchbft.pytorch.tasks.lora import LoraFineTuning
     from torchbft.report.html import render
-    from torchbft.report.run_view import gather
+    from torchbft.report.run_view import load_run_view
     from torchbft.verify.run import verify
 
     began = time.monotonic()
     lying = attack not in NO_ATTACK and byzantine > 0
-    liars = draw_liars(plan.names, byzantine, plan.seed) if lying else ()
+    liars = choose_attackers(plan.names, byzantine, plan.seed) if lying else ()
     if lying:
         attacks.get(attack)
     threads = torch.get_num_threads()  # create() lowers it to one, for forking
-    local = create(plan)
+    local = create_local_run(plan)
     lora = local.task if isinstance(local.task, LoraFineTuning) else None
     before = measure_baseline(local, lora) if lora else None
     local.evaluation_seconds = before.evaluation_seconds if before else 0.0
     limit = DEMO_SECONDS + (before.run_seconds if before else 0.0)
-    oracle = arm(local, attack, liars, strength) if lying else None
+    oracle = install_attack(local, attack, liars, strength) if lying else None
     facts = _facts(plan, local, attack if liars else "none", liars, oracle is not None)
     (plan.out / "demo.json").write_bytes(msgspec.json.encode(facts))
     try:
@@ -244,14 +244,14 @@ def run_demo(
         result["attack_success_rate"] = opened(local, liars, strength)
     result |= {"swarm_seconds": round(seconds, 1), "seconds": round(time.monotonic() - began, 1)}
     (plan.out / "demo.json").write_bytes(msgspec.json.encode(result))
-    view = gather(plan.out)
+    view = load_run_view(plan.out)
     add_final_evaluation(view, result)
     (plan.out / "report.html").write_text(render(view, verdict), encoding="utf-8")
     return result
 
 
 def _facts(
-    plan: Plan, local: Local, attack: str, liars: Sequence[PeerId], oracle: bool
+    plan: SwarmPlan, local: LocalRun, attack: str, liars: Sequence[PeerId], oracle: bool
 ) -> dict[str, Any]:
     return {
         "attack": attack,
@@ -270,21 +270,21 @@ def _facts(
     }
 
 
-def arm(
-    local: Local, attack: str, liars: Sequence[PeerId], strength: float | None
+def install_attack(
+    local: LocalRun, attack: str, liars: Sequence[PeerId], strength: float | None
 ) -> Oracle | None:
     """Put the attack into the liars. Returns the oracle that an omniscient attack reads."""
     from torchbft.attacks.adversary import Adversary, HonestWitness
     from torchbft.attacks.declaration import Knowledge
     from torchbft.attacks.gradient.view import VectorAttack
-    from torchbft.attacks.oracle import Oracle, create_folder
+    from torchbft.attacks.oracle import Oracle, create_directory
     from torchbft.attacks.protocol.agent import Agent
-    from torchbft.attacks.protocol.byzantine_peer import builder
+    from torchbft.attacks.protocol.byzantine_peer import peer_builder
 
     kind = attacks.get(attack)
     seed = local.plan.seed.to_bytes(8, "big")
     if issubclass(kind, Agent):
-        build: Any = builder(kind, seed=seed, liars=liars, strength=strength)
+        build: Any = peer_builder(kind, seed=seed, liars=liars, strength=strength)
         local.builds.update(dict.fromkeys(liars, build))
         return None
     if not issubclass(kind, VectorAttack):
@@ -292,8 +292,8 @@ def arm(
     honest = [name for name in local.names if name not in liars]
     oracle = None
     if kind(strength).knowledge is Knowledge.OMNISCIENT:
-        oracle = Oracle(create_folder(), honest)
-        say(
+        oracle = Oracle(create_directory(), honest)
+        print_status(
             f"note: for {attack} the liars are shown all honest updates outside the protocol; in a "
             "real run a contribution is fixed before others are seen"
         )
@@ -310,35 +310,35 @@ def arm(
     return oracle
 
 
-def known_rule(local: Local) -> Any:
+def known_rule(local: LocalRun) -> Any:
     """The swarm's rule as a liar may run it on a guess of all updates."""
-    from torchbft.attacks.gradient.known import Known
+    from torchbft.attacks.gradient.known import StatefulRule
     from torchbft.tensors import aggregation
 
-    return Known(aggregation.get(local.run.aggregation.rule), local.run.contributor_faults.f)
+    return StatefulRule(aggregation.get(local.run.aggregation.rule), local.run.contributor_faults.f)
 
 
 def train_references(
-    local: Local, attack: str, liars: Sequence[PeerId], strength: float | None
+    local: LocalRun, attack: str, liars: Sequence[PeerId], strength: float | None
 ) -> References:
     """Train the three runs to compare with, in this process and on the same data."""
     from torchbft.bench.baselines import simulate
 
     def train(label: str, **options: Any) -> tuple[float, float]:
-        say(f"training a reference without a protocol: {label}…")
+        print_status(f"training a reference without a protocol: {label}…")
         found = simulate(local.task, local.run, shards=local.shards, evaluate_every=0, **options)
-        return POINTS * (found.accuracy or 0.0), finite_loss(found.losses[-1])
+        return PERCENT * (found.accuracy or 0.0), finite_loss(found.losses[-1])
 
     honest = [name for name in local.names if name not in liars]
     trusted = train("trusted mean")
     alone = train("honest peers alone", peers=honest) if liars else trusted
-    attacked = undefended(local, attack, liars, strength, partial(train, "without defence"))
+    attacked = train_undefended(local, attack, liars, strength, partial(train, "without defence"))
     accuracy, loss = attacked or (None, None)
     return References(trusted[0], alone[0], accuracy, trusted[1], alone[1], loss)
 
 
-def undefended(
-    local: Local,
+def train_undefended(
+    local: LocalRun,
     attack: str,
     liars: Sequence[PeerId],
     strength: float | None,
@@ -349,12 +349,12 @@ def undefended(
     from torchbft.attacks.adversary import Adversary
     from torchbft.attacks.declaration import Knowledge
     from torchbft.attacks.gradient.view import VectorAttack
-    from torchbft.attacks.oracle import Oracle, create_folder
+    from torchbft.attacks.oracle import Oracle, create_directory
 
     if not liars or not issubclass(kind := attacks.get(attack), VectorAttack):
         return None
     honest = [name for name in local.names if name not in liars]
-    oracle = Oracle(create_folder(), honest)
+    oracle = Oracle(create_directory(), honest)
     omniscient = kind(strength).knowledge is Knowledge.OMNISCIENT
     hooks = {
         name: Adversary(
@@ -374,7 +374,7 @@ def undefended(
 
 
 def judge(
-    local: Local,
+    local: LocalRun,
     facts: dict[str, Any],
     liars: Sequence[PeerId],
     status: str,
@@ -382,11 +382,11 @@ def judge(
     verdict: Verdict,
 ) -> dict[str, Any]:
     """What came of it, from the honest peers' folders alone. ``verdict``: of the whole folder."""
-    from torchbft.report.run_view import gather
+    from torchbft.report.run_view import load_run_view
 
-    view = gather(local.plan.out)
+    view = load_run_view(local.plan.out)
     honest = [name for name in local.names if name not in liars]
-    finished = [name for name in honest if phase_of(local, name) == "finished"]
+    finished = [name for name in honest if read_peer_phase(local, name) == "finished"]
     ends = [view.peers[name].ended for name in finished]
     roots = {end.root if end is not None else "" for end in ends}
     accuracy = final_accuracy(view, finished)
@@ -422,7 +422,7 @@ def final_accuracy(view: RunView, finished: Sequence[PeerId]) -> float | None:
         if (evaluations := view.peers[name].evaluations)
     ]
     known = [accuracy for accuracy in found if accuracy is not None]
-    return POINTS * sorted(known)[len(known) // 2] if known else None
+    return PERCENT * sorted(known)[len(known) // 2] if known else None
 
 
 def largest_payload(view: RunView, peers: Sequence[PeerId]) -> int:
@@ -431,7 +431,7 @@ def largest_payload(view: RunView, peers: Sequence[PeerId]) -> int:
     return max((ended.payload_bytes for ended in rounds), default=0)
 
 
-def opened(local: Local, liars: Sequence[PeerId], strength: float | None) -> float | None:
+def opened(local: LocalRun, liars: Sequence[PeerId], strength: float | None) -> float | None:
     """Percent of the held-out inputs of other classes that the backdoor's trigger turns, on the
     newest model of an honest peer; None without one, or where the task has no set of tensors."""
     from torch.utils.data import TensorDataset
@@ -449,7 +449,7 @@ def opened(local: Local, liars: Sequence[PeerId], strength: float | None) -> flo
     task.test_set = TensorDataset(*Backdoor(strength).held_out(*task.test_set.tensors))
     model = build_model(task, local.run)
     max(map(AgreedState.load, saved), key=lambda state: state.round).load_into(model)
-    return POINTS * (evaluate(task, model)[1] or 0.0)
+    return PERCENT * (evaluate(task, model)[1] or 0.0)
 
 
 def finalized_wrong(verdict: Verdict, view: RunView, honest: Sequence[PeerId]) -> bool:

@@ -22,12 +22,12 @@ from torchbft.cli.init import own_name
 from torchbft.cli.output import ExitCode, Json, emit, stop
 from torchbft.cli.quantities import format_bytes as size
 from torchbft.net.ports import bind_host, check_port
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.pytorch.tasks import names
-from torchbft.storage.keystore import entry
-from torchbft.storage.lock import holder_of
+from torchbft.storage.keystore import member_entry
+from torchbft.storage.lock import lock_holder
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 CONNECT_SECONDS = 2.0
@@ -100,7 +100,7 @@ def examine(run_file: Path, name: str = "", task: str = "") -> Iterator[Finding]
     others = run.members
     try:
         named = own_name(run_file, name)
-        me = entry(run, run_file.parent / "peers" / named, named)
+        me = member_entry(run, run_file.parent / "peers" / named, named)
     except ConfigError as error:
         yield _failed("roster", error)
     else:
@@ -204,14 +204,14 @@ def _own(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
 def _engine(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
     """What CometBFT needs here: its binary, its port, and the state of what its key signed."""
     from torchbft.cometbft.binary import COMETBFT_VERSION, find_binary
-    from torchbft.cometbft.home import FOLDER, Home
+    from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 
     yield _tried("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
     yield _own_port(bind_host(me.host), me.ledger_address[1], folder)
-    home = Home(folder / FOLDER)
-    if not home.fresh:
+    home = CometBftHome(folder / HOME_DIRNAME)
+    if not home.is_fresh:
         yield _tried("genesis", lambda: home.check(run))
-        if holder_of(folder) is None:
+        if lock_holder(folder) is None:
             yield _tried("signing state", lambda: _signing_state(run, me, home.folder))
 
 
@@ -231,17 +231,17 @@ def _clock_of_others(run: RunSpec, me: Member, folder: Path) -> Finding:
 
     check = "clock of others"
     try:
-        identity = Keys.load(folder).identity
+        identity = PeerKeys.load(folder).identity
     except ConfigError as error:
         return Finding(check, WARN, "cannot be asked without this member's keys", error.hint)
     others = [member for member in run.validators if member.name != me.name]
-    found = asyncio.run(clocks.readings(others, run.run_id, identity))
-    off = clocks.off_by(found, run.validator_faults.f)
+    found = asyncio.run(clocks.read_clocks(others, run.run_id, identity))
+    off = clocks.estimate_skew(found, run.validator_faults.f)
     if off is None:
         return Finding(check, OK, f"agrees with that of the {len(found)} members who answer")
     state = FAIL if run.ledger.kind == "cometbft" else WARN
     hint = "set it (timedatectl set-ntp true)"
-    return Finding(check, state, f"this machine's is {clocks.words(off)}", hint)
+    return Finding(check, state, f"this machine's is {clocks.describe_skew(off)}", hint)
 
 
 def _failed(check: str, error: TorchbftError) -> Finding:
@@ -261,15 +261,15 @@ def _signatures(run: RunSpec) -> str:
 
 
 def _rule(run: RunSpec) -> str:
-    from torchbft.tensors.pipeline import Recipe
+    from torchbft.tensors.pipeline import UpdatePipeline
 
-    Recipe.of(run)
+    UpdatePipeline.from_run(run)
     faults = run.contributor_faults
     return f"{run.aggregation.rule} holds for {run.m_min} contributions with f={faults.f}"
 
 
 def _keys(folder: Path, run: RunSpec, me: Member) -> str:
-    Keys.load(folder).check(run, me.name, folder)
+    PeerKeys.load(folder).check(run, me.name, folder)
     return f"those of {me.name!r}, readable by their owner alone"
 
 
@@ -285,7 +285,7 @@ def _task(run: RunSpec, task: str) -> str:
 def _own_port(host: str, port: int, folder: Path) -> Finding:
     """Whether this member can listen where the roster says it does."""
     check = f"port {port}"
-    if holder_of(folder) is not None:
+    if lock_holder(folder) is not None:
         return Finding(check, OK, "is for this member's own node, which is running")
     try:
         check_port(host, port)
@@ -349,12 +349,12 @@ def clock(folder: Path, now: float) -> Finding:
 
     Traces carry the writers' UNIX time, and files theirs; none can lie in the future.
     """
-    from torchbft.report.run_view import gather
+    from torchbft.report.run_view import load_run_view
 
     times = [path.stat().st_mtime for path in folder.glob("*.toml")]
     times += [path.stat().st_mtime for path in folder.glob("peers/*/*.key")]
     if (folder / "peers").is_dir() or times:
-        view = gather(folder)
+        view = load_run_view(folder)
         times += [peer.last_at for peer in view.peers.values()]
     ahead = max(times, default=now) - now
     if ahead > CLOCK_TOLERANCE:

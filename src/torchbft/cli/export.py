@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from torchbft.cli.output import Json, RunFolder, emit, patience, say
+from torchbft.cli.output import Json, RunDirectory, emit, print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ _LOAD_WITH = {
 
 
 def export(
-    run_dir: RunFolder = Path(),
+    run_dir: RunDirectory = Path(),
     out: Annotated[
         Path | None,
         typer.Option(
@@ -45,20 +45,20 @@ def export(
 
     Example: torchbft export runs/demo --out adapter
     """
-    with patience("checking the ledger and the checkpoint"):
-        from torchbft.verify.signed_checkpoint import member_folders, signed_checkpoint
+    with report_if_slow("checking the ledger and the checkpoint"):
+        from torchbft.verify.signed_checkpoint import member_directories, signed_checkpoint
 
         found = signed_checkpoint(run_dir, name)
     for reason in found.skipped:
-        say(f"warning: {reason}")
-    config = _common_config([found.folder] if name else member_folders(run_dir))
+        print_status(f"warning: {reason}")
+    config = _common_config([found.folder] if name else member_directories(run_dir))
     kind = config.library if config else "state_dict"
     weights, texts = _targets(out or run_dir / "export", config)
     if not force and (taken := [path for path in (weights, *texts) if path.exists()]):
         raise ConfigError(
             "exists already", where=str(taken[0]), hint="choose another --out, or add --force"
         )
-    with patience(f"writing {weights}"):
+    with report_if_slow(f"writing {weights}"):
         try:
             tensors = _tensors(found.state, config)
         except MisuseError as error:
@@ -70,7 +70,7 @@ def export(
         root = found.state.root().hex()
         _write(weights, tensors, texts, {"run_id": found.run.run_id.hex(), "root": root})
     if not found.is_final:
-        say("warning: this is not the final model of a finished run")
+        print_status("warning: this is not the final model of a finished run")
     result = {
         "format": kind,
         "weights": str(weights),
@@ -99,9 +99,11 @@ def _common_config(folders: list[Path]) -> ModelConfig | None:
             if (config := load_model_config(folder)) is not None:
                 configs.append(config)
         except DecodeError as error:
-            say(f"warning: {error}")
+            print_status(f"warning: {error}")
     if any(config != configs[0] for config in configs):
-        say("warning: the members' model configs differ; using the most common (--name picks one)")
+        print_status(
+            "warning: the members' model configs differ; using the most common (--name picks one)"
+        )
     return max(configs, key=configs.count, default=None)
 
 

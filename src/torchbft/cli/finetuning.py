@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from torchbft.cli.output import say
+from torchbft.cli.output import print_status
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.telemetry import Evaluated
 
 if TYPE_CHECKING:
-    from torchbft.cli.local import Local
+    from torchbft.cli.local import LocalRun
     from torchbft.pytorch.tasks.lora import LoraFineTuning
     from torchbft.report.run_view import RunView
 
@@ -47,12 +47,12 @@ class Baseline:
     run_seconds: float
 
 
-def measure_baseline(local: Local, task: LoraFineTuning) -> Baseline:
+def measure_baseline(local: LocalRun, task: LoraFineTuning) -> Baseline:
     """Evaluate the initial model, and estimate the run's duration from the time that takes."""
     from torchbft.pytorch.data import round_samples
     from torchbft.pytorch.task import build_model, evaluate
 
-    say(f"evaluating {task.model_name} on held-out text…")
+    print_status(f"evaluating {task.model_name} on held-out text…")
     model = build_model(task, local.run)
     began = time.monotonic()
     loss, _ = evaluate(task, model)
@@ -63,7 +63,7 @@ def measure_baseline(local: Local, task: LoraFineTuning) -> Baseline:
     return Baseline(loss, trainable, evaluation, local.plan.rounds * (training + evaluation))
 
 
-def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> dict[str, Any]:
+def finetuning_results(local: LocalRun, task: LoraFineTuning, before: Baseline) -> dict[str, Any]:
     """Return the demo's keys for a fine-tuning run. ``loss`` and ``accuracy`` are those of the
     signed checkpoint, which ``export`` writes; ``loss`` is None if there is none."""
     from torchbft.pytorch.task import build_model, evaluate
@@ -78,7 +78,7 @@ def finetuning_results(local: Local, task: LoraFineTuning, before: Baseline) -> 
     try:
         state = signed_checkpoint(local.plan.out).state
     except TorchbftError as error:
-        say(f"warning: {error}")
+        print_status(f"warning: {error}")
         return results | {"loss": None}
     model = build_model(task, local.run)
     state.load_into(model)

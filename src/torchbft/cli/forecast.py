@@ -14,7 +14,7 @@ from torchbft.cli.quantities import parse_count
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec
-from torchbft.storage.checkpoints import KEEP, checkpoint_name
+from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
 
 TRAINER_MEMORY_T = 2.0
@@ -79,7 +79,9 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     if run.payload_budget is not None:
         payloads = min(payloads, max(run.payload_budget, ROUNDS_NEEDED * per_round))
         kept = payloads // per_round
-    states = size.model_bytes + int((START_FILE_T + min(KEEP, rounds) * CHECKPOINT_T) * trainable)
+    states = size.model_bytes + int(
+        (START_FILE_T + min(CHECKPOINTS_KEPT, rounds) * CHECKPOINT_T) * trainable
+    )
     traffic = (len(run.members) - 1) * payload
     return Forecast(
         source=size.source,

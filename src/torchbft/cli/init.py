@@ -22,11 +22,11 @@ from torchbft.cli.options import (
     RuleName,
     engine_named,
 )
-from torchbft.cli.output import Json, emit, patience, say
+from torchbft.cli.output import Json, emit, print_status, report_if_slow
 from torchbft.cli.quantities import parse_bytes
-from torchbft.cli.user_code import told_with_line
+from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import is_loopback
-from torchbft.node.launch import KEY_FILES, Keys
+from torchbft.node.launch import KEY_FILES, PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.runspec import (
@@ -128,7 +128,7 @@ def init(
     if run is not None:
         _check_of_this_run(context, run, run_file)
     folder = run_file.parent / "peers" / name
-    keys = Keys.create(folder)
+    keys = PeerKeys.create(folder)
     place: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
     member = new_member(name, keys.identity, keys.voting, validator=vote, **place)
     write_whole(folder / "member.toml", tomli_w.dumps(msgspec.to_builtins(member)))
@@ -147,12 +147,16 @@ def init(
         )
         run = _with_code(bare, task).signed(name, keys.identity)
         write_whole(run_file, dump_run(run))
-        say(f"wrote {run_file}, a new run with {name} as its first member; send it to the others")
-        say("hint: to be in a run of others, put its run file here instead; then: torchbft request")
+        print_status(
+            f"wrote {run_file}, a new run with {name} as its first member; send it to the others"
+        )
+        print_status(
+            "hint: to be in a run of others, put its run file here instead; then: torchbft request"
+        )
         if not ledger and kind == "cometbft":
-            say(f"note: {ON_HOSTS.format(host=host)}; --ledger embedded overrides this")
+            print_status(f"note: {ON_HOSTS.format(host=host)}; --ledger embedded overrides this")
     else:
-        say(f"{run_file} is there; to be admitted to it: torchbft request {run_file}")
+        print_status(f"{run_file} is there; to be admitted to it: torchbft request {run_file}")
     told = {
         "name": name,
         "identity": member.identity,
@@ -215,23 +219,27 @@ def _with_code(run: RunSpec, task: str) -> RunSpec:
     data = run.data
     run.check()
     if not task:
-        say("note: without --task the run file fixes neither code nor data, so nobody can replay")
+        print_status(
+            "note: without --task the run file fixes neither code nor data, so nobody can replay"
+        )
         if data.mode == "assigned" and not data.samples:
-            say("note: a run of public data starts only with its --samples, or with --task")
+            print_status(
+                "note: a run of public data starts only with its --samples, or with --task"
+            )
         return run
-    with patience("loading PyTorch and the task, to fix code, data and start"):
+    with report_if_slow("loading PyTorch and the task, to fix code, data and start"):
         return with_task(run, task)
 
 
 def with_task(run: RunSpec, task: str, loaded: Any = None) -> RunSpec:
     """The run file with a task's source digest, start root and data set filled in."""
     from torchbft.pytorch.data import dataset_digest
-    from torchbft.pytorch.task import load_task, rehearse, source_digest, start_state
+    from torchbft.pytorch.task import dry_run, load_task, source_digest, start_state
 
-    with told_with_line(task):
+    with user_code_errors(task):
         made = loaded or load_task(task)
         if ".py:" in task:
-            rehearse(made, run)
+            dry_run(made, run)
     fixed = Task(
         name=task.rpartition(":")[2],
         digest=source_digest(made),
@@ -259,10 +267,10 @@ def own_name(run_file: Path, name: str = "") -> PeerId:
     )
 
 
-def own_keys(run_file: Path, name: str = "") -> tuple[PeerId, Keys]:
+def own_keys(run_file: Path, name: str = "") -> tuple[PeerId, PeerKeys]:
     """Name and keys of this folder's member. Raises ConfigError if one is missing or open."""
     me = own_name(run_file, name)
-    return me, Keys.load(run_file.parent / "peers" / me)
+    return me, PeerKeys.load(run_file.parent / "peers" / me)
 
 
 def write_whole(path: Path, text: str) -> None:

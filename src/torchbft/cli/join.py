@@ -11,16 +11,16 @@ from typing import Annotated, Any
 import typer
 
 from torchbft.cli.init import own_name
-from torchbft.cli.output import ExitCode, Json, emit, patience, say, stop
-from torchbft.cli.user_code import told_with_line
+from torchbft.cli.output import ExitCode, Json, emit, print_status, report_if_slow, stop
+from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, parse_address
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.tasks import names
-from torchbft.storage.keystore import entry
-from torchbft.storage.lock import FolderLock
+from torchbft.storage.keystore import member_entry
+from torchbft.storage.lock import DirectoryLock
 
 
 def join(
@@ -75,17 +75,17 @@ def join(
             hint="give --data in a run with private data, and only there",
         )
     _check_start(run, me, folder, listen, metrics)  # last: a node that goes on alone ends by it
-    with patience("loading PyTorch and the task"):
+    with report_if_slow("loading PyTorch and the task"):
         from torchbft.pytorch.links import connect as connection
         from torchbft.pytorch.links.ipc import NODE_ENDED
         from torchbft.pytorch.task import load_task
         from torchbft.pytorch.train import check_task, train_with
 
-        with told_with_line(named):
+        with user_code_errors(named):
             made = load_task(named, run.task.digest)
         check_task(made, run)
     shard = _shard(data) if data is not None else None
-    say(f"{me} joins {run.name}; the node writes to {folder / 'node.log'}")
+    print_status(f"{me} joins {run.name}; the node writes to {folder / 'node.log'}")
     with _shown(run_file.parent, run.training.rounds):
         link = connection.connect(run_file, folder, listen, head, metrics)
         over = train_with(made, link, run, peer=me, train_set=shard, threads=threads, folder=folder)
@@ -94,10 +94,12 @@ def join(
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model {root[:16]}…"
     emit(result, as_json=as_json, text=text)
     if over.status == "finished":
-        say(f"the model is in {folder / 'checkpoints'}; next: torchbft report {run_file.parent}")
-        say(f"to write it as named safetensors: torchbft export {run_file.parent}")
+        print_status(
+            f"the model is in {folder / 'checkpoints'}; next: torchbft report {run_file.parent}"
+        )
+        print_status(f"to write it as named safetensors: torchbft export {run_file.parent}")
     if over.status == "stopped":
-        say(f"the node's own words are in {folder / 'node.log'}; join again to go on")
+        print_status(f"the node's own words are in {folder / 'node.log'}; join again to go on")
     if over.reason == NODE_ENDED:
         raise stop(ExitCode.CHECK_FAILED)
     if over.status == "halted":
@@ -108,9 +110,9 @@ def _check_start(run: RunSpec, me: PeerId, folder: Path, listen: str, metrics: i
     """Raise what would keep the node from starting, before anything slow is imported: it would
     end at once, in a log of its own."""
     run.check_signed()
-    member = entry(run, folder, me)
-    Keys.load(folder).check(run, me, folder)
-    FolderLock(folder).release()
+    member = member_entry(run, folder, me)
+    PeerKeys.load(folder).check(run, me, folder)
+    DirectoryLock(folder).release()
     host, port = parse_address(listen) if listen else (bind_host(member.host), member.port)
     check_port(host, port)
     for port in range(metrics, metrics + 1 + (run.ledger.kind == "cometbft")) if metrics else ():

@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.init import own_name
-from torchbft.cli.output import ExitCode, Json, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
 from torchbft.primitives.errors import ConfigError
-from torchbft.storage.lock import holder_of, stop_holder
+from torchbft.storage.lock import lock_holder, stop_lock_holder
 
 
 def leave(
@@ -27,8 +27,8 @@ def leave(
     me = own_name(run_file, name)
     folder = run_file.parent / "peers" / me
     pid = running_node(me, folder)
-    say(f"asking the node of {me} (process {pid}) to stop…")
-    gone = stop_holder(folder, pid)
+    print_status(f"asking the node of {me} (process {pid}) to stop…")
+    gone = stop_lock_holder(folder, pid)
     emit({"name": me, "stopped": gone}, as_json=as_json, text="stopped" if gone else "still up")
     if not gone:
         raise stop(ExitCode.CHECK_FAILED)
@@ -36,7 +36,7 @@ def leave(
 
 def running_node(me: str, folder: Path) -> int:
     """The process of a member's node. Raises ConfigError if none runs."""
-    pid = holder_of(folder)  # never the number in a file that a dead node left behind
+    pid = lock_holder(folder)  # never the number in a file that a dead node left behind
     if pid is None:
         raise ConfigError(
             f"no node of {me} runs on this machine",

@@ -21,11 +21,11 @@ import msgspec
 
 from torchbft.cli.init import with_task
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
-from torchbft.cli.output import patience, say
-from torchbft.cli.user_code import told_with_line
+from torchbft.cli.output import print_status, report_if_slow
+from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import Keys
-from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
+from torchbft.node.launch import PeerKeys
+from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
@@ -55,7 +55,7 @@ POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
-class Plan:
+class SwarmPlan:
     """What swarm to make. ``seed`` fixes data order, start model and who lies."""
 
     out: Path
@@ -88,13 +88,13 @@ class Plan:
 
 
 @dataclass
-class Local:
+class LocalRun:
     """A swarm's folder with everything that its peers need."""
 
-    plan: Plan
+    plan: SwarmPlan
     run: RunSpec
     task: Task
-    keys: Mapping[PeerId, Keys]
+    keys: Mapping[PeerId, PeerKeys]
     shards: Mapping[str, MapStyle] | None = None
     builds: dict[PeerId, BuildPeer] = field(default_factory=dict)
     hooks: dict[PeerId, TrainerHook] = field(default_factory=dict)
@@ -109,10 +109,10 @@ class Local:
         return self.plan.out / "peers" / name
 
 
-def create(plan: Plan) -> Local:
+def create_local_run(plan: SwarmPlan) -> LocalRun:
     """Make the folder, keys and a run file that all members signed. Raises ConfigError, and has
     made nothing then."""
-    with patience("loading PyTorch"):
+    with report_if_slow("loading PyTorch"):
         import torch
 
     torch.set_num_threads(1)  # nothing parallel may run before the peers are forked
@@ -125,7 +125,7 @@ def create(plan: Plan) -> Local:
             f" join {plan.out / 'run.toml'} --name peer-1",
         )
     task = _load_task(plan)
-    keys = {name: Keys.generate() for name in plan.names}
+    keys = {name: PeerKeys.generate() for name in plan.names}
     voters = plan.names[: plan.voters or plan.peers]
     members = tuple(
         new_member(name, mine.identity, mine.voting, validator=name in voters, **ports)
@@ -142,23 +142,23 @@ def create(plan: Plan) -> Local:
     for name, mine in keys.items():
         mine.save(plan.out / "peers" / name)
     (plan.out / "run.toml").write_text(dump_run(run))
-    return Local(plan, run, task, keys, shards)
+    return LocalRun(plan, run, task, keys, shards)
 
 
-def _load_task(plan: Plan) -> Task:
+def _load_task(plan: SwarmPlan) -> Task:
     from torchbft.pytorch.task import load_task
 
     if plan.task != "lora":
-        with told_with_line(plan.task):
+        with user_code_errors(plan.task):
             return load_task(plan.task)
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
     given: dict[str, Any] = {"model": plan.model, "text": plan.text}
-    with patience("loading the pretrained model and the text"):
+    with report_if_slow("loading the pretrained model and the text"):
         return LoraFineTuning(**{key: value for key, value in given.items() if value is not None})
 
 
-def _ports(plan: Plan) -> list[dict[str, int]]:
+def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
     """Ports of each member: the node's, and its CometBFT's if there is one."""
     if plan.kind == "embedded":
         return [{"port": port} for port in free_ports(plan.peers)]
@@ -166,7 +166,7 @@ def _ports(plan: Plan) -> list[dict[str, int]]:
     return [{"port": port, "ledger_port": next(free)} for port in free]
 
 
-def _run_of(plan: Plan, members: tuple[Any, ...]) -> RunSpec:
+def _run_of(plan: SwarmPlan, members: tuple[Any, ...]) -> RunSpec:
     # n ≤ 3 means f = 0, and the rule is the mean (ROUND.md, head).
     rule = plan.rule if plan.peers > 3 else "mean"
     return RunSpec(
@@ -187,13 +187,13 @@ def _run_of(plan: Plan, members: tuple[Any, ...]) -> RunSpec:
     )
 
 
-def _with_task(run: RunSpec, plan: Plan, task: Task) -> RunSpec:
+def _with_task(run: RunSpec, plan: SwarmPlan, task: Task) -> RunSpec:
     if plan.alpha:
         run = msgspec.structs.replace(run, data=msgspec.structs.replace(run.data, mode="private"))
     return with_task(run, plan.task, task)
 
 
-def _shards(plan: Plan, task: Task) -> Mapping[str, MapStyle] | None:
+def _shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle] | None:
     if not plan.alpha:
         return None
     import torch
@@ -204,7 +204,7 @@ def _shards(plan: Plan, task: Task) -> Mapping[str, MapStyle] | None:
     samples: Any = task.train_set
     try:
         labels = torch.tensor([int(samples[index][1]) for index in range(len(samples))])
-    except CANNOT_TAKE:
+    except INPUT_ERRORS:
         raise ConfigError(
             f"needs one class label per sample, which the task {plan.task} does not have",
             where="--alpha",
@@ -214,7 +214,7 @@ def _shards(plan: Plan, task: Task) -> Mapping[str, MapStyle] | None:
     return {name: Subset(samples, part) for name, part in zip(plan.names, drawn, strict=True)}
 
 
-def preload(local: Local) -> None:
+def preload(local: LocalRun) -> None:
     """Import all that peers need before they are forked: once instead of twice a peer.
 
     The first step of a torch optimizer imports seconds' worth of modules, so one is taken here.
@@ -231,7 +231,7 @@ def preload(local: Local) -> None:
     local.task.build_optimizer(model).step()
 
 
-def supervisor(local: Local) -> Supervisor:
+def supervisor(local: LocalRun) -> Supervisor:
     """Fork all peers' processes, two each, and watch over them."""
     from torchbft.node.supervisor import Supervisor
 
@@ -250,13 +250,13 @@ def supervisor(local: Local) -> Supervisor:
         )
 
     def trainer(name: PeerId, sock: socket.socket) -> int:
-        from torchbft.node.ipc import Endpoint
+        from torchbft.node.ipc import IpcEndpoint
         from torchbft.pytorch.links.ipc import ProcessLink
         from torchbft.pytorch.train import train_with
 
         over = train_with(
             local.task,
-            ProcessLink(Endpoint(sock)),
+            ProcessLink(IpcEndpoint(sock)),
             local.run,
             peer=name,
             adversary=local.hooks.get(name),
@@ -269,7 +269,7 @@ def supervisor(local: Local) -> Supervisor:
 
 
 def run_swarm(
-    local: Local,
+    local: LocalRun,
     judged: Sequence[PeerId],
     *,
     seconds: float,
@@ -281,7 +281,7 @@ def run_swarm(
     from torchbft.report.terminal import LiveView
 
     if not quiet:
-        say(f"starting {len(local.names)} peers, who write to {local.plan.out / 'peers'}…")
+        print_status(f"starting {len(local.names)} peers, who write to {local.plan.out / 'peers'}…")
     running = supervisor(local)
     if threading.current_thread() is threading.main_thread():  # kill PID leaves no peer behind
         signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -295,7 +295,7 @@ def run_swarm(
                 running, local, judged, show, seconds=seconds, tick=lambda: tick(running)
             )
         except KeyboardInterrupt:
-            say("stopping the peers…")
+            print_status("stopping the peers…")
         finally:
             running.stop()  # before the last look, which then sees all that they wrote
     return status, time.monotonic() - began
@@ -307,7 +307,7 @@ def _nothing() -> None:
 
 def watch(
     running: Supervisor,
-    local: Local,
+    local: LocalRun,
     judged: Sequence[PeerId],
     show: Callable[[], object],
     *,
@@ -326,10 +326,10 @@ def watch(
         running.poll()
         tick()
         show()
-        phases = {name: phase_of(local, name) for name in local.names}
+        phases = {name: read_peer_phase(local, name) for name in local.names}
         finished = {name for name in judged if phases[name] == "finished"}
-        down = {n for n in phases if phases[n] == "halted" or not running.seats[n].running}
-        training = {name for name in finished if running.seats[name].training}
+        down = {n for n in phases if phases[n] == "halted" or not running.peers[n].running}
+        training = {name for name in finished if running.peers[name].training}
         if finished | down >= set(judged) and not training:
             break
         if not finished and len(down & voters) <= local.run.validator_faults.f:
@@ -344,7 +344,7 @@ def watch(
     return "finished" if len(finished) > len(judged) // 2 else "halted"
 
 
-def phase_of(local: Local, name: str) -> str:
+def read_peer_phase(local: LocalRun, name: str) -> str:
     """What a peer's status file says it is doing; empty before it says anything."""
     try:
         status = msgspec.json.decode((local.folder(name) / "status.json").read_bytes())

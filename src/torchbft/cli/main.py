@@ -18,7 +18,7 @@ from functools import cache
 import typer
 
 from torchbft._version import __version__
-from torchbft.cli.output import ISSUES, ExitCode, exit_code, say, say_error
+from torchbft.cli.output import ISSUES, ExitCode, exit_code, print_error, print_status
 from torchbft.cli.user_code import DEBUG_VARIABLE
 from torchbft.primitives.errors import TorchbftError
 
@@ -95,14 +95,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         result = build()(args=given or ["--help"], prog_name="torchbft", standalone_mode=False)
         return int(result or 0)
     except UsageFailure as error:
-        say(f"error: {error.format_message()}")  # type: ignore[attr-defined]
-        say("hint: torchbft COMMAND --help lists what it takes")
+        print_status(f"error: {error.format_message()}")  # type: ignore[attr-defined]
+        print_status("hint: torchbft COMMAND --help lists what it takes")
         return ExitCode.USAGE
     except TorchbftError as error:
-        say_error(error)
+        print_error(error)
         return exit_code(error)
     except (KeyboardInterrupt, typer.Abort):
-        say("interrupted")
+        print_status("interrupted")
         return ExitCode.INTERRUPTED
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -113,17 +113,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _unexpected(error: Exception) -> int:
     if isinstance(error, OSError) and error.errno in _DISK:
-        say(f"error: {error.filename or 'disk'}: {error.strerror}")
-        say("hint: free some space, or check the disk; what was finalized is not lost")
+        print_status(f"error: {error.filename or 'disk'}: {error.strerror}")
+        print_status("hint: free some space, or check the disk; what was finalized is not lost")
         return ExitCode.STORAGE
     if isinstance(error, OSError) and error.errno in _PATH and error.filename:
-        say(f"error: {error.filename}: {error.strerror}")
-        say("hint: check the path and who may read or write it")
+        print_status(f"error: {error.filename}: {error.strerror}")
+        print_status("hint: check the path and who may read or write it")
         return ExitCode.USAGE
     if os.environ.get(DEBUG_VARIABLE):
         raise error
-    say(f"error: unexpected {type(error).__name__}: {error}")
-    say(f"hint: this is a defect; please report it at {ISSUES} ({DEBUG_VARIABLE}=1 shows where)")
+    print_status(f"error: unexpected {type(error).__name__}: {error}")
+    print_status(
+        f"hint: this is a defect; please report it at {ISSUES} ({DEBUG_VARIABLE}=1 shows where)"
+    )
     return ExitCode.INTERNAL
 
 

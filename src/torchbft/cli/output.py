@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
-from torchbft.primitives.timers import told_after
+from torchbft.primitives.timers import warn_if_slow
 
 ISSUES = "https://github.com/torchbft/torchbft/issues"
 
@@ -47,7 +47,7 @@ def _folder(path: Path) -> Path:
     return path.parent if path.is_file() else path
 
 
-RunFolder = Annotated[
+RunDirectory = Annotated[
     Path, typer.Argument(metavar="DIR", help="Folder of the run.", callback=_folder)
 ]
 """What commands that only read a run take."""
@@ -66,7 +66,7 @@ def _encoded(data: object) -> bytes:
     return msgspec.json.encode(data, enc_hook=str)
 
 
-def say(words: str) -> None:
+def print_status(words: str) -> None:
     """Words for people, on stderr; control characters in them (peers write some) are replaced."""
     sys.stderr.write(_harmless(words) + "\n")
     sys.stderr.flush()
@@ -76,16 +76,16 @@ def _harmless(words: str) -> str:
     return "".join(c if c.isprintable() or c == "\n" else "\ufffd" for c in words)
 
 
-def patience(what: str) -> AbstractContextManager[None]:
+def report_if_slow(what: str) -> AbstractContextManager[None]:
     """Say what a command is busy with, if that takes longer than people wait without a word."""
-    return told_after(SILENCE_SECONDS, lambda: say(f"{what}…"))
+    return warn_if_slow(SILENCE_SECONDS, lambda: print_status(f"{what}…"))
 
 
-def say_error(error: TorchbftError) -> None:
+def print_error(error: TorchbftError) -> None:
     """``error: WHERE: WHAT`` and, if there is one, ``hint: WHAT TO DO``."""
-    say("error: " + " ".join(str(error).split()))
+    print_status("error: " + " ".join(str(error).split()) + f" [{error.code}]")
     if error.hint:
-        say("hint: " + " ".join(error.hint.split()))
+        print_status("hint: " + " ".join(error.hint.split()))
 
 
 def exit_code(error: TorchbftError) -> ExitCode:

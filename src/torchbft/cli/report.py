@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, RunFolder, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
 from torchbft.cli.verify import say_problems, told
 from torchbft.verify.findings import Verdict
 
 
 def report(
-    run_dir: RunFolder = Path(),
+    run_dir: RunDirectory = Path(),
     out: Annotated[
         Path | None, typer.Option(help="Where to write the page; default DIR/report.html.")
     ] = None,
@@ -34,14 +34,14 @@ def report(
     """
     from torchbft.report.consensus_stats import ordering
     from torchbft.report.html import render
-    from torchbft.report.run_view import gather
+    from torchbft.report.run_view import load_run_view
 
-    view, verdict = gather(run_dir), _verdict(run_dir) if prove else None
+    view, verdict = load_run_view(run_dir), _verdict(run_dir) if prove else None
     page = out or run_dir / "report.html"
     if out is None:  # what stands there may be a link, in a folder that came from somebody
         page.unlink(missing_ok=True)
     page.write_text(render(view, verdict), encoding="utf-8")
-    say(f"wrote {page}")
+    print_status(f"wrote {page}")
     figures = {
         "page": str(page),
         "ledger_verified": verdict.ok if verdict else None,
@@ -53,7 +53,7 @@ def report(
     emit(figures, as_json=as_json, text=str(page))
     if verdict is not None and not verdict.ok:
         say_problems(verdict)
-        say(f"{told(verdict)}; the page says so as well")
+        print_status(f"{told(verdict)}; the page says so as well")
         raise stop(ExitCode.CHECK_FAILED)
 
 

@@ -11,7 +11,7 @@ import tomli_w
 import typer
 
 from torchbft.cli.init import own_keys, own_name, write_whole
-from torchbft.cli.output import Json, emit, say
+from torchbft.cli.output import Json, emit, print_status
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import verify
@@ -25,7 +25,7 @@ from torchbft.primitives.runspec import (
     voted_body,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.storage.keystore import make_rotated_key
+from torchbft.storage.keystore import create_rotated_key
 
 REQUEST_DOMAIN = "run/request"
 MAX_REQUEST_BYTES = 64 * 1024
@@ -102,8 +102,10 @@ def request(
     path = out or run_file.parent / f"{made.member.name}.request.toml"
     write_whole(path, text)
     file, asked = run_file.name, path.name
-    say(f"wrote {path} for {run.name!r}; a member takes it in: torchbft admit {file} {asked}")
-    say(f"once the run has begun, all members vote: torchbft vote {file} admit {asked}")
+    print_status(
+        f"wrote {path} for {run.name!r}; a member takes it in: torchbft admit {file} {asked}"
+    )
+    print_status(f"once the run has begun, all members vote: torchbft vote {file} admit {asked}")
     emit({"request": str(path), "member": made.member}, as_json=as_json, text=str(path))
 
 
@@ -113,7 +115,7 @@ def signed_request(
     """The request of the member whose keys are beside the run file. ``new_key``: makes another
     voting key for it; the first may be erased."""
     folder = run_file.parent / "peers" / own_name(run_file, name)
-    new = make_rotated_key(folder).public.hex() if new_key else ""
+    new = create_rotated_key(folder).public.hex() if new_key else ""
     (me, keys), path = own_keys(run_file, name), folder / "member.toml"
     try:
         member = decode_toml(path.read_text(), Member)

@@ -40,13 +40,13 @@ def serve(
 
     Example: torchbft serve ./all-MiniLM-L6-v2 --peers 4
     """
-    from torchbft.inference.serving import check
+    from torchbft.inference.serving import check_model_directory
     from torchbft.net.ports import free_ports
 
     if rank >= peers or (rank >= 0) != bool(meet):
         raise ConfigError("--rank 0 to PEERS-1 and --meet HOST:PORT go together", where="serve")
     if not task:
-        check(model)
+        check_model_directory(model)
     place = meet or f"127.0.0.1:{free_ports(1)[0]}"
     others = [] if rank >= 0 else range(1, peers)
     given = (model, peers, place, redundancy, task)
@@ -84,14 +84,14 @@ def run(
 ) -> None:
     """One peer, until the front stops."""
     from torchbft.inference import serving
-    from torchbft.inference.http import Front
+    from torchbft.inference.http import InferenceServer
 
-    served = serving.Writer.load(model, task) if task else serving.Encoder.load(model)
+    served = serving.TextGenerator.load(model, task) if task else serving.TextEncoder.load(model)
     if rank:
-        serving.run(served, rank, peers, place, redundancy)
+        serving.serve_rank(served, rank, peers, place, redundancy)
         return
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    front = Front(host, port, task or model.name, served.path)
+    front = InferenceServer(host, port, task or model.name, served.path)
     url = f"http://{host}:{front.server_port}{served.path}"
     emit({"url": url, "peers": peers}, as_json=as_json, text=f"{url} is served by {peers} peers")
-    serving.run(served, rank, peers, place, redundancy, front)
+    serving.serve_rank(served, rank, peers, place, redundancy, front)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
 from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
-    from torchbft.sim.round.fuzz import SimResult
+    from torchbft.sim.round.fuzz import RoundSimResult
 
 MAX_SEEDS = 1_000_000
 """A night's work; more is a typing error."""
@@ -40,12 +40,12 @@ def sim(
     results = run_seeds(parse_seeds(seeds), peers, byzantine, jobs or os.cpu_count() or 1)
     data = summary(results, peers, byzantine)
     for failure in data["failures"][:MAX_SHOWN]:
-        say(f"seed {failure['seed']}: {'; '.join(failure['what'])}")
-        say(f"drawn: {failure['drawn']}")
-        say(f"hint: torchbft sim --seeds {failure['seed']}-{failure['seed']} --peers {peers}"
+        print_status(f"seed {failure['seed']}: {'; '.join(failure['what'])}")
+        print_status(f"drawn: {failure['drawn']}")
+        print_status(f"hint: torchbft sim --seeds {failure['seed']}-{failure['seed']} --peers {peers}"
             f" --byzantine {byzantine}")  # fmt: skip
     if len(results) == 1 and not data["failures"]:
-        say(f"drawn: {results[0].parameters.line()}")
+        print_status(f"drawn: {results[0].parameters.describe()}")
     text = (
         f"{data['seeds']} seeds: {data['safety_violations']} safety violations,"
         f" {data['liveness_failures']} liveness failures; {data['rounds_signed']} rounds signed,"
@@ -70,7 +70,7 @@ def parse_seeds(text: str) -> range:
     return chosen
 
 
-def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[SimResult]:
+def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[RoundSimResult]:
     """All seeds, in order, over some processes."""
     from torchbft.sim.round.fuzz import run
 
@@ -81,7 +81,7 @@ def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[SimRe
         return list(pool.map(run, seeds, [peers] * count, [byzantine] * count))
 
 
-def summary(results: Sequence[SimResult], peers: int, byzantine: int) -> dict[str, Any]:
+def summary(results: Sequence[RoundSimResult], peers: int, byzantine: int) -> dict[str, Any]:
     """Totals, and what failed under which seed."""
     from torchbft.primitives.digests import sha256
 
@@ -89,7 +89,7 @@ def summary(results: Sequence[SimResult], peers: int, byzantine: int) -> dict[st
         {
             "seed": r.seed,
             "what": [*r.safety_violations, *r.liveness_failures],
-            "drawn": r.parameters.line(),
+            "drawn": r.parameters.describe(),
         }
         for r in results
         if r.safety_violations or r.liveness_failures

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, RunFolder, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
 
 
 def status(
-    run_dir: RunFolder = Path(),
+    run_dir: RunDirectory = Path(),
     watch: Annotated[bool, typer.Option("--watch", help="Follow the run until it ends.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -25,18 +25,18 @@ def status(
     """
     from rich.console import Console
 
-    from torchbft.report.run_view import gather
+    from torchbft.report.run_view import load_run_view
     from torchbft.report.terminal import LiveView, picture
 
-    view = gather(run_dir)
+    view = load_run_view(run_dir)
     if view.spec_problem:
-        say(f"warning: {view.spec_problem}")
+        print_status(f"warning: {view.spec_problem}")
     if watch and not as_json:
         live = LiveView(run_dir)
         live.run(lambda: live.view.end is not None)
         view = live.view
     elif as_json:
-        emit(summary(view, time.time()), as_json=True)
+        emit(status_data(view, time.time()), as_json=True)
     else:
         console = Console()
         console.print(
@@ -48,7 +48,7 @@ def status(
         raise stop(ExitCode.HALTED)
 
 
-def summary(view: Any, now: float) -> dict[str, Any]:
+def status_data(view: Any, now: float) -> dict[str, Any]:
     """A run's state as plain data. ``view`` is a ``RunView``."""
     from torchbft.report.consensus_stats import ordering
     from torchbft.report.terminal import phase_of, seen, total_rounds

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from torchbft.cli.demo import judge, raise_for
-from torchbft.cli.local import Plan, create, fresh_folder, run_swarm
+from torchbft.cli.local import SwarmPlan, create_local_run, fresh_folder, run_swarm
 from torchbft.cli.options import (
     A_TASK,
     DEFAULT_CODEC,
@@ -22,7 +22,7 @@ from torchbft.cli.options import (
     Seed,
     engine_here,
 )
-from torchbft.cli.output import Json, emit, say
+from torchbft.cli.output import Json, emit, print_status
 from torchbft.primitives.errors import ConfigError
 
 UP_SECONDS = 7 * 86_400.0
@@ -55,7 +55,7 @@ def up(
     kind = engine_here(ledger)
     if voters > peers:
         raise ConfigError(f"{voters} of {peers} peers cannot vote", hint="--voters 4 --peers 5")
-    plan = Plan(
+    plan = SwarmPlan(
         out=fresh_folder(out, "up"),
         task=task,
         peers=peers,
@@ -67,7 +67,7 @@ def up(
         kind=kind,
         voters=voters,
     )
-    local = create(plan)
+    local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=UP_SECONDS)
     facts: dict[str, Any] = {
         "peers": peers,
@@ -95,4 +95,4 @@ def say_last_words(out: Path) -> None:
     """The last line of a trainer of a halted swarm: most often an error of its task."""
     logs = {log: log.read_text(errors="replace") for log in out.glob("peers/*/trainer.log")}
     for log in sorted(log for log, written in logs.items() if written.strip())[:1]:
-        say(f"{log} ends with: {logs[log].strip().splitlines()[-1]}")
+        print_status(f"{log} ends with: {logs[log].strip().splitlines()[-1]}")

@@ -15,7 +15,7 @@ DEBUG_VARIABLE = "TORCHBFT_DEBUG"
 
 
 @contextmanager
-def told_with_line(spec: str) -> Iterator[None]:
+def user_code_errors(spec: str) -> Iterator[None]:
     """While code of ``spec`` runs (file.py:Class; errors of what torchbft ships are ours).
 
     Raises ConfigError in the place of what that code raises.

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from torchbft.cli.output import ExitCode, Json, RunFolder, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
 from torchbft.verify.findings import Verdict
 
 
 def verify(
-    run_dir: RunFolder = Path(),
+    run_dir: RunDirectory = Path(),
     as_json: Json = False,
 ) -> None:
     """Prove a run's log offline, without trusting any peer.
@@ -30,11 +30,11 @@ def verify(
     verdict = prove(run_dir)
     say_problems(verdict)
     if verdict.left_out:
-        say(f"note: {verdict.left_out}")
+        print_status(f"note: {verdict.left_out}")
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
     text = f"verified: run {verdict.run_id}: {counts}" if verdict.ok else told(verdict)
     if not verdict.ok and counts:
-        say(f"what did hold: {counts}")
+        print_status(f"what did hold: {counts}")
     data: dict[str, object] = {"ledger_verified": verdict.ok, "checked": verdict.checked}
     data["run_id"] = verdict.run_id
     data["head"] = verdict.head if verdict.ok else ""
@@ -48,7 +48,7 @@ def verify(
 def say_problems(verdict: Verdict) -> None:
     """Each problem with its place, for people."""
     for problem in verdict.problems:
-        say(f"problem: {problem.where}: {problem.what}")
+        print_status(f"problem: {problem.where}: {problem.what}")
 
 
 def told(verdict: Verdict) -> str:

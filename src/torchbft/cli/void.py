@@ -10,7 +10,7 @@ import typer
 
 from torchbft.cli.init import own_name
 from torchbft.cli.leave import running_node
-from torchbft.cli.output import ExitCode, Json, emit, say, stop
+from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
 from torchbft.node import admin as wish
 
 TAKEN_SECONDS = 5.0
@@ -35,14 +35,14 @@ def void(
     """
     me = own_name(run_file, name)
     folder = run_file.parent / "peers" / me
-    wish.ask_to_void(folder, running_node(me, folder), reason)
+    wish.request_void(folder, running_node(me, folder), reason)
     until = time.monotonic() + TAKEN_SECONDS
-    while wish.is_waiting(folder) and time.monotonic() < until:
+    while wish.has_void_request(folder) and time.monotonic() < until:
         time.sleep(0.05)
-    asked = not wish.is_waiting(folder)
-    wish.take_back(folder)
+    asked = not wish.has_void_request(folder)
+    wish.cancel_void_request(folder)
     text = "asked" if asked else "the node did not look: it may still be starting; ask again"
     emit({"name": me, "asked": asked}, as_json=as_json, text=text)
     if not asked:
         raise stop(ExitCode.CHECK_FAILED)
-    say("only a round whose root is due can be voided; the node's log says what it did")
+    print_status("only a round whose root is due can be voided; the node's log says what it did")

@@ -13,7 +13,7 @@ import tomli_w
 import typer
 
 from torchbft.cli.init import own_keys, write_whole
-from torchbft.cli.output import Json, emit, say
+from torchbft.cli.output import Json, emit, print_status
 from torchbft.cli.request import MAX_REQUEST_BYTES, parse_request
 from torchbft.node import admin as wish
 from torchbft.primitives import wire
@@ -28,10 +28,17 @@ from torchbft.primitives.runspec import (
     voted_body,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.round.changes import Admit, Change, Remove, Rotate, described, is_certified
+from torchbft.protocols.round.changes import (
+    Admit,
+    Change,
+    Remove,
+    Rotate,
+    describe_change,
+    is_certified,
+)
 from torchbft.report.run_view import read_status
 from torchbft.storage import keystore as entries
-from torchbft.storage.lock import holder_of
+from torchbft.storage.lock import lock_holder
 
 
 class Action(StrEnum):
@@ -78,22 +85,24 @@ def vote(
     folder = run_file.parent / "peers" / me
     change = _change(run, run_file, action, what, me, keys.identity)
     if withdraw:
-        done = entries.forget(folder, change)
+        done = entries.remove_proposal(folder, change)
         text = "withdrawn" if done else "this member was not for it"
     else:
-        entries.wish_for(folder, change)
-        done, text = True, f"for: {described(change)}"
-    pid = holder_of(folder)
+        entries.save_proposal(folder, change)
+        done, text = True, f"for: {describe_change(change)}"
+    pid = lock_holder(folder)
     if pid is not None:
         with suppress(ProcessLookupError):
-            os.kill(pid, wish.LOOK)
+            os.kill(pid, wish.ADMIN_SIGNAL)
     else:
-        say(f"no node of {me} runs here; it votes when it starts")
+        print_status(f"no node of {me} runs here; it votes when it starts")
     needed = _needed(run, folder)
-    say(f"{needed} votes are needed: torchbft status counts them and names whose are missing")
+    print_status(
+        f"{needed} votes are needed: torchbft status counts them and names whose are missing"
+    )
     told = {
         "name": me,
-        "change": described(change),
+        "change": describe_change(change),
         "withdrawn": withdraw and done,
         "needed": needed,
         "node": pid is not None,
@@ -117,10 +126,12 @@ def _change(
     if what != me:
         return _rotation(run, Path(what))
     folder, path = run_file.parent / "peers" / me, run_file.parent / f"{me}.key.toml"
-    waiting = [one for one in entries.wanted(folder) if isinstance(one, Rotate) and one.name == me]
+    waiting = [
+        one for one in entries.load_proposals(folder) if isinstance(one, Rotate) and one.name == me
+    ]
     if waiting:
         return waiting[0]
-    key = entries.make_rotated_key(folder)
+    key = entries.create_rotated_key(folder)
     certificate = identity.sign(VOTED_DOMAIN, voted_body(run.run_id, me, key.public))
     new = NewKey(
         run=run.name,
@@ -130,7 +141,7 @@ def _change(
         certificate=certificate.hex(),
     )
     write_whole(path, tomli_w.dumps(msgspec.to_builtins(new)))
-    say(f"wrote {path}; the others run: torchbft vote run.toml rotate {path.name}")
+    print_status(f"wrote {path}; the others run: torchbft vote run.toml rotate {path.name}")
     return Rotate(me, key.public, certificate)
 
 

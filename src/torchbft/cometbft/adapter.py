@@ -13,17 +13,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from torchbft.cometbft.abci.handlers import Calls, init_chain_of
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
 from torchbft.cometbft.abci.server import AbciServer
-from torchbft.cometbft.address_book import Roster
-from torchbft.cometbft.engine import CometEngine
-from torchbft.cometbft.genesis import POWER_OF_A_SEAT, chain_genesis, genesis_document
-from torchbft.cometbft.home import FOLDER, Home
-from torchbft.cometbft.rpc.client import Rpc, RpcError, Submitted
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG, Follower
+from torchbft.cometbft.address_book import AddressBook
+from torchbft.cometbft.engine import CometBftEngine
+from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_genesis, genesis_document
+from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
+from torchbft.cometbft.rpc.client import RpcClient, RpcError, Submitted
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.cometbft.sync.light_client import LightClient, NoEngine
 from torchbft.cometbft.sync.rpc_relay import Forwarder
-from torchbft.cometbft.sync.state_sync import Head, Members
+from torchbft.cometbft.sync.state_sync import Members, TrustedHead
 from torchbft.primitives.abci import CODE_OK, ValidatorUpdate
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
@@ -31,15 +31,15 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.cometbft.evidence import evidence_in
 from torchbft.protocols.cometbft.messages import ChainRecord, address_of
-from torchbft.protocols.peer import EngineStarted, application_of
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.interface import Found
-from torchbft.storage.keystore import entry, rotated_keys
+from torchbft.protocols.peer import EngineStarted, create_application
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.interface import EvidenceFound
+from torchbft.storage.keystore import member_entry, rotated_keys
 
 RETRY_SECONDS = 0.25
 """Between attempts while the engine is starting, or refuses what it is given."""
 
-ENGINE = b"\x04"
+RPC_RELAY_PREFIX = b"\x04"
 """First byte of control messages with questions to engines (``forward.py``)."""
 
 FOLLOW_SECONDS = 1.0
@@ -62,10 +62,10 @@ class Supervised(Protocol):
     """Gets a HaltError when starting the engine again does not help."""
 
 
-class Engine(Protocol):
+class ConsensusEngine(Protocol):
     """What runs below, as ``cometbft.CometEngine``."""
 
-    application: str
+    abci_socket: str
     """Path of the socket at which the application is to be served."""
 
     @property
@@ -76,10 +76,10 @@ class Engine(Protocol):
     async def start(self) -> None: ...
     async def ready(self) -> None: ...
     async def stop(self) -> None: ...
-    def clear(self) -> None: ...
+    def remove_sockets(self) -> None: ...
 
 
-class Orderer:
+class CometBftAdapter:
     """Lives from ``start`` to ``stop``.
 
     feed: gives the peer's machine an input. notice: takes lines for the node's log.
@@ -87,11 +87,11 @@ class Orderer:
 
     def __init__(
         self,
-        engine: Engine,
-        calls: Calls,
+        engine: ConsensusEngine,
+        calls: AbciHandlers,
         feed: Callable[[object], None],
         notice: Callable[[str], None],
-        follower: Follower | None = None,
+        follower: BlockFollower | None = None,
         forward: Forwarder | None = None,
     ) -> None:
         self._engine, self._calls, self._feed, self._notice = engine, calls, feed, notice
@@ -111,7 +111,7 @@ class Orderer:
 
     async def start(self) -> None:
         """Serve the application, then start the engine. Raises ConfigError, StorageError."""
-        await self._server.open(self._engine.application)
+        await self._server.open(self._engine.abci_socket)
         await self._engine.start()
         loop = asyncio.get_running_loop()
         self._tasks = [
@@ -132,14 +132,14 @@ class Orderer:
         if self._forward is not None:
             await self._forward.close()
         await self._server.close()
-        self._engine.clear()
+        self._engine.remove_sockets()
 
-    def received(self, sender: PeerId, message: bytes) -> None:
+    def on_message(self, sender: PeerId, message: bytes) -> None:
         """A member asks our engine something, or answers for its own (``forward``)."""
         if self._forward is not None:
             self._forward.received(sender, message)
 
-    def order(self) -> None:
+    def on_tx_admitted(self) -> None:
         """The application admitted a transaction: have the engine order it."""
         self._calls.arrived()
         self._calls.look.set()
@@ -196,12 +196,12 @@ class Orderer:
         return taken
 
 
-Ordering = Orderer | LightClient
+ConsensusAdapter = CometBftAdapter | LightClient
 """What stands between the peer's machine and the ledger."""
 
 
 def reader(
-    application: Application,
+    application: RoundApplication,
     feed: Callable[[object], None],
     certified: Callable[[int, int], None],
 ) -> Callable[[ChainRecord], None]:
@@ -213,7 +213,7 @@ def reader(
         certified(record.header.height, record.commit.round)
         names = {address_of(public): name for public, name in application.names.items()}
         for evidence in evidence_in(record, names):
-            feed(Found(evidence))
+            feed(EvidenceFound(evidence))
 
     return heard
 
@@ -221,16 +221,16 @@ def reader(
 def has_no_chain(run: RunSpec, me: PeerId, folder: Path) -> bool:
     """Whether this peer's engine would begin anew: at its first start, or without its data. Then
     what its application saved is of no use, for the engine hands over every block or a snapshot."""
-    if run.ledger.kind != "cometbft" or not entry(run, folder, me).validator:
+    if run.ledger.kind != "cometbft" or not member_entry(run, folder, me).validator:
         return False
-    return Home(folder / FOLDER).empty
+    return CometBftHome(folder / HOME_DIRNAME).empty
 
 
-def orderer_of(
+def create_adapter(
     run: RunSpec,
     me: PeerId,
     folder: Path,
-    application: Application,
+    application: RoundApplication,
     *,
     identity: SigningKey,
     voting: SigningKey,
@@ -239,45 +239,45 @@ def orderer_of(
     reachable: Callable[[], Collection[PeerId]],
     send: Callable[[PeerId, bytes], None],
     certified: Callable[[int, int], None] = lambda height, view: None,
-    head: Head | None = None,
+    head: TrustedHead | None = None,
     metrics_port: int = 0,
-    engine: Engine | None = None,
-) -> Ordering:
+    engine: ConsensusEngine | None = None,
+) -> ConsensusAdapter:
     """The engine that a run names, with this application before it; or another ``engine``; or none,
     for a member without a vote.
 
-    certified: hears each block's height and view. metrics_port: as of ``CometEngine``.
+    certified: hears each block's height and view. metrics_port: as of ``CometBftEngine``.
     """
 
-    def calls(follow: Callable[[int, Sequence[ValidatorUpdate]], None]) -> Calls:
-        return Calls(
+    def calls(follow: Callable[[int, Sequence[ValidatorUpdate]], None]) -> AbciHandlers:
+        return AbciHandlers(
             application,
             init_chain_of(genesis_document(run)),
-            lambda: Roster.at(application.state).ids,
+            lambda: AddressBook.at(application.state).ids,
             wait=run.ledger.proposal_wait,
             tell=feed,
-            seat_power=POWER_OF_A_SEAT,
+            seat_power=VOTING_POWER_SCALE,
             follow=follow,
         )
 
     if engine is not None:
-        return Orderer(engine, calls(lambda height, updates: None), feed, notice)
-    votes = entry(run, folder, me).validator
-    rpc = Rpc(Home(folder / FOLDER).sockets().rpc) if votes else NoEngine()
+        return CometBftAdapter(engine, calls(lambda height, updates: None), feed, notice)
+    votes = member_entry(run, folder, me).validator
+    rpc = RpcClient(CometBftHome(folder / HOME_DIRNAME).sockets().rpc) if votes else NoEngine()
     forward = Forwarder(
         rpc,
-        lambda to, message: send(to, ENGINE + message),
+        lambda to, message: send(to, RPC_RELAY_PREFIX + message),
         lambda height: follower.blocks(height),
     )
     members = Members(
-        forward, reachable, lambda: [site.name for site in Roster.at(application.state).voters]
+        forward, reachable, lambda: [site.name for site in AddressBook.at(application.state).voters]
     )
     seen = reader(application, feed, certified)
-    genesis = chain_genesis(run, application_of(run).info().last_app_hash)
-    follower = Follower(folder / CHAIN_LOG, rpc, genesis, seen, members.blocks)
+    genesis = chain_genesis(run, create_application(run).info().last_app_hash)
+    follower = BlockFollower(folder / CHAIN_LOG, rpc, genesis, seen, members.blocks)
     if not votes:
         return LightClient(application, feed, follower, forward)
-    comet = CometEngine(
+    comet = CometBftEngine(
         run,
         me,
         folder,
@@ -286,10 +286,10 @@ def orderer_of(
         notice=notice,
         rotated=lambda: rotated_keys(folder),
         height=lambda: application.info().last_height,
-        roster=lambda: Roster.at(application.state),
+        roster=lambda: AddressBook.at(application.state),
         reachable=reachable,
         members=members,
         head=head,
         metrics_port=metrics_port,
     )
-    return Orderer(comet, calls(comet.follow), feed, notice, follower, forward)
+    return CometBftAdapter(comet, calls(comet.follow), feed, notice, follower, forward)

@@ -13,7 +13,7 @@ from torchbft.protocols.round.state import LedgerState
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class PeerAddress:
     """A member's node (``host``, ``port``) and its engine beside it. ``power``: 0 if it does not
     vote. ``identity``: 64 hex digits."""
 
@@ -37,10 +37,10 @@ class Site:
         return bool(self.host) and 0 < self.ledger_address[1] <= runspec.MAX_PORT
 
 
-def site_of(member: runspec.Member | rounds.Member, *, votes: bool) -> Site:
+def site_of(member: runspec.Member | rounds.LedgerMember, *, votes: bool) -> PeerAddress:
     """A member's site, from the run file or from the ledger."""
     identity = member.identity
-    return Site(
+    return PeerAddress(
         PeerId(member.name),
         member.ledger_id,
         member.host,
@@ -52,18 +52,18 @@ def site_of(member: runspec.Member | rounds.Member, *, votes: bool) -> Site:
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
+class AddressBook:
     """The members whose engines may connect with each other."""
 
-    sites: tuple[Site, ...]
+    sites: tuple[PeerAddress, ...]
 
     @classmethod
-    def of(cls, run: RunSpec) -> Roster:
+    def of(cls, run: RunSpec) -> AddressBook:
         """All of the run file that run one."""
         return cls(tuple(site_of(m, votes=True) for m in run.validators))
 
     @classmethod
-    def at(cls, state: LedgerState) -> Roster:
+    def at(cls, state: LedgerState) -> AddressBook:
         """Members that vote or are to, but convicts; and whoever had a vote in the last two rounds:
         it may still have to sign."""
         last = (state.current, *((state.previous,) if state.previous is not None else ()))
@@ -89,11 +89,11 @@ class Roster:
         return FaultModel(sum(site.power for site in self.sites))
 
     @property
-    def voters(self) -> tuple[Site, ...]:
+    def voters(self) -> tuple[PeerAddress, ...]:
         return tuple(site for site in self.sites if site.power)
 
-    def others(self, me: str) -> tuple[Site, ...]:
+    def others(self, me: str) -> tuple[PeerAddress, ...]:
         return tuple(site for site in self.sites if site.name != me)
 
-    def site(self, name: str) -> Site | None:
+    def site(self, name: str) -> PeerAddress | None:
         return next((site for site in self.sites if site.name == name), None)

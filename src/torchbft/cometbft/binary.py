@@ -18,7 +18,7 @@ COMETBFT_VERSION = "v0.40.0"
 """Pinned: every fact that the rest of this folder builds on was checked in this version. The same
 version stands in the Makefile."""
 MODULE = "github.com/cometbft/cometbft"
-VARIABLE = "TORCHBFT_COMETBFT"
+BINARY_ENV_VAR = "TORCHBFT_COMETBFT"
 TOOLS = Path(__file__).resolve().parents[3] / ".tools"
 """Where ``make cometbft`` puts it, in a checkout."""
 INSTALL = (
@@ -47,12 +47,12 @@ def find_binary() -> Path:
     raise ConfigError(
         "CometBFT is not installed, and this run's ledger needs it",
         where="ledger",
-        hint=f"{INSTALL}; or set {VARIABLE} to where it is",
+        hint=f"{INSTALL}; or set {BINARY_ENV_VAR} to where it is",
     )
 
 
 def _candidates() -> Iterator[Path]:
-    named = os.environ.get(VARIABLE)
+    named = os.environ.get(BINARY_ENV_VAR)
     if named:
         yield Path(named)
         return

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from torchbft.cometbft.address_book import Roster
+from torchbft.cometbft.address_book import AddressBook
 from torchbft.cometbft.genesis import EVIDENCE_NANOSECONDS, MAX_TX_BYTES, peer_address
 from torchbft.net.ports import bind_host
 from torchbft.primitives.ids import PeerId
@@ -77,7 +77,7 @@ def settings(
     metrics_port: int = 0,
     application: str = "",
     state_sync: StateSync | None = None,
-    roster: Roster | None = None,
+    roster: AddressBook | None = None,
 ) -> dict[str, Any]:
     """The content of ``config.toml``.
 
@@ -85,7 +85,7 @@ def settings(
     of the roster's place. metrics_port: 0 means none. roster: of whom there are now, ``me``
     included, instead of the run file's members.
     """
-    sites = roster or Roster.of(run)
+    sites = roster or AddressBook.of(run)
     return {
         "moniker": str(me),
         "proxy_app": application or f"unix://{sockets.application}",
@@ -118,7 +118,7 @@ def _rpc(sockets: Sockets) -> dict[str, Any]:
     }
 
 
-def _p2p(roster: Roster, me: PeerId, listen: tuple[str, int] | None) -> dict[str, Any]:
+def _p2p(roster: AddressBook, me: PeerId, listen: tuple[str, int] | None) -> dict[str, Any]:
     others = roster.others(me)
     host, port = listen or listening_place(roster, me)
     return {
@@ -141,7 +141,7 @@ def _p2p(roster: Roster, me: PeerId, listen: tuple[str, int] | None) -> dict[str
     }
 
 
-def listening_place(roster: Roster, me: PeerId) -> tuple[str, int]:
+def listening_place(roster: AddressBook, me: PeerId) -> tuple[str, int]:
     """Where a member of the roster listens, if it is not told otherwise. Raises KeyError."""
     site = roster.site(me)
     if site is None:

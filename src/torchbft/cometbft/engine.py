@@ -10,18 +10,18 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from torchbft.cometbft.address_book import Roster, Site, site_of
+from torchbft.cometbft.address_book import AddressBook, PeerAddress, site_of
 from torchbft.cometbft.binary import find_binary
 from torchbft.cometbft.config import listening_place, settings
 from torchbft.cometbft.genesis import chain_id, peer_address
-from torchbft.cometbft.home import FOLDER, Home
-from torchbft.cometbft.privval.key_schedule import Terms
+from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
+from torchbft.cometbft.privval.key_schedule import KeySchedule
 from torchbft.cometbft.privval.server import SignerServer
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.cometbft.process import EngineProcess, Notice
-from torchbft.cometbft.rpc.client import Rpc, RpcError
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.cometbft.sync.state_sync import ATTEMPT_SECONDS, Head, Joining, Members
+from torchbft.cometbft.sync.state_sync import ATTEMPT_SECONDS, Joining, Members, TrustedHead
 from torchbft.cometbft.tcp_user_timeout import bound_silence
 from torchbft.net import clock_skew as clock
 from torchbft.net.ports import listening_sockets
@@ -30,7 +30,7 @@ from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, connection_id, connection_key
-from torchbft.storage.keystore import entry
+from torchbft.storage.keystore import member_entry
 from torchbft.storage.wal import MAGIC
 
 POLL_SECONDS = 0.05
@@ -65,7 +65,7 @@ CLOCK_SECONDS = 30.0
 """Between looks at the others' clocks; ours may be set while we run."""
 
 
-class CometEngine:
+class CometBftEngine:
     """CometBFT of member ``me``, in ``folder`` (the peer's).
 
     voting: the member's first voting key; rotated: those that came later. height: of the last block
@@ -87,15 +87,15 @@ class CometEngine:
         notice: Notice,
         rotated: Callable[[], Iterable[SigningKey]] = tuple,
         height: Callable[[], int] = lambda: 0,
-        roster: Callable[[], Roster] | None = None,
+        roster: Callable[[], AddressBook] | None = None,
         reachable: Callable[[], Collection[str]] | None = None,
         listen: tuple[str, int] | None = None,
         metrics_port: int = 0,
         application: str = "",
         members: Members | None = None,
-        head: Head | None = None,
+        head: TrustedHead | None = None,
     ) -> None:
-        own = entry(run, folder, me)
+        own = member_entry(run, folder, me)
         if connection_id(identity) != own.ledger_id:
             raise ConfigError(
                 f"the ledger_id of {me!r} is not that of its identity key",
@@ -106,20 +106,20 @@ class CometEngine:
         self._identity, self._connection = identity, connection_key(identity)
         self._voting, self._rotated, self._height = voting, rotated, height
         self._own = site_of(own, votes=False)
-        self._roster = roster or (lambda: Roster.of(run))
+        self._roster = roster or (lambda: AddressBook.of(run))
         self._reachable, self._listen, self._metrics = reachable, listen, metrics_port
         self._other_application = application
-        self.home = Home(folder / FOLDER)
+        self.home = CometBftHome(folder / HOME_DIRNAME)
         self._sockets = self.home.sockets()
-        self.application = self._sockets.application
+        self.abci_socket = self._sockets.application
         """Path of the unix socket on which the application is to be served."""
-        self.rpc = Rpc(self._sockets.rpc)
+        self.rpc = RpcClient(self._sockets.rpc)
         self._joining = (
             Joining(run, me, self.home, members, notice, self._pass_over, head)
             if members is not None
             else None
         )
-        self._terms: Terms | None = None
+        self._terms: KeySchedule | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._process = EngineProcess(self._prepare, self.home.folder, notice, height)
         self._patience = UNCONNECTED_SECONDS
@@ -165,11 +165,11 @@ class CometEngine:
         """Raise HaltError if the other members' clocks say that ours is off."""
         roster = self._now()
         others = [site for site in roster.voters if site.name != self._me]
-        found = await clock.readings(others, self._run.run_id, self._identity)
-        off = clock.off_by(found, roster.faults.f)
+        found = await clock.read_clocks(others, self._run.run_id, self._identity)
+        off = clock.estimate_skew(found, roster.faults.f)
         if off is not None:
             raise HaltError(
-                f"this machine's clock is {clock.words(off)}",
+                f"this machine's clock is {clock.describe_skew(off)}",
                 where="ledger",
                 hint="set it (timedatectl set-ntp true) and start again: blocks carry their time",
             )
@@ -209,9 +209,9 @@ class CometEngine:
             await self._joining.close()
         if self._terms is not None:
             self._terms.close()
-        self.clear()
+        self.remove_sockets()
 
-    def clear(self) -> None:
+    def remove_sockets(self) -> None:
         """Leave no socket behind: after ``stop``, and once the application is not served."""
         self.home.remove_sockets()
 
@@ -225,15 +225,15 @@ class CometEngine:
         if self._terms is not None:
             self._terms.follow(height, updates)
 
-    def _open_terms(self) -> Terms:
+    def _open_terms(self) -> KeySchedule:
         """The voting keys by height. The first one's signing state is made where this member's
         engine was never prepared. Raises StorageError if the state of the key that is due is lost,
         unless another one waits to take its place."""
         path, chain = state_path(self.home.folder, self._voting.public), chain_id(self._run)
-        if self.home.fresh and not path.exists() and not self._lived:
+        if self.home.is_fresh and not path.exists() and not self._lived:
             self.home.make()
             SignState.create(path, self._voting.public, chain)
-        terms = Terms(self.home.folder, chain, self._voting, self._rotated, self._height)
+        terms = KeySchedule(self.home.folder, chain, self._voting, self._rotated, self._height)
         try:
             terms.at(self._height() + 1)
         except StorageError as error:
@@ -243,11 +243,11 @@ class CometEngine:
         self._terms = terms
         return terms
 
-    def _now(self) -> Roster:
+    def _now(self) -> AddressBook:
         """Whose engines belong to the run now, and this one, which may come before it is admitted
         or its blocks are there."""
         roster = self._roster()
-        return roster if roster.site(self._me) else Roster((*roster.sites, self._own))
+        return roster if roster.site(self._me) else AddressBook((*roster.sites, self._own))
 
     async def _prepare(self) -> list[str]:
         """Write what the engine reads at its start; returns its command."""
@@ -325,7 +325,7 @@ class CometEngine:
             with contextlib.suppress(OSError):
                 bound_silence(self._process.pid)
 
-    async def _missing(self, connected: Collection[str]) -> list[Site]:
+    async def _missing(self, connected: Collection[str]) -> list[PeerAddress]:
         """Validators that the node reaches and its engine does not; it is told to dial them, and
         the other members."""
         reachable = None if self._reachable is None else set(self._reachable())
@@ -340,7 +340,7 @@ class CometEngine:
             await self._dial(absent)
         return [site for site in absent if site.power]
 
-    async def _dial(self, absent: Collection[Site]) -> None:
+    async def _dial(self, absent: Collection[PeerAddress]) -> None:
         """Those of whom the engine did not know at its start may dial it as well from now on: told
         once each, since it writes that down without a lock."""
         for new in (True, False):
@@ -376,13 +376,13 @@ class CometEngine:
                 return "it votes with a key that is no longer this member's"
         return ""
 
-    def _too_many(self, members: Collection[Site]) -> bool:
+    def _too_many(self, members: Collection[PeerAddress]) -> bool:
         """More than f, in power: fewer cannot stop the chain, and may be liars that want us to
         restart."""
         return sum(site.power for site in members) > self._now().faults.f
 
 
-async def round_trip(roster: Roster, me: PeerId) -> float:
+async def round_trip(roster: AddressBook, me: PeerId) -> float:
     """Seconds to a quorum of validators and back, as a TCP handshake takes; 0 if none is there.
 
     A refused connection is a round trip as well.
@@ -415,10 +415,10 @@ async def _handshake(host: str, port: int) -> float | None:
     return best
 
 
-async def _listening(members: Collection[Site]) -> list[Site]:
+async def _listening(members: Collection[PeerAddress]) -> list[PeerAddress]:
     """Those whose engines accept connections."""
 
-    async def accepts(member: Site) -> bool:
+    async def accepts(member: PeerAddress) -> bool:
         try:
             async with asyncio.timeout(PROBE_SECONDS):
                 _, writer = await asyncio.open_connection(*member.ledger_address)

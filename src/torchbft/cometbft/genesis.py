@@ -11,20 +11,20 @@ import base64
 import json
 from typing import Any
 
-from torchbft.cometbft.address_book import Site
-from torchbft.cometbft.rpc.responses import time_of
+from torchbft.cometbft.address_book import PeerAddress
+from torchbft.cometbft.rpc.responses import parse_time
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import Validator, address_of, chain_id_of
+from torchbft.protocols.cometbft.messages import CometValidator, address_of, chain_id_of
 from torchbft.protocols.peer import genesis_config
 
 GENESIS_TIME = "2024-01-01T00:00:00Z"
 """Fixed, and past: an empty time means "now" and differs at each member, one that lies ahead makes
 the engine wait for it in silence."""
-POWER_OF_A_SEAT = 10
+VOTING_POWER_SCALE = 10
 """With 1 the engine's integer rounding lets one validator with a stale clock stall heights."""
 MAX_BLOCK_BYTES = 1 << 20
 """As the embedded ledger's: only small statements go into blocks."""
@@ -79,9 +79,9 @@ def chain_genesis(run: RunSpec, app_hash: bytes) -> Genesis:
     """What the chain of a run starts from; ``app_hash`` is the application's at genesis."""
     return Genesis(
         chain_id_of(run.run_id),
-        time_of(GENESIS_TIME),
+        parse_time(GENESIS_TIME),
         tuple(
-            Validator(bytes.fromhex(member.voting), POWER_OF_A_SEAT * member.power)
+            CometValidator(bytes.fromhex(member.voting), VOTING_POWER_SCALE * member.power)
             for member in run.validators
         ),
         consensus_hash(MAX_BLOCK_BYTES, MAX_GAS),
@@ -98,7 +98,7 @@ def _validator(member: Member) -> dict[str, Any]:
             "type": "tendermint/PubKeyEd25519",
             "value": base64.b64encode(public).decode(),
         },
-        "power": str(POWER_OF_A_SEAT * member.power),
+        "power": str(VOTING_POWER_SCALE * member.power),
         "name": member.name,
     }
 
@@ -114,7 +114,7 @@ def app_state_bytes(run: RunSpec) -> bytes:
     return json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
 
 
-def peer_address(member: Member | Site) -> str:
+def peer_address(member: Member | PeerAddress) -> str:
     """``id@host:port``, as CometBFT dials a member."""
     host, port = member.ledger_address
     return f"{member.ledger_id}@{f'[{host}]' if ':' in host else host}:{port}"

@@ -30,7 +30,7 @@ from torchbft.storage.fsync import replace_file, storage_error
 
 MAX_SOCKET_PATH = 100
 """The kernel takes 107 bytes (103 on some systems), less the file's name."""
-FOLDER = "cometbft"
+HOME_DIRNAME = "cometbft"
 """Below the peer's folder."""
 APPLICATION, SIGNER, RPC = "abci", "signer", "rpc"
 PRIVATE_FOLDER = 0o700
@@ -40,7 +40,7 @@ MARK = "snapshot-under-way"
 UNUSED_KEY, UNUSED_STATE = "priv_validator_key.json", "priv_validator_state.json"
 
 
-class Home:
+class CometBftHome:
     """CometBFT's folder of one peer. ``prepare`` it before each start."""
 
     def __init__(self, folder: Path) -> None:
@@ -49,7 +49,7 @@ class Home:
         self.data = self.folder / "data"
 
     @property
-    def fresh(self) -> bool:
+    def is_fresh(self) -> bool:
         """Whether no engine was ever prepared here."""
         return not (self.config / "genesis.json").exists()
 
@@ -96,7 +96,7 @@ class Home:
             (self.config / UNUSED_KEY).unlink(missing_ok=True)
         _write(self.config / "node_key.json", node_key(connection))
         _write(self.config / "config.toml", tomli_w.dumps(settings).encode())
-        if self.fresh:
+        if self.is_fresh:
             _write(self.config / "genesis.json", genesis_bytes(run))
         self.check(run)
 

@@ -19,27 +19,27 @@ from torch import Tensor
 
 from torchbft.net.control import ControlChannel
 from torchbft.net.endpoint import Endpoint
-from torchbft.net.tensor_plane import PartsPlane
+from torchbft.net.tensor_plane import TensorPlane
 from torchbft.primitives.digests import Buffer
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce import arithmetic, reduction
-from torchbft.protocols.allreduce.decisions import parts_of
+from torchbft.protocols.allreduce.decisions import num_parts
 from torchbft.protocols.allreduce.interface import (
-    Accuse,
-    Begin,
-    Decided,
-    Fetch,
-    Reduce,
-    Reduced,
-    Stored,
-    Suspect,
+    BeginCall,
+    CallAccusation,
+    CallDecided,
+    CallSuspicion,
+    FetchPart,
+    PartStored,
+    ReduceSlice,
+    SliceReduced,
 )
-from torchbft.protocols.allreduce.messages import Spec
+from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.allreduce.state import Group
-from torchbft.protocols.collective_peer import CollectivePeer, Pace
-from torchbft.tensors.workspace import concatenate
+from torchbft.protocols.collective_peer import CollectivePeer, CollectiveTimeouts
+from torchbft.tensors.workspace import pooled_cat
 
 SHOWN = 2**64 - 1
 """Stands for a call, of tensors that members show each other beside all calls."""
@@ -52,16 +52,16 @@ LINGER_SECONDS = 0.5
 
 POLL_SECONDS = 0.05
 _T = TypeVar("_T")
-Work = Callable[[Spec, Reduce, Sequence[Tensor], int], "bytes | Tensor"]
+Work = Callable[[CallSpec, ReduceSlice, Sequence[Tensor], int], "bytes | Tensor"]
 
 
 @dataclass(frozen=True)
-class Outcome:
+class CallResult:
     """What came of a call.
 
     ``rows``: of ``gather`` calls, what each member of ``accepted`` contributed, flat.
     ``result``: of others the flat result; of a reduce-scatter over slices, the own slice alone.
-    ``excluded``: whose contribution did not count, and why. The rest: see ``Decided``.
+    ``excluded``: whose contribution did not count, and why. The rest: see ``CallDecided``.
     """
 
     accepted: tuple[PeerId, ...] = ()
@@ -74,7 +74,7 @@ class Outcome:
     openings: Mapping[PeerId, bytes] = field(default_factory=dict)
 
 
-class CollectiveNode:
+class CollectiveHost:
     """Use it inside a running event loop, after ``endpoint`` knows the group's roster.
 
     ``reduce``: works on slices; a test may put a liar's in its place.
@@ -88,27 +88,27 @@ class CollectiveNode:
         secret: bytes,
         endpoint: Endpoint,
         *,
-        pace: Pace | None = None,
+        pace: CollectiveTimeouts | None = None,
         encrypt: bool = True,
-        reduce: Work = reduction.work,
+        reduce: Work = reduction.compute_slice,
     ) -> None:
         self._loop, self.group = asyncio.get_running_loop(), group
         self._members, self._reduce_slice, self.meter = len(group.names), reduce, endpoint.meter
         self._machine = CollectivePeer(group, me, key, secret, pace)
-        self._specs: dict[int, Spec] = {}
+        self._specs: dict[int, CallSpec] = {}
         self._places: dict[int, Tensor] = {}
-        self._futures: dict[int, asyncio.Future[Outcome]] = {}
+        self._futures: dict[int, asyncio.Future[CallResult]] = {}
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="torchbft-tensors")
         self._timer: asyncio.TimerHandle | None = None
         self._closed, self._most_open = False, 0
-        self.accused: list[Accuse] = []
+        self.accused: list[CallAccusation] = []
         self.suspected: dict[PeerId, str] = {}
-        self._parts = PartsPlane(endpoint, encrypt)
+        self._parts = TensorPlane(endpoint, encrypt)
         self._control = ControlChannel(endpoint, self._on_message)
         self._control.connect_all()
         self._carry_out(self._machine.start(self._loop.time()))
 
-    def away(self) -> set[PeerId]:
+    def disconnected(self) -> set[PeerId]:
         """Members that no connection leads to."""
         return set(self._control.status()) - self._control.connected()
 
@@ -117,15 +117,15 @@ class CollectiveNode:
     def call(
         self,
         number: int,
-        spec: Spec,
+        spec: CallSpec,
         vector_D: Tensor | None,
         logical_part: int = 0,
         into_D: Tensor | None = None,
-    ) -> asyncio.Future[Outcome]:
+    ) -> asyncio.Future[CallResult]:
         """Make call ``number`` with a flat CPU tensor, or none. Nobody changes it any more; in the
         sliced modes until the call is over, since nobody asks for it then. The result is written
         to ``into_D`` if that is given, which may be the same memory there."""
-        future: asyncio.Future[Outcome] = self._loop.create_future()
+        future: asyncio.Future[CallResult] = self._loop.create_future()
         if into_D is not None:
             self._places[number] = into_D
         self._specs[number], self._futures[number] = spec, future
@@ -133,31 +133,37 @@ class CollectiveNode:
         self._most_open = max(self._most_open, under_way)
 
         def prepared() -> tuple[list[Tensor], bytes, tuple[bool, ...]]:
-            parts = parts_of(spec, self._members)
-            pieces = [] if vector_D is None else arithmetic.cut(vector_D, parts)
-            leaves = arithmetic.leaves(self._machine.state.group.id, number, pieces)
-            return pieces, leaves, tuple(not arithmetic.unfit(spec, piece) for piece in pieces)
+            parts = num_parts(spec, self._members)
+            pieces = [] if vector_D is None else arithmetic.split_parts(vector_D, parts)
+            leaves = arithmetic.part_digests(self._machine.state.group.id, number, pieces)
+            return (
+                pieces,
+                leaves,
+                tuple(not arithmetic.is_invalid_part(spec, piece) for piece in pieces),
+            )
 
         def begin(ready: tuple[list[Tensor], bytes, tuple[bool, ...]]) -> None:
             pieces, leaves, fit = ready
             for part, piece in enumerate(pieces):
-                self._parts.hold(number, leaves[32 * part : 32 * part + 32], arithmetic.raw(piece))
-            self._feed(Begin(number, spec, leaves, fit, logical_part))
+                self._parts.hold(
+                    number, leaves[32 * part : 32 * part + 32], arithmetic.as_bytes(piece)
+                )
+            self._feed(BeginCall(number, spec, leaves, fit, logical_part))
 
         self._in_thread(number, prepared, begin)
         return future
 
-    def show(self, digest: bytes, data: memoryview) -> None:
+    def publish(self, digest: bytes, data: memoryview) -> None:
         """Let whoever knows the digest have these bytes, which must not change, until ``hide``."""
         self._parts.hold(SHOWN, digest, data)
 
-    async def look(self, member: PeerId, digest: bytes, length: int) -> memoryview:
+    async def fetch_published(self, member: PeerId, digest: bytes, length: int) -> memoryview:
         """What a member shows; perhaps never. The bytes may be anything."""
         future: asyncio.Future[memoryview] = self._loop.create_future()
         self._parts.fetch((SHOWN, digest), length, (member,), lambda data: True, future.set_result)
         return await future
 
-    def hide(self) -> None:
+    def unpublish_all(self) -> None:
         """Show and look at nothing any more."""
         self._parts.forget(SHOWN)
 
@@ -191,15 +197,15 @@ class CollectiveNode:
                 self._control.broadcast(effect.message)
             elif isinstance(effect, Send):
                 self._control.send(effect.to, effect.message)
-            elif isinstance(effect, Fetch):
+            elif isinstance(effect, FetchPart):
                 self._fetch(effect)
-            elif isinstance(effect, Reduce):
+            elif isinstance(effect, ReduceSlice):
                 self._reduce(effect)
-            elif isinstance(effect, Decided):
+            elif isinstance(effect, CallDecided):
                 self._decided(effect)
-            elif isinstance(effect, Accuse):
+            elif isinstance(effect, CallAccusation):
                 self.accused.append(effect)
-            elif isinstance(effect, Suspect):
+            elif isinstance(effect, CallSuspicion):
                 self.suspected[effect.peer] = effect.reason
         self._reschedule()
 
@@ -226,23 +232,25 @@ class CollectiveNode:
         job = self._loop.run_in_executor(self._thread, work)
         asyncio.ensure_future(job).add_done_callback(done)
 
-    def _spec(self, call: int) -> Spec:
+    def _spec(self, call: int) -> CallSpec:
         """What the group calls; our own word until that is known."""
         return self._machine.state.call(call).spec or self._specs[call]
 
-    def _fetch(self, fetch: Fetch) -> None:
+    def _fetch(self, fetch: FetchPart) -> None:
         spec, group = self._spec(fetch.call), self._machine.state.group.id
-        length = arithmetic.part_bytes(spec, parts_of(spec, self._members), fetch.part)
+        length = arithmetic.part_bytes(spec, num_parts(spec, self._members), fetch.part)
         fit: list[bool] = []
 
         def check(data: Buffer) -> bool:
             right = arithmetic.part_digest(group, fetch.call, fetch.part, data) == fetch.digest
             if right:
-                fit[:] = [not arithmetic.unfit(spec, arithmetic.from_raw(data, spec))]
+                fit[:] = [
+                    not arithmetic.is_invalid_part(spec, arithmetic.tensor_from_bytes(data, spec))
+                ]
             return right
 
         def stored(data: memoryview) -> None:
-            self._feed(Stored(fetch.call, fetch.digest, fit[0]))
+            self._feed(PartStored(fetch.call, fetch.digest, fit[0]))
 
         key = (fetch.call, fetch.digest)
         self._parts.fetch(key, length, fetch.holders, check, stored, fetch.seconds)
@@ -250,9 +258,13 @@ class CollectiveNode:
     def _tensors(self, call: int, digests: Sequence[bytes]) -> list[Tensor]:
         """Parts that are held, without a copy."""
         found = [self._parts.get(call, digest) for digest in digests]
-        return [arithmetic.from_raw(data, self._spec(call)) for data in found if data is not None]
+        return [
+            arithmetic.tensor_from_bytes(data, self._spec(call))
+            for data in found
+            if data is not None
+        ]
 
-    def _reduce(self, order: Reduce) -> None:
+    def _reduce(self, order: ReduceSlice) -> None:
         spec, rows = self._spec(order.call), self._tensors(order.call, order.rows)
 
         def worked() -> tuple[bytes, Tensor | None]:
@@ -260,23 +272,23 @@ class CollectiveNode:
             if isinstance(found, bytes):
                 return found, None
             group = self._machine.state.group.id
-            raw = arithmetic.raw(found)
+            raw = arithmetic.as_bytes(found)
             return arithmetic.part_digest(group, order.call, order.part, raw), found
 
         def done(ready: tuple[bytes, Tensor | None]) -> None:
             body, found = ready
             if found is not None:
-                self._parts.hold(order.call, body, arithmetic.raw(found))
-            self._feed(Reduced(order, body))
+                self._parts.hold(order.call, body, arithmetic.as_bytes(found))
+            self._feed(SliceReduced(order, body))
 
         self._in_thread(order.call, worked, done)
 
     # The end of a call
 
-    def _decided(self, decided: Decided) -> None:
+    def _decided(self, decided: CallDecided) -> None:
         future, place = self._futures[decided.call], self._places.pop(decided.call, None)
         outcome = partial(
-            Outcome,
+            CallResult,
             decided.accepted,
             decided.excluded,
             decided.failure,
@@ -287,7 +299,7 @@ class CollectiveNode:
         if spec != self._specs[decided.call]:
             place = None  # the others called something else, whose result may not even fit
 
-        def settle(ready: Outcome) -> None:
+        def settle(ready: CallResult) -> None:
             if not future.done():
                 future.set_result(ready)
             self._forget()
@@ -298,14 +310,14 @@ class CollectiveNode:
         if decided.result:
             slices = [digest for _, digest in sorted(decided.result.items())]
             pieces = self._tensors(decided.call, slices)
-            self._in_thread(decided.call, lambda: outcome(concatenate(pieces, place)), settle)
+            self._in_thread(decided.call, lambda: outcome(pooled_cat(pieces, place)), settle)
             return
         rows = {
             author: self._tensors(decided.call, leaves)[0]
             for author, leaves in decided.leaves.items()
         }
         if spec.op == "gather" or not rows:
-            settle(outcome(rows=rows, openings=decided.openings))
+            settle(outcome(rows=rows, openings=decided.reveals))
             return
         values = list(rows.values())
         self._in_thread(
@@ -323,8 +335,8 @@ class CollectiveNode:
         its parts. Nothing stays of calls that the ledger has forgotten.
         """
         state = self._machine.state
-        settled = max(state.settled(), state.oldest - 1)
-        enough = max(settled, state.settled(state.group.faults.f) - self._most_open)
+        settled = max(state.released_through(), state.oldest - 1)
+        enough = max(settled, state.released_through(state.group.faults.f) - self._most_open)
         for call in [call for call, future in self._futures.items() if future.done()]:
             if call > (enough if self._parts.held_bytes() > KEPT_BYTES else settled):
                 return

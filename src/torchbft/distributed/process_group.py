@@ -38,7 +38,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed.constants import default_pg_timeout
 from torch.futures import Future
 
-from torchbft.distributed.host import CollectiveNode, Outcome
+from torchbft.distributed.host import CallResult, CollectiveHost
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter, Plane
 from torchbft.primitives.digests import sha256
@@ -50,10 +50,10 @@ from torchbft.primitives.wire import Bytes32, Bytes64, Wire, decode, encode
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.availability import ABSENT, WITHHELD
 from torchbft.protocols.allreduce.machine import SLOWEST_BYTES_PER_SECOND
-from torchbft.protocols.allreduce.messages import SLICED, Spec
+from torchbft.protocols.allreduce.messages import SLICED, CallSpec
 from torchbft.protocols.allreduce.state import Group
-from torchbft.protocols.collective_peer import Pace
-from torchbft.tensors.workspace import concatenate
+from torchbft.protocols.collective_peer import CollectiveTimeouts
+from torchbft.tensors.workspace import pooled_cat
 
 NAME = "torchbft"
 RULE = "arc+nnm+trimmed_mean"
@@ -152,7 +152,7 @@ class _Work(dist.Work):
     """A call under way, and what follows from it. torch's own work that wraps a future says that a
     failed one succeeded."""
 
-    def __init__(self, asked: ThreadFuture[Outcome], future: Future[Any]) -> None:
+    def __init__(self, asked: ThreadFuture[CallResult], future: Future[Any]) -> None:
         super().__init__()
         self._asked, self._future = asked, future
 
@@ -170,11 +170,11 @@ class _Work(dist.Work):
         return self._future
 
 
-class StrangersGroup(dist.ProcessGroup):
+class ProcessGroupBFT(dist.ProcessGroup):
     """A process group whose ranks do not trust each other."""
 
     def __init__(
-        self, store: Store, rank: int, size: int, pace: Pace, options: GroupOptions
+        self, store: Store, rank: int, size: int, pace: CollectiveTimeouts, options: GroupOptions
     ) -> None:
         super().__init__(rank, size)
         self.options, self._rank, self._size, self._calls = options, rank, size, 0
@@ -191,7 +191,7 @@ class StrangersGroup(dist.ProcessGroup):
         self._open = True
         atexit.register(self.shutdown)
 
-    async def _join(self, store: Store, pace: Pace) -> CollectiveNode:
+    async def _join(self, store: Store, pace: CollectiveTimeouts) -> CollectiveHost:
         """Listen, tell the others where, and meet them."""
         key, me = SigningKey.generate(), self._names[self._rank]
         own = Contact("", 0, key.public)
@@ -208,7 +208,7 @@ class StrangersGroup(dist.ProcessGroup):
         group = Group(sha256("backend/group/2", *publics.values()), publics)
         endpoint.run_id = group.id
         endpoint.update_roster(contacts)
-        return CollectiveNode(
+        return CollectiveHost(
             group,
             me,
             key,
@@ -232,26 +232,26 @@ class StrangersGroup(dist.ProcessGroup):
 
     def call(
         self,
-        spec: Spec,
+        spec: CallSpec,
         tensor: Tensor | None,
         logical_part: int = 0,
         into: Tensor | None = None,
         *,
         warn: bool = True,
-    ) -> ThreadFuture[Outcome]:
+    ) -> ThreadFuture[CallResult]:
         """Make the group's next call. The tensor may be changed once that is over, and in the
         commitment mode, in which others fetch it later, at once. ``into``: a contiguous tensor for
         the result of a reduction, which may be the same. ``warn``: say in a warning who does not
         count. Raises PreconditionError."""
-        arithmetic.check(spec, self._size)
-        vector = None if tensor is None else arithmetic.flat(tensor)
+        arithmetic.check_spec(spec, self._size)
+        vector = None if tensor is None else arithmetic.flatten_to_cpu(tensor)
         if vector is not None and spec.mode not in SLICED:
-            vector = concatenate([vector])
+            vector = pooled_cat([vector])
         with self._lock:
             if not self._open:
                 raise MisuseError("the process group was destroyed", where=NAME)
             self._calls += 1
-            place = None if into is None else arithmetic.flat(into)
+            place = None if into is None else arithmetic.flatten_to_cpu(into)
             return self._thread.run(
                 self._call(self._calls, spec, vector, logical_part, place, warn)
             )
@@ -259,12 +259,12 @@ class StrangersGroup(dist.ProcessGroup):
     async def _call(
         self,
         number: int,
-        spec: Spec,
+        spec: CallSpec,
         vector: Tensor | None,
         part: int,
         place: Tensor | None,
         warn: bool,
-    ) -> Outcome:
+    ) -> CallResult:
         self._under_way.add(number)
         async with self._turns:
             await self._turns.wait_for(lambda: number < min(self._under_way) + CALLS_AT_ONCE)
@@ -283,22 +283,22 @@ class StrangersGroup(dist.ProcessGroup):
                 warnings.warn(told, stacklevel=1)
         return outcome
 
-    async def _decided(self, asked: asyncio.Future[Outcome]) -> Outcome:
+    async def _decided(self, asked: asyncio.Future[CallResult]) -> CallResult:
         """What came of a call. Raises HaltError once more than f ranks stay away for a time-out:
         without them nothing is decided, not even that they are absent."""
-        away, most = self._node.away(), FaultModel(self._size).f
+        away, most = self._node.disconnected(), FaultModel(self._size).f
         while not (await asyncio.wait({asked}, timeout=self._timeout))[0]:
-            before, away = away, self._node.away()
+            before, away = away, self._node.disconnected()
             if len(gone := before & away) > most:
                 told = ", ".join(str(self._names.index(name)) for name in sorted(gone))
                 raise HaltError(f"more than f = {most} ranks are gone: {told}", where=NAME)
         return asked.result()
 
-    def spec(self, collective: str, op: str, tensor: Tensor, mode: str = "") -> Spec:
+    def spec(self, collective: str, op: str, tensor: Tensor, mode: str = "") -> CallSpec:
         """What to call for a tensor. Floats are summed and averaged as the options say."""
         sums = op in ("sum", "mean") and tensor.is_floating_point()
         mode = mode or (self.options.mode if sums else "commitment")
-        spec = Spec(
+        spec = CallSpec(
             collective,  # type: ignore[arg-type]
             mode,  # type: ignore[arg-type]
             op,  # type: ignore[arg-type]
@@ -310,14 +310,14 @@ class StrangersGroup(dist.ProcessGroup):
         checks = round(1000 * self.options.checks) if mode == "robust" else 0
         return replace(spec, rule=self.options.rule, checks_per_mille=checks)
 
-    def result(self, outcome: Outcome) -> Result:
+    def result(self, outcome: CallResult) -> Result:
         """An outcome in terms of ranks."""
         ranks = {name: rank for rank, name in enumerate(self._names)}
         excluded = {ranks[name]: why for name, why in outcome.excluded.items()}
         return Result(tuple(ranks[name] for name in outcome.accepted), excluded, outcome.risk)
 
     def _work(
-        self, asked: ThreadFuture[Outcome], outputs: Any, write: Callable[[Outcome], None]
+        self, asked: ThreadFuture[CallResult], outputs: Any, write: Callable[[CallResult], None]
     ) -> dist.Work:
         """What torch waits for: ``outputs`` once the outcome is written to them. The future fails
         for torch's own code as well, which an exception set from Python does not tell."""
@@ -335,7 +335,9 @@ class StrangersGroup(dist.ProcessGroup):
 
     def show(self, digest: bytes, tensor: Tensor) -> None:
         """Let ranks that know the digest look at a flat tensor, before they hear of later calls."""
-        self._thread.loop.call_soon_threadsafe(self._node.show, digest, arithmetic.raw(tensor))
+        self._thread.loop.call_soon_threadsafe(
+            self._node.publish, digest, arithmetic.as_bytes(tensor)
+        )
 
     def look(self, rank: int, digest: bytes, like: Tensor) -> Callable[[], Tensor | None]:
         """Ask a rank for what it shows under a digest; ``like`` has its size and dtype. The result
@@ -345,7 +347,7 @@ class StrangersGroup(dist.ProcessGroup):
         if not len(like):
             return lambda: like
         size = len(like) * like.itemsize
-        asked = self._thread.run(self._node.look(self._names[rank], digest, size))
+        asked = self._thread.run(self._node.fetch_published(self._names[rank], digest, size))
         until = time.monotonic() + self._timeout / 3 + size / SLOWEST_BYTES_PER_SECOND
 
         def awaited() -> Tensor | None:
@@ -361,7 +363,7 @@ class StrangersGroup(dist.ProcessGroup):
 
     def hide(self) -> None:
         """Nobody needs what was shown so far."""
-        self._thread.loop.call_soon_threadsafe(self._node.hide)
+        self._thread.loop.call_soon_threadsafe(self._node.unpublish_all)
 
     # -- what torch.distributed calls
 
@@ -393,7 +395,7 @@ class StrangersGroup(dist.ProcessGroup):
         (places,), (tensor,) = outputs, inputs
         asked = self.call(self.spec("all_gather", "gather", tensor), tensor)
 
-        def write(outcome: Outcome) -> None:
+        def write(outcome: CallResult) -> None:
             for name, place in zip(self._names, places, strict=True):
                 _write(place, outcome.rows.get(name))
 
@@ -416,10 +418,10 @@ class StrangersGroup(dist.ProcessGroup):
         op = _op(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
         asked = self.call(self.spec("reduce_scatter", op, tensor), tensor)
 
-        def write(outcome: Outcome) -> None:
+        def write(outcome: CallResult) -> None:
             assert outcome.result is not None
             whole = len(outcome.result) > output.numel()
-            own = arithmetic.cut(outcome.result, self._size)[self._rank] if whole else None
+            own = arithmetic.split_parts(outcome.result, self._size)[self._rank] if whole else None
             _write(output, outcome.result if own is None else own)
 
         return self._work(asked, output, write)
@@ -430,7 +432,7 @@ class StrangersGroup(dist.ProcessGroup):
 
     def barrier(self, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.barrier``."""
-        asked = self.call(Spec("barrier", "commitment", "gather", "uint8", ()), None)
+        asked = self.call(CallSpec("barrier", "commitment", "gather", "uint8", ()), None)
         return self._work(asked, [], lambda outcome: None)
 
     def shutdown(self) -> None:
@@ -438,7 +440,7 @@ class StrangersGroup(dist.ProcessGroup):
         with self._lock:
             if not self._open:
                 return
-        spec = Spec("barrier", "commitment", "gather", "uint8", ())
+        spec = CallSpec("barrier", "commitment", "gather", "uint8", ())
         asked = self.call(spec, None)
         self._open = False
         atexit.unregister(self.shutdown)
@@ -473,7 +475,7 @@ def _write(place: Tensor, found: Tensor | None) -> None:
             place.copy_(found.view(place.shape))
 
 
-def _halt(spec: Spec, why: str) -> HaltError:
+def _halt(spec: CallSpec, why: str) -> HaltError:
     late = ABSENT in why or WITHHELD in why
     return HaltError(why, where=str(spec), hint=TOO_SLOW if late else "")
 
@@ -508,20 +510,20 @@ def _contact(data: bytes, rank: int, options: GroupOptions) -> Contact:
     return Contact(told.host, told.port, told.public)
 
 
-def create(opts: Any, options: GroupOptions | None) -> StrangersGroup:
+def create(opts: Any, options: GroupOptions | None) -> ProcessGroupBFT:
     """What ``init_process_group`` calls; see ``torch.distributed.Backend.register_backend``."""
     timeout: timedelta = opts.timeout
     seconds = TIMEOUT_SECONDS if timeout == default_pg_timeout else timeout.total_seconds()
-    pace = Pace(timeout=seconds)
-    return StrangersGroup(
+    pace = CollectiveTimeouts(timeout=seconds)
+    return ProcessGroupBFT(
         opts.store, opts.group_rank, opts.group_size, pace, options or GroupOptions()
     )
 
 
-def strangers(group: dist.ProcessGroup | None = None) -> StrangersGroup:
+def get_process_group(group: dist.ProcessGroup | None = None) -> ProcessGroupBFT:
     """This group, or the default one. Raises MisuseError if it is of another backend."""
     found = group or dist.distributed_c10d._get_default_group()
-    if not isinstance(found, StrangersGroup):
+    if not isinstance(found, ProcessGroupBFT):
         raise MisuseError("not a group of the torchbft backend", where=NAME)
     return found
 
@@ -540,7 +542,7 @@ def all_reduce(
     PreconditionError where mode, operation and dtype do not go together, HaltError if too few took
     part.
     """
-    found = strangers(group)
+    found = get_process_group(group)
     spec = found.spec("all_reduce", _op(op), tensor, mode or "")
     outcome = found.call(spec, tensor, into=_whole(tensor)).result()
     _write(tensor, outcome.result)
@@ -556,7 +558,7 @@ def replicated_sum(
     found something else. ``compute`` must give equal bits on all honest ranks, and tensors of one
     shape and dtype. Raises HaltError if even then no f+1 ranks agree.
     """
-    found = strangers(group)
+    found = get_process_group(group)
     most = found.size() // FaultModel(found.size()).one_honest
     waiting = [list(range(parts))[start : start + most] for start in range(0, parts, most)]
     total, value, excluded = torch.zeros(()), torch.zeros(()), dict[int, str]()

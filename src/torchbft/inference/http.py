@@ -122,7 +122,7 @@ class _Handler(BaseHTTPRequestHandler):
     """One connection of a client."""
 
     protocol_version, timeout = "HTTP/1.1", CLIENT_SECONDS
-    server: Front
+    server: InferenceServer
 
     def setup(self) -> None:
         super().setup()
@@ -215,7 +215,7 @@ def _told(answer: Answer) -> dict[str, Any]:
     }
 
 
-class Front(ThreadingHTTPServer):
+class InferenceServer(ThreadingHTTPServer):
     """Listens, and puts requests into ``asked`` for ``Ranks.lead``. ``serves``: the one path."""
 
     daemon_threads = True

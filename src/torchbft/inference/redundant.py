@@ -15,20 +15,20 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor
 
-from torchbft.distributed.process_group import StrangersGroup, strangers
-from torchbft.inference.user_code import called
-from torchbft.inference.vote_host import Desk
+from torchbft.distributed.process_group import ProcessGroupBFT, get_process_group
+from torchbft.inference.user_code import call_user_code
+from torchbft.inference.vote_host import VoteHost
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import ForeignError, HaltError, PreconditionError
+from torchbft.primitives.errors import HaltError, PreconditionError, UserCodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols import vote_evidence as outvoted
 from torchbft.protocols.allreduce import arithmetic
-from torchbft.protocols.allreduce.messages import Spec
+from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.redundancy.committee import Committee
-from torchbft.protocols.redundancy.interface import Decided
+from torchbft.protocols.redundancy.interface import VoteResult
 from torchbft.protocols.redundancy.machine import VotingMachine
-from torchbft.protocols.redundancy.members import Gathered, Steps, steps
+from torchbft.protocols.redundancy.members import GatherResult, VoteSteps, vote_steps
 from torchbft.tensors import aggregation
 from torchbft.tensors.verification.tolerance import Tolerance, default
 
@@ -52,7 +52,7 @@ def vote(
     combine: str = "",
     last: Collection[str] = (),
     timeout: float = TIMEOUT_SECONDS,
-) -> Decided:
+) -> VoteResult:
     """Ask workers until enough of them agree: right although f of them lie, and for f+1 answers if
     nobody does.
 
@@ -82,7 +82,7 @@ def vote(
     tolerance = distance if isinstance(distance, Tolerance) else default(distance)
     rule = combined_by(combine, committee.f) if combine else None
     machine = VotingMachine(committee, tolerance, tolerance.epsilon, timeout, rule)
-    decided = Desk(machine, named, request).run(frozenset(map(PeerId, last)))
+    decided = VoteHost(machine, named, request).run(frozenset(map(PeerId, last)))
     if decided.failure:
         answers = len(decided.asked) - len(decided.failed)
         raise HaltError(str(decided), where="vote", hint=DIFFERENT if answers > 1 else "")
@@ -126,7 +126,7 @@ def vote_among_ranks(
     k: int | None = None,
     room: int = ROOM_BYTES,
     deterministic: bool = False,
-) -> Decided:
+) -> VoteResult:
     """One answer to a request from ranks of which f lie, the same at all honest ones. Every rank
     calls it; f+1 that are drawn after the request is fixed compute, and more only if those differ.
 
@@ -145,19 +145,19 @@ def vote_among_ranks(
     Ranks whose arithmetic differs may judge an answer at the very edge of ε differently; then their
     next call fails, and no answer is wrong.
     """
-    found = strangers(group)
+    found = get_process_group(group)
     names = found.members.names
     tolerance = distance if isinstance(distance, Tolerance) else default(distance)
     committee = Committee(names, FaultModel(len(names)).f, -1 if k is None else k)
 
     def answer() -> Any:
         try:
-            return called(worker)
-        except ForeignError as error:
+            return call_user_code(worker)
+        except UserCodeError as error:
             warnings.warn(f"this rank gives no answer: {error}", stacklevel=1)
             raise
 
-    vote = steps(
+    vote = vote_steps(
         VotingMachine(committee, tolerance, tolerance.epsilon),
         names[found.rank()],
         sha256("backend/request", request),
@@ -171,19 +171,21 @@ def vote_among_ranks(
     found.outliers |= {*decided.outliers}
     if decided.failure:
         raise HaltError(str(decided), where="vote_among_ranks")
-    return dataclasses.replace(decided, evidence=outvoted.evidence(decided, found.members))
+    return dataclasses.replace(
+        decided, evidence=outvoted.find_outlier_evidence(decided, found.members)
+    )
 
 
-def _led(group: StrangersGroup, vote: Steps) -> Decided:
+def _led(group: ProcessGroupBFT, vote: VoteSteps) -> VoteResult:
     """Make the calls that a vote wants."""
     wanted = next(vote)
     while True:
-        spec = Spec("all_gather", "commitment", "gather", "uint8", (wanted.size,))
+        spec = CallSpec("all_gather", "commitment", "gather", "uint8", (wanted.size,))
         row = torch.frombuffer(bytearray(wanted.row), dtype=torch.uint8) if wanted.row else None
         outcome = group.call(replace(spec, authors=wanted.authors), row).result()
-        rows = {name: arithmetic.raw(row).tobytes() for name, row in outcome.rows.items()}
+        rows = {name: arithmetic.as_bytes(row).tobytes() for name, row in outcome.rows.items()}
         try:
-            wanted = vote.send(Gathered(rows, outcome.excluded, outcome.openings))
+            wanted = vote.send(GatherResult(rows, outcome.excluded, outcome.openings))
         except StopIteration as stop:
-            decided: Decided = stop.value
+            decided: VoteResult = stop.value
             return decided

@@ -21,24 +21,24 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from torchbft.distributed.process_group import LAST_CALL_SECONDS, strangers
+from torchbft.distributed.process_group import LAST_CALL_SECONDS, get_process_group
 from torchbft.inference.http import (
     COMPLETIONS,
     EMBEDDINGS,
     MAX_TEXTS,
     MAX_WRITTEN,
     Answer,
-    Front,
+    InferenceServer,
     Job,
     Refusal,
     Texts,
 )
 from torchbft.inference.redundant import vote_among_ranks
 from torchbft.inference.tensor_parallel.module import parallelize
-from torchbft.inference.user_code import called
-from torchbft.primitives.errors import ConfigError, ForeignError, HaltError
+from torchbft.inference.user_code import call_user_code
+from torchbft.primitives.errors import ConfigError, HaltError, UserCodeError
 from torchbft.primitives.faults import FaultModel
-from torchbft.protocols.redundancy.interface import Decided
+from torchbft.protocols.redundancy.interface import VoteResult
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -60,7 +60,7 @@ STOP, HEARTBEAT = [-1, 0, 0], [0, 0, 0]
 
 
 @dataclass
-class Encoder:
+class TextEncoder:
     """``model`` gives hidden states; their mean over tokens is the embedding of a text."""
 
     model: nn.Module
@@ -69,14 +69,16 @@ class Encoder:
     path: ClassVar = EMBEDDINGS
 
     @staticmethod
-    def load(folder: Path) -> Encoder:
+    def load(folder: Path) -> TextEncoder:
         """A model and tokenizer as ``transformers`` saves them. Raises ConfigError."""
-        check(folder)
+        check_model_directory(folder)
         import transformers
 
         given: dict[str, Any] = {"local_files_only": True}
         model = transformers.AutoModel.from_pretrained(folder, **given).float()
-        return Encoder(model.eval(), transformers.AutoTokenizer.from_pretrained(folder, **given))
+        return TextEncoder(
+            model.eval(), transformers.AutoTokenizer.from_pretrained(folder, **given)
+        )
 
     def tokens(self, texts: Texts) -> Tensor:
         """Ids and mask: int64 (2, B, T). A text ends where the model's positions do."""
@@ -88,7 +90,7 @@ class Encoder:
 
 
 @dataclass
-class Writer:
+class TextGenerator:
     """``model`` gives logits (B, T, V) of the next letter of ``alphabet``, from ``context``."""
 
     model: nn.Module
@@ -98,14 +100,14 @@ class Writer:
     path: ClassVar = COMPLETIONS
 
     @staticmethod
-    def load(state: Path, name: str) -> Writer:
+    def load(state: Path, name: str) -> TextGenerator:
         """An agreed model of a task with these three attributes. Raises ConfigError."""
         task: Any = load_task(name)
         if not all(hasattr(task, asked) for asked in ("alphabet", "heads", "context")):
             raise ConfigError(f"the task {name} writes no text", where="serve", hint="--task kjv")
         model = task.build_model()
         AgreedState.load(state, StateLayout.from_module(model)).load_into(model)
-        return Writer(model.eval(), task.alphabet, task.heads, task.context)
+        return TextGenerator(model.eval(), task.alphabet, task.heads, task.context)
 
     def tokens(self, texts: Texts) -> Tensor:
         """The end of one text: int64 (2, 1, T), the second row ones. What is no letter is the
@@ -132,7 +134,7 @@ class Writer:
         return text
 
 
-def check(folder: Path) -> None:
+def check_model_directory(folder: Path) -> None:
     """Raise ConfigError unless there is a model, and what loads it."""
     try:
         import transformers  # noqa: F401
@@ -165,18 +167,20 @@ def bounded(length: int, texts: int, tokens: int) -> tuple[int, int, int]:
     raise HaltError(f"the front asks for {texts} texts of {tokens} tokens", where="serve")
 
 
-class Ranks:
+class ServingRank:
     """One rank of those that serve. ``redundancy``: ranks compute whole answers, and so many of
     them vote on each (``voting.vote_among_ranks``); 0: all compute one together."""
 
-    def __init__(self, served: Encoder | Writer, redundancy: int = 0) -> None:
+    def __init__(self, served: TextEncoder | TextGenerator, redundancy: int = 0) -> None:
         self._served, self._redundancy = served, redundancy
         most = 2 * FaultModel(dist.get_world_size()).f + 1
         if not 0 <= redundancy <= most:
             raise ConfigError(f"a redundancy of {redundancy}", hint=f"at most 2f+1 = {most}")
         self._model = parallelize(served.model, heads=served.heads)
         one = torch.ones(2, 1, 1, dtype=torch.int64)
-        self._width = 1 if isinstance(served, Writer) else int(embed(served.model, one).shape[-1])
+        self._width = (
+            1 if isinstance(served, TextGenerator) else int(embed(served.model, one).shape[-1])
+        )
 
     def follow(self) -> None:
         """What all ranks but the front do, until it stops. Raises HaltError if it is gone, or asks
@@ -187,7 +191,7 @@ class Ranks:
             length, texts, tokens = asked
             shape = bounded(length, texts, tokens)
             try:
-                with suppress(ForeignError):  # see ``lead``
+                with suppress(UserCodeError):  # see ``lead``
                     self._answer(self._told(torch.zeros(shape, dtype=torch.int64)), length)
             except HaltError:
                 if not self._redundancy:  # a vote may fail, and the next one be decided
@@ -214,15 +218,15 @@ class Ranks:
                     said.wait(timedelta(seconds=LAST_CALL_SECONDS))
                 return
             try:
-                tokens = called(partial(self._served.tokens, job.texts))
+                tokens = call_user_code(partial(self._served.tokens, job.texts))
                 bounded(job.length, *tokens.shape[1:])
-            except (ForeignError, HaltError) as error:
+            except (UserCodeError, HaltError) as error:
                 job.answer.set_exception(Refusal(400, f"the input cannot be read: {error}"))
                 continue
             self._told(torch.tensor([job.length, *tokens.shape[1:]]))
             try:
                 job.answer.set_result(self._answer(self._told(tokens), job.length, job.pieces.put))
-            except ForeignError as error:
+            except UserCodeError as error:
                 job.answer.set_exception(Refusal(500, f"the model cannot answer this: {error}"))
             except HaltError as error:
                 job.answer.set_exception(error)
@@ -243,19 +247,19 @@ class Ranks:
             vote = self._voted(tokens, length)
             if length:
                 say(vote.answer)
-            names = strangers().members.names
+            names = get_process_group().members.names
             excluded = dict.fromkeys(vote.outliers, "answered something else") | dict(vote.failed)
             told = {names.index(name): why for name, why in excluded.items()}
             return Answer(vote.answer, read, told, vote.risk)
         found: Tensor | str
-        if isinstance(self._served, Writer):
+        if isinstance(self._served, TextGenerator):
             written = partial(self._served.write, self._model, tokens[0], length, self._told, say)
-            found = called(written)
+            found = call_user_code(written)
         else:
-            found = called(partial(embed_in_parts, self._model, tokens))
+            found = call_user_code(partial(embed_in_parts, self._model, tokens))
         return Answer(found, read, self._model.excluded)
 
-    def _voted(self, tokens: Tensor, length: int) -> Decided:
+    def _voted(self, tokens: Tensor, length: int) -> VoteResult:
         """Ranks that are drawn answer alone, and commit to it before they see another's."""
         room = ANSWER_HEAD_BYTES + 4 * max(length, tokens.shape[1] * self._width)
         return vote_among_ranks(
@@ -268,25 +272,25 @@ class Ranks:
 
     @torch.no_grad()
     def _alone(self, tokens: Tensor, length: int) -> Tensor | str:
-        if isinstance(self._served, Writer):
+        if isinstance(self._served, TextGenerator):
             return self._served.write(self._served.model, tokens[0], length)
         return embed(self._served.model, tokens)
 
 
-def run(
-    served: Encoder | Writer,
+def serve_rank(
+    served: TextEncoder | TextGenerator,
     rank: int,
     peers: int,
     place: str,
     redundancy: int = 0,
-    front: Front | None = None,
+    front: InferenceServer | None = None,
 ) -> None:
     """Serve as one rank, until the front gets an interrupt or a None. ``place``: HOST:PORT where
     the ranks meet; rank 0 opens it, and has the ``front``."""
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // peers))
     dist.init_process_group("torchbft", f"tcp://{place}", rank=rank, world_size=peers)
     try:
-        ranks = Ranks(served, redundancy)
+        ranks = ServingRank(served, redundancy)
         if front is None:
             ranks.follow()
         else:

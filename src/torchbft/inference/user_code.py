@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from torchbft.primitives.errors import ForeignError, TorchbftError
+from torchbft.primitives.errors import TorchbftError, UserCodeError
 
 _T = TypeVar("_T")
 
 
-def called(work: Callable[[], _T]) -> _T:
+def call_user_code(work: Callable[[], _T]) -> _T:
     """What it gives. Raises ForeignError for whatever it raises, but for our own errors."""
     try:
         return work()
     except TorchbftError:
         raise
     except Exception as error:
-        raise ForeignError(f"{type(error).__name__}: {error}") from error
+        raise UserCodeError(f"{type(error).__name__}: {error}") from error

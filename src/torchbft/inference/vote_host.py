@@ -11,11 +11,17 @@ from typing import Any
 
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.redundancy.interface import Answered, Ask, Begin, Decided, Failed
+from torchbft.protocols.redundancy.interface import (
+    AskWorkers,
+    BeginVote,
+    VoteResult,
+    WorkerAnswered,
+    WorkerFailed,
+)
 from torchbft.protocols.redundancy.machine import VotingMachine
 
 
-class Desk:
+class VoteHost:
     """The machine's host in the process of who asks. Answers come to it alone, so no worker learns
     what another said. A thread whose worker never returns ends with the process."""
 
@@ -23,31 +29,31 @@ class Desk:
         self, machine: VotingMachine, workers: Mapping[PeerId, Callable[[Any], Any]], request: Any
     ) -> None:
         self._machine, self._workers, self._request = machine, workers, request
-        self._heard: queue.SimpleQueue[Answered | Failed] = queue.SimpleQueue()
+        self._heard: queue.SimpleQueue[WorkerAnswered | WorkerFailed] = queue.SimpleQueue()
 
-    def run(self, last: frozenset[PeerId]) -> Decided:
+    def run(self, last: frozenset[PeerId]) -> VoteResult:
         """The request is fixed by now, so the randomness of the draw may be made."""
-        effects = self._machine.handle(Begin(secrets.token_bytes(32), last), time.monotonic())
+        effects = self._machine.handle(BeginVote(secrets.token_bytes(32), last), time.monotonic())
         while True:
             for effect in effects:
-                if isinstance(effect, Decided):
+                if isinstance(effect, VoteResult):
                     return effect
-                if isinstance(effect, Ask):
+                if isinstance(effect, AskWorkers):
                     for worker in effect.workers:
                         threading.Thread(target=self._ask, args=(worker,), daemon=True).start()
             effects = self._next()
 
     def _ask(self, worker: PeerId) -> None:
         try:
-            self._heard.put(Answered(worker, self._workers[worker](self._request)))
+            self._heard.put(WorkerAnswered(worker, self._workers[worker](self._request)))
         except Exception as error:
-            self._heard.put(Failed(worker, f"{type(error).__name__}: {error}"))
+            self._heard.put(WorkerFailed(worker, f"{type(error).__name__}: {error}"))
 
     def _next(self) -> list[Effect]:
         due = self._machine.deadline()
         try:
             wait = None if due is None else max(0.0, due - time.monotonic())
-            event: Answered | Failed | Tick = self._heard.get(timeout=wait)
+            event: WorkerAnswered | WorkerFailed | Tick = self._heard.get(timeout=wait)
         except queue.Empty:
             event = Tick()
         return self._machine.handle(event, time.monotonic())

@@ -33,7 +33,7 @@ from torchbft.primitives.digests import CHUNK_BYTES, Buffer, blake3_digest
 from torchbft.primitives.errors import DecodeError
 
 KEY_BYTES, NONCE_BYTES, TAG_BYTES = 32, 12, 16
-SEALED_CHUNK = CHUNK_BYTES + TAG_BYTES
+ENCRYPTED_CHUNK_BYTES = CHUNK_BYTES + TAG_BYTES
 
 CHUNKS_PER_KEY = 2**20
 """64 GiB, then both sides derive the next key. RFC 8446, section 5.5, allows AES-GCM six times as
@@ -55,25 +55,25 @@ def sealed_size(size: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Seal:
+class RecordCipher:
     """A key, and the number of the next chunk under it. May be used on any thread."""
 
     cipher: AESGCM
     number: int
 
-    def close(self, index: int, chunk: Buffer) -> bytes:
+    def encrypt(self, index: int, chunk: Buffer) -> bytes:
         """Seal the chunk that comes so many after the first."""
         return self.cipher.encrypt(self._nonce(index), chunk, None)
 
-    def close_into(self, index: int, chunk: Buffer, into: memoryview) -> None:
+    def encrypt_into(self, index: int, chunk: Buffer, into: memoryview) -> None:
         """The same; ``into`` has room for the tag."""
         self.cipher.encrypt_into(self._nonce(index), chunk, None, into)
 
-    def open(self, wire: memoryview, into: memoryview, first: int = 0) -> memoryview:
+    def decrypt(self, wire: memoryview, into: memoryview, first: int = 0) -> memoryview:
         """The plain bytes of whole chunks, from this one on. Raises TamperedError."""
         size = 0
-        for index, at in enumerate(range(0, len(wire), SEALED_CHUNK), first):
-            chunk = wire[at : at + SEALED_CHUNK]
+        for index, at in enumerate(range(0, len(wire), ENCRYPTED_CHUNK_BYTES), first):
+            chunk = wire[at : at + ENCRYPTED_CHUNK_BYTES]
             end = size + len(chunk) - TAG_BYTES
             try:
                 self.cipher.decrypt_into(self._nonce(index), chunk, None, into[size:end])
@@ -86,33 +86,33 @@ class Seal:
         return (self.number + index).to_bytes(NONCE_BYTES, "big")
 
 
-class Direction:
+class TrafficKey:
     """What one side sends: its key, and how many chunks went under it."""
 
     def __init__(self, key: bytes) -> None:
         self._key, self._cipher, self._used = key, AESGCM(key), 0
 
-    def take(self, size: int) -> Seal:
+    def reserve(self, size: int) -> RecordCipher:
         """For the next so many plain bytes. Both ends must ask in the order of the wire."""
         if self._used >= CHUNKS_PER_KEY:
             self._key, self._used = blake3_digest("payload/next-key", self._key), 0
             self._cipher = AESGCM(self._key)
-        seal = Seal(self._cipher, self._used)
+        seal = RecordCipher(self._cipher, self._used)
         self._used += chunk_count(size)
         return seal
 
-    def seal(self, data: Buffer) -> list[bytes]:
+    def encrypt(self, data: Buffer) -> list[bytes]:
         """All of some bytes, sealed chunk by chunk."""
-        plain, seal = memoryview(data), self.take(len(data))
+        plain, seal = memoryview(data), self.reserve(len(data))
         starts = range(0, len(plain), CHUNK_BYTES)
-        return [seal.close(i, plain[at : at + CHUNK_BYTES]) for i, at in enumerate(starts)]
+        return [seal.encrypt(i, plain[at : at + CHUNK_BYTES]) for i, at in enumerate(starts)]
 
 
-class Keys(NamedTuple):
+class SessionKeys(NamedTuple):
     """Both directions of a connection, as one end sees them."""
 
-    sending: Direction
-    receiving: Direction
+    sending: TrafficKey
+    receiving: TrafficKey
 
 
 class Handshake:
@@ -131,14 +131,14 @@ class Handshake:
         """Each end proves to hold the key of a member; which one, the caller looks up."""
         await self._drive(self.tls.do_handshake)
 
-    async def exchange(self) -> Keys:
+    async def exchange(self) -> SessionKeys:
         """Tell the other end our key, and learn its own."""
         key = secrets.token_bytes(KEY_BYTES)
         await self._drive(lambda: self.tls.write(key))
         received = await self._drive(lambda: self.tls.read(KEY_BYTES))
         if len(received) != KEY_BYTES:
             raise DecodeError("it sent no key")
-        return Keys(Direction(key), Direction(received))
+        return SessionKeys(TrafficKey(key), TrafficKey(received))
 
     async def _drive(self, call: Callable[[], T]) -> T:
         """Carry records to and fro until TLS has what this call needs."""

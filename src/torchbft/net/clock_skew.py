@@ -51,7 +51,7 @@ class Asked(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class ClockReading:
     """One member's clock: ``offset`` seconds ahead of ours, right to half the ``round_trip``."""
 
     member: Asked
@@ -73,7 +73,7 @@ async def answer(sock: socket.socket, me: PeerId, key: SigningKey, run_id: bytes
     sock.close()
 
 
-async def ask(member: Asked, run_id: bytes, key: SigningKey) -> Reading | None:
+async def ask(member: Asked, run_id: bytes, key: SigningKey) -> ClockReading | None:
     """A member's clock; None if it does not answer, or not with its own signature.
 
     key: the asker's identity.
@@ -97,23 +97,25 @@ async def ask(member: Asked, run_id: bytes, key: SigningKey) -> Reading | None:
     if not verify(public, DOMAIN, body, signature):
         return None
     offset = int.from_bytes(now, "big") - (before + after) // 2
-    return Reading(member, offset / 1e9, max(after - before, 0) / 1e9)
+    return ClockReading(member, offset / 1e9, max(after - before, 0) / 1e9)
 
 
-async def readings(others: Iterable[Asked], run_id: bytes, key: SigningKey) -> list[Reading]:
+async def read_clocks(
+    others: Iterable[Asked], run_id: bytes, key: SigningKey
+) -> list[ClockReading]:
     """The clocks of those that answer. key: of our identity."""
     found = await asyncio.gather(*(ask(member, run_id, key) for member in others))
     return [reading for reading in found if reading is not None]
 
 
-def off_by(found: Sequence[Reading], f: int) -> float | None:
+def estimate_skew(found: Sequence[ClockReading], f: int) -> float | None:
     """Seconds that our clock is ahead of the others' (negative: behind), if they say that it is
     off; None if not.
 
     Said by more than f, in power, and by more than say that it is right: f liars set no clock.
     """
 
-    def power(some: Sequence[Reading]) -> int:
+    def power(some: Sequence[ClockReading]) -> int:
         return sum(reading.member.power for reading in some)
 
     ahead = [r for r in found if -r.offset - r.round_trip / 2 > TOLERANCE]
@@ -125,6 +127,6 @@ def off_by(found: Sequence[Reading], f: int) -> float | None:
     return None
 
 
-def words(seconds: float) -> str:
+def describe_skew(seconds: float) -> str:
     """``61 s behind``, for a line that says what is wrong."""
     return f"{abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} the other members'"

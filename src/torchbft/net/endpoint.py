@@ -21,7 +21,7 @@ from typing import cast
 from torchbft.net import challenge
 from torchbft.net import clock_skew as clock
 from torchbft.net.aead import Handshake
-from torchbft.net.metering import Allowance, Meter, set_congestion
+from torchbft.net.metering import Allowance, Meter, set_congestion_control
 from torchbft.net.ports import format_address, listening_sockets
 from torchbft.net.preamble import (
     INTRODUCTION_BYTES,
@@ -178,7 +178,7 @@ class Endpoint:
         return int(sockets[0].getsockname()[1])
 
     def _check_congestion(self, sock: socket.socket) -> None:
-        if self._congestion is not None and not set_congestion(sock, self._congestion):
+        if self._congestion is not None and not set_congestion_control(sock, self._congestion):
             raise ConfigError(
                 f"this kernel has no congestion control {self._congestion!r}",
                 hint="see /proc/sys/net/ipv4/tcp_available_congestion_control",

@@ -89,7 +89,7 @@ class Meter:
         metered = MeteredSocket(sock)
         self._open[plane].append(metered)
         self.source = "kernel (TCP_INFO)" if metered.exact else "bytes handed to the transport"
-        self.congestion.add(congestion_of(sock))
+        self.congestion.add(get_congestion_control(sock))
         return metered
 
     def closed(self, plane: Plane, metered: MeteredSocket) -> None:
@@ -110,7 +110,7 @@ def _sum(a: Traffic, b: Traffic) -> Traffic:
     return Traffic(a.sent + b.sent, a.received + b.received)
 
 
-def congestion_of(sock: socket.socket) -> str:
+def get_congestion_control(sock: socket.socket) -> str:
     """Name of a socket's congestion control; "unknown" where the system does not tell."""
     option = getattr(socket, "TCP_CONGESTION", None)
     try:
@@ -120,7 +120,7 @@ def congestion_of(sock: socket.socket) -> str:
     return name.rstrip(b"\0").decode("ascii", "replace") or "unknown"
 
 
-def set_congestion(sock: socket.socket, name: str) -> bool:
+def set_congestion_control(sock: socket.socket, name: str) -> bool:
     """Choose a socket's congestion control; False where the kernel has none of that name."""
     option = getattr(socket, "TCP_CONGESTION", None)
     try:

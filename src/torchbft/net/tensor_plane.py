@@ -25,13 +25,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from torchbft.net.aead import Keys, Seal, TamperedError, sealed_size
+from torchbft.net.aead import RecordCipher, SessionKeys, TamperedError, sealed_size
 from torchbft.net.endpoint import PAYLOADS, PAYLOADS_CLEAR, Endpoint, UnreachableError
 from torchbft.net.metering import MeteredSocket, Plane
 from torchbft.net.payloads.source_selection import FIRST_PAUSE, LONGEST_PAUSE, SPELL_SECONDS
 from torchbft.primitives.digests import CHUNK_BYTES, Buffer
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.workspace import memory
+from torchbft.tensors.workspace import pooled_bytes
 
 ASK = struct.Struct(">Q32s")
 PART = struct.Struct(">BQ32sQ")
@@ -64,28 +64,28 @@ class _Wanted:
     length: int
     done: asyncio.Future[bool]
     wire: memoryview = field(default_factory=lambda: memoryview(b""))
-    seal: Seal | None = None
+    seal: RecordCipher | None = None
 
     def open(self) -> memoryview | None:
         """The plain bytes, or None if somebody changed them on the way. Runs in a thread."""
         if self.seal is None:
             return self.wire
         try:
-            return self.seal.open(self.wire, _memory(self.length))
+            return self.seal.decrypt(self.wire, _memory(self.length))
         except TamperedError:
             return None
 
 
 def _memory(size: int) -> memoryview:
     """Room for so many bytes, not zeroed first."""
-    return memory(size).data if size else memoryview(b"")
+    return pooled_bytes(size).data if size else memoryview(b"")
 
 
 class _Link(asyncio.BufferedProtocol):
     """One connection, in clear without keys. The dialler asks, the other side answers in order."""
 
     def __init__(
-        self, plane: PartsPlane, peer: PeerId, keys: Keys | None = None, *, asks: bool
+        self, plane: TensorPlane, peer: PeerId, keys: SessionKeys | None = None, *, asks: bool
     ) -> None:
         self._plane, self.peer, self._keys, self._asks = plane, peer, keys, asks
         self._transport: asyncio.Transport | None = None
@@ -105,9 +105,9 @@ class _Link(asyncio.BufferedProtocol):
     def _await_head(self) -> None:
         self._target, self._filled, self._seal = self._head, 0, self._opener(self._layout.size)
 
-    def _opener(self, size: int) -> Seal | None:
+    def _opener(self, size: int) -> RecordCipher | None:
         """What opens the next so many plain bytes."""
-        return None if self._keys is None else self._keys.receiving.take(size)
+        return None if self._keys is None else self._keys.receiving.reserve(size)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -177,7 +177,7 @@ class _Link(asyncio.BufferedProtocol):
             return
         plain = memoryview(bytearray(self._layout.size))
         try:
-            head = self._head if self._seal is None else self._seal.open(self._head, plain)
+            head = self._head if self._seal is None else self._seal.decrypt(self._head, plain)
         except TamperedError:
             self.abort()
             return
@@ -228,7 +228,7 @@ class _Link(asyncio.BufferedProtocol):
 
     def _pieces(self, data: memoryview) -> Iterator[Buffer]:
         """What goes on the wire for some bytes, made when their turn comes."""
-        seal = None if self._keys is None else self._keys.sending.take(len(data))
+        seal = None if self._keys is None else self._keys.sending.reserve(len(data))
         for at in range(0, len(data), PIECE_BYTES):
             piece = data[at : at + PIECE_BYTES]
             if seal is None:
@@ -237,7 +237,7 @@ class _Link(asyncio.BufferedProtocol):
             first = at // CHUNK_BYTES
             chunks = range(0, len(piece), CHUNK_BYTES)
             yield b"".join(
-                seal.close(first + index, piece[start : start + CHUNK_BYTES])
+                seal.encrypt(first + index, piece[start : start + CHUNK_BYTES])
                 for index, start in enumerate(chunks)
             )
 
@@ -283,7 +283,7 @@ class _Search:
 
 
 @dataclass
-class PartsPlane:
+class TensorPlane:
     """Holds, serves and fetches the parts of one group. Used inside a running event loop.
 
     encrypt: False sends bytes in clear after a signed challenge.

@@ -3,7 +3,7 @@
 import sys
 
 from torchbft.node.launch import main
-from torchbft.node.supervisor import EXIT_REFUSED
+from torchbft.node.supervisor import EXIT_REJECTED
 from torchbft.primitives.errors import TorchbftError
 
 if __name__ == "__main__":
@@ -11,4 +11,4 @@ if __name__ == "__main__":
         sys.exit(main(sys.argv[1:]))
     except TorchbftError as error:
         print(f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else ""), file=sys.stderr)
-        sys.exit(EXIT_REFUSED)
+        sys.exit(EXIT_REJECTED)

@@ -10,33 +10,33 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-LOOK = signal.SIGURG
+ADMIN_SIGNAL = signal.SIGURG
 """Ignored by a process without a handler for it: a node that has only begun to start lives on."""
 MAX_REASON = 120
 """Characters of a reason that a vote to void carries."""
 _FILE = "prefer-void"
 
 
-def ask_to_void(folder: Path, process: int, reason: str) -> None:
+def request_void(folder: Path, process: int, reason: str) -> None:
     """Ask the node that holds ``folder`` to vote for voiding the round whose root is due."""
     (folder / _FILE).write_text(reason[:MAX_REASON], encoding="utf-8")
-    os.kill(process, LOOK)
+    os.kill(process, ADMIN_SIGNAL)
 
 
-def is_waiting(folder: Path) -> bool:
+def has_void_request(folder: Path) -> bool:
     """Whether a wish lies there that no node has taken."""
     return (folder / _FILE).exists()
 
 
-def take_back(folder: Path) -> None:
+def cancel_void_request(folder: Path) -> None:
     """Drop a wish that was not taken."""
     (folder / _FILE).unlink(missing_ok=True)
 
 
-def taken(folder: Path) -> str | None:
+def pop_void_request(folder: Path) -> str | None:
     """The reason of a wish to void, once; None if there is none."""
     with suppress(OSError), (folder / _FILE).open(encoding="utf-8", errors="replace") as file:
         reason = file.read(MAX_REASON)
-        take_back(folder)
+        cancel_void_request(folder)
         return reason
     return None

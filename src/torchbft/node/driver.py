@@ -19,8 +19,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol, TypeVar, cast
 
-from torchbft.cometbft.adapter import ENGINE, Engine, Ordering, has_no_chain, orderer_of
-from torchbft.cometbft.sync.state_sync import Head
+from torchbft.cometbft.adapter import (
+    RPC_RELAY_PREFIX,
+    ConsensusAdapter,
+    ConsensusEngine,
+    create_adapter,
+    has_no_chain,
+)
+from torchbft.cometbft.sync.state_sync import TrustedHead
 from torchbft.net.control import ControlChannel
 from torchbft.net.endpoint import Endpoint as NetEndpoint
 from torchbft.net.metering import Meter
@@ -30,24 +36,24 @@ from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.ipc import (
     Abstain,
     DataDigest,
-    Delivery,
-    Endpoint,
     Evaluation,
-    Hello,
+    IpcDelivery,
+    IpcEndpoint,
     Leave,
-    Stop,
-    Submit,
+    SubmitUpdate,
+    TrainerHello,
+    VoteStop,
 )
-from torchbft.node.membership import Members
-from torchbft.node.model_store import Applied, ModelKeeper
+from torchbft.node.membership import MembershipService
+from torchbft.node.model_store import AppliedRound, ModelStore
 from torchbft.node.payload_service import PayloadService
-from torchbft.node.shutdown import FINISHED, Ending
-from torchbft.node.state_sync.protocol import StateCopies
-from torchbft.node.state_sync.service import STATE, Copying
+from torchbft.node.shutdown import FINISHED, GracefulShutdown
+from torchbft.node.state_sync.protocol import StateSyncProtocol
+from torchbft.node.state_sync.service import STATE, StateSyncService
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED
 from torchbft.node.telemetry.prometheus import MetricsServer
-from torchbft.node.telemetry.recorder import Chronicle
-from torchbft.node.trainer_port import Assigned, Ended, TrainerPort
+from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.node.trainer_port import ContributionResult, TrainerPort, TrainingAssignment
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.errors import ConfigError, HaltError, TorchbftError
@@ -56,27 +62,34 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.fingerprints import Subject
-from torchbft.protocols.peer import BlockDone, KeySpent, Order, SaveApplication, Suspected, peer_of
+from torchbft.protocols.peer import (
+    BlockCommitted,
+    EraseKey,
+    PeerSuspected,
+    SaveApplication,
+    SubmitToEngine,
+    create_peer,
+)
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.assignment import Share, positions
-from torchbft.protocols.round.events import OpeningsClosed
-from torchbft.protocols.round.messages import secret_for
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.assignment import Assignment, sample_indices
+from torchbft.protocols.round.events import RevealsClosed
+from torchbft.protocols.round.messages import derive_secret
+from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.atomic_file import load_value, save_value
-from torchbft.storage.checkpoints import Checkpoints
-from torchbft.storage.lock import FolderLock
+from torchbft.storage.checkpoints import CheckpointStore
+from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
-from torchbft.storage.run_archive import use_for
+from torchbft.storage.run_archive import archive_previous_run
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
 LOGS = ("votes", "blocks", "statements")
 LOGS_UNDER_ENGINE = ("statements",)
 """An ordering engine outside keeps its own votes and blocks."""
-APPLICATION = "application.state"
+APPLICATION_FILE = "application.state"
 """Under an engine outside: the ledger's state after its last block."""
 APPLICATION_HINT = "remove it: the ordering engine hands its blocks over again"
 ANOTHER_MODEL = "that is another run: change run.toml (its seed, say), torchbft admit, start again"
@@ -84,11 +97,11 @@ ANOTHER_MODEL = "that is another run: change run.toml (its seed, say), torchbft 
 _T = TypeVar("_T")
 
 
-class Machine(Protocol):
-    """What the host runs: what ``peer_of`` builds, or what a test builds around it."""
+class HostedPeer(Protocol):
+    """What the host runs: what ``create_peer`` builds, or what a test builds around it."""
 
     @property
-    def application(self) -> Application: ...
+    def application(self) -> RoundApplication: ...
     def last_commitment(self, number: int) -> float | None: ...
     def start(self, now: float) -> list[Effect]: ...
     def handle(self, event: object, now: float) -> list[Effect]: ...
@@ -96,8 +109,8 @@ class Machine(Protocol):
 
 
 Voting = SigningKey | KeyRing
-BuildPeer = Callable[[RunSpec, PeerId, Voting, bytes, Mapping[str, Sequence[bytes]]], Machine]
-"""Makes the machine from run, me, voting keys, secret and records. Another one than ``peer_of`` is
+BuildPeer = Callable[[RunSpec, PeerId, Voting, bytes, Mapping[str, Sequence[bytes]]], HostedPeer]
+"""Makes the machine from run, me, voting keys, secret and records. Another one than ``create_peer`` is
 a test switch: an adversary around it."""
 
 
@@ -119,19 +132,19 @@ class PeerHost:
         identity: SigningKey,
         voting: SigningKey,
         secret: bytes,
-        link: Endpoint | None = None,
-        build: BuildPeer = peer_of,
+        link: IpcEndpoint | None = None,
+        build: BuildPeer = create_peer,
         listen: tuple[str, int] | None = None,
-        engine: Engine | None = None,
-        head: Head | None = None,
+        engine: ConsensusEngine | None = None,
+        head: TrustedHead | None = None,
         metrics_port: int = 0,
     ) -> None:
         self._run, self._me, self._folder = run, me, folder
         self._identity, self._voting, self._secret = identity, voting, secret
         self._link, self._build, self._listen = link, build, listen
-        self._engine, self._orderer = engine, cast(Ordering | None, None)
+        self._engine, self._orderer = engine, cast(ConsensusAdapter | None, None)
         self._head, self._metrics_port = head, metrics_port
-        self._recipe = Recipe.of(run)
+        self._recipe = UpdatePipeline.from_run(run)
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tensors")
@@ -147,12 +160,12 @@ class PeerHost:
         """Take part until the run is over or this peer is told to stop."""
         with ExitStack() as stack:
             stack.callback(self._thread.shutdown, cancel_futures=True)
-            self._lock = FolderLock(self._folder)
+            self._lock = DirectoryLock(self._folder)
             stack.callback(self._lock.release)
             self._open_storage(stack)
             await self._open_network()
             self._loop.add_signal_handler(signal.SIGTERM, self._stop, "stopped", "told to stop")
-            self._loop.add_signal_handler(wish.LOOK, self._look_for_wish)
+            self._loop.add_signal_handler(wish.ADMIN_SIGNAL, self._look_for_wish)
             try:
                 if self._metrics_port:
                     await self._metrics.open(self._metrics_port)
@@ -170,9 +183,9 @@ class PeerHost:
     # --- opening and closing ----------------------------------------------------------------------
 
     def _open_storage(self, stack: ExitStack) -> None:
-        aside = use_for(self._folder, self._run.run_id)
+        aside = archive_previous_run(self._folder, self._run.run_id)
         self._meter = Meter()
-        self._chronicle = Chronicle(self._folder, self._me, self._meter)
+        self._chronicle = TelemetryRecorder(self._folder, self._me, self._meter)
         stack.callback(self._chronicle.close)
         if aside is not None:
             self._chronicle.notice(f"what this folder held of another run is in {aside}")
@@ -184,21 +197,21 @@ class PeerHost:
                 self._chronicle.notice(f"{log.path.name}: dropped a torn last record")
         records: dict[str, Sequence[bytes]] = dict(self._logs)
         if self._engine is None and has_no_chain(self._run, self._me, self._folder):
-            (self._folder / APPLICATION).unlink(missing_ok=True)
-        saved = load_value(self._folder / APPLICATION, APPLICATION_HINT)
+            (self._folder / APPLICATION_FILE).unlink(missing_ok=True)
+        saved = load_value(self._folder / APPLICATION_FILE, APPLICATION_HINT)
         records["application"] = [saved] if saved is not None else []
-        self._members = Members(
+        self._members = MembershipService(
             self._run, self._me, self._folder, self.feed, self._chronicle.notice
         )
         keys = self._members.keys(self._voting)
         self._machine = self._build(self._run, self._me, keys, self._secret, records)
         self._block_round = self._current_round()
         self._payloads = PayloadStore(self._folder / "payloads", budget=self._run.payload_budget)
-        self._keeper = ModelKeeper(
+        self._keeper = ModelStore(
             self._run,
             self._recipe,
             self._folder,
-            Checkpoints(self._folder / "checkpoints"),
+            CheckpointStore(self._folder / "checkpoints"),
             self._payloads,
         )
 
@@ -219,8 +232,8 @@ class PeerHost:
             on_fault=self._on_channel_fault,
             on_disk_error=lambda error: self._chronicle.notice(f"{error}; {error.hint}"),
         )
-        self._copying = Copying(
-            StateCopies(self._keeper, self._payloads),
+        self._copying = StateSyncService(
+            StateSyncProtocol(self._keeper, self._payloads),
             self._data,
             lambda to, message: self._control.send(to, message),
             self._in_thread,
@@ -237,7 +250,7 @@ class PeerHost:
         )
         self._fingerprints = Fingerprints(self._me, self._control.send)
         self._metrics = MetricsServer(self._chronicle.metrics)
-        self._ending = Ending(
+        self._ending = GracefulShutdown(
             self._me, self._machine.application, self._control, self._chronicle, self._end
         )
         await self._network.listen(*(self._listen or self._members.address))
@@ -273,7 +286,7 @@ class PeerHost:
         """Start the ordering engine outside, if this run has one."""
         if self._run.ledger.kind == "embedded":
             return
-        self._orderer = orderer_of(
+        self._orderer = create_adapter(
             self._run,
             self._me,
             self._folder,
@@ -413,21 +426,21 @@ class PeerHost:
             done
         )
 
-    def _order(self, effect: Order) -> None:
+    def _order(self, effect: SubmitToEngine) -> None:
         if self._orderer is not None:
-            self._orderer.order()
+            self._orderer.on_tx_admitted()
 
     def _save_application(self, effect: SaveApplication) -> None:
-        save_value(self._folder / APPLICATION, effect.record)
+        save_value(self._folder / APPLICATION_FILE, effect.record)
 
     # --- what comes in ----------------------------------------------------------------------------
 
     def _on_message(self, sender: PeerId, message: bytes) -> None:
         if message[:1] == STATE:
             self._copying.received(sender, message[1:])
-        elif message[:1] == ENGINE and self._orderer is not None:
+        elif message[:1] == RPC_RELAY_PREFIX and self._orderer is not None:
             began = time.thread_time()
-            self._orderer.received(sender, message[1:])
+            self._orderer.on_message(sender, message[1:])
             self._control.charge(sender, time.thread_time() - began)
         elif message[:1] == FINGERPRINT:
             self._fingerprints.received(sender, message[1:])
@@ -452,7 +465,7 @@ class PeerHost:
         if not self._copying.stored(root):
             self._exchange.inspect(root)
 
-    def _on_trainer(self, delivery: Delivery | None) -> None:
+    def _on_trainer(self, delivery: IpcDelivery | None) -> None:
         port = self._trainer
         if port is None or self._done.done():
             return
@@ -466,15 +479,15 @@ class PeerHost:
             self._maybe_linger()
             return
         message = delivery.message
-        if isinstance(message, Hello):
+        if isinstance(message, TrainerHello):
             self._on_hello(delivery, port)
-        elif isinstance(message, Submit):
+        elif isinstance(message, SubmitUpdate):
             self._on_submit(message, delivery, port)
         elif isinstance(message, Abstain):
             self._chronicle.notice(f"round {message.round}: abstaining: {message.reason}")
             self._submitted(message.round, port)
             self.feed(rounds.Abstained(Round(message.round), message.reason))
-        elif isinstance(message, Stop):
+        elif isinstance(message, VoteStop):
             self.feed(rounds.StopRequested())
         elif isinstance(message, DataDigest):
             self._announce("data", message.digest)
@@ -500,7 +513,7 @@ class PeerHost:
         port.submitted(round_, self._ended, self._keeper.saved())
         self._maybe_linger()
 
-    def _on_hello(self, delivery: Delivery, port: TrainerPort) -> None:
+    def _on_hello(self, delivery: IpcDelivery, port: TrainerPort) -> None:
         encoded = delivery.view()
 
         def ready(fresh: bool) -> None:
@@ -524,7 +537,7 @@ class PeerHost:
 
         self._in_thread(begin, ready)
 
-    def _on_submit(self, message: Submit, delivery: Delivery, port: TrainerPort) -> None:
+    def _on_submit(self, message: SubmitUpdate, delivery: IpcDelivery, port: TrainerPort) -> None:
         round_, payload = Round(message.round), delivery.view()
         length = len(payload)
 
@@ -566,7 +579,7 @@ class PeerHost:
             self._applied,
         )
 
-    def _applied(self, applied: Applied | None) -> None:
+    def _applied(self, applied: AppliedRound | None) -> None:
         if applied is None:
             return  # what took the place of that state has been told
         self._chronicle.mark(applied.round, "aggregate", self._loop.time())
@@ -576,7 +589,7 @@ class PeerHost:
         self.feed(rounds.StateAdvanced(Round(applied.round), applied.root))
 
     def _state_is_at(self) -> None:
-        state, start = self._keeper.current(), self._keeper.lacks
+        state, start = self._keeper.current(), self._keeper.missing_start_root
         if start is not None:
             others = tuple(PeerId(m.name) for m in self._run.members if m.name != self._me)
             self._copy_state(rounds.CatchUp(rounds.GENESIS_ROUND, start, others))
@@ -602,7 +615,7 @@ class PeerHost:
             if undone:
                 self._state_is_at()
 
-        self._in_thread(lambda: self._keeper.take_back(effect.round), taken_back)
+        self._in_thread(lambda: self._keeper.rollback(effect.round), taken_back)
 
     def _copy_state(self, effect: rounds.CatchUp | rounds.Diverged) -> None:
         self._chronicle.notice(self._copying.follow(effect), effect.holders)
@@ -623,22 +636,22 @@ class PeerHost:
         self._chronicle.mark(effect.round, "start", now)
         self._chronicle.show(phase="train", round=effect.round, waiting_for=(), until=None)
         if self._trainer is not None:
-            seed = secret_for(self._secret, "trainer-seed", self._run.run_id, effect.round)
-            assigned = Assigned(effect.round, self._positions(effect.assignment), seed)
+            seed = derive_secret(self._secret, "trainer-seed", self._run.run_id, effect.round)
+            assigned = TrainingAssignment(effect.round, self._positions(effect.assignment), seed)
             self._trainer.assign(assigned, self._ended, self._keeper.saved())
 
-    def _positions(self, share: Share) -> Sequence[int] | None:
+    def _positions(self, share: Assignment) -> Sequence[int] | None:
         if self._run.data.mode == "private":
             return None
-        return [position for part in share for position in positions(part)]
+        return [position for part in share for position in sample_indices(part)]
 
-    def _ended(self, round_: int) -> Ended:
+    def _ended(self, round_: int) -> ContributionResult:
         accepted, reason = self._chronicle.outcome(round_, self._me)
         void = self._voids.get(round_, "")
         members = () if void else self._chronicle.accepted(round_)
-        return Ended(accepted and not void, bool(void), void or reason, members)
+        return ContributionResult(accepted and not void, bool(void), void or reason, members)
 
-    def _block_done(self, done: BlockDone) -> None:
+    def _block_done(self, done: BlockCommitted) -> None:
         now = self._loop.time()
         before = self._before_block()
         state = self._machine.application.state
@@ -648,8 +661,8 @@ class PeerHost:
         self._chronicle.block(done, before, self._machine.last_commitment(before), now)
         leader = getattr(self._machine, "leader", "")
         phase = state.phase
-        if phase == Phase.FINISHED:
-            phase = Phase.ROOT  # the ledger's part is over; this peer has no agreed state yet
+        if phase == RoundPhase.FINISHED:
+            phase = RoundPhase.ROOT  # the ledger's part is over; this peer has no agreed state yet
         votes, quorum = self._members.counted(state), state.current.voting.quorum
         self._chronicle.show(
             force=votes != self._chronicle.status.get("votes", ()),
@@ -660,8 +673,8 @@ class PeerHost:
             quorum=quorum,
         )
         for event in done.events:
-            if isinstance(event, OpeningsClosed):
-                self._exchange.revealed(event.round, event.opened)
+            if isinstance(event, RevealsClosed):
+                self._exchange.revealed(event.round, event.revealed)
 
     def _before_block(self) -> int:
         """The round to which a block belongs: the one that was current before it."""
@@ -678,13 +691,13 @@ class PeerHost:
         current = self._machine.application.state.current
         self._chronicle.waiting(effect, away, current, self._loop.time())
 
-    def _accused(self, effect: rounds.Accuse) -> None:
+    def _accused(self, effect: rounds.ReportFault) -> None:
         reason = effect.reason
         if effect.fault == Fault.ABSENT and effect.peer not in self._control.connected():
             reason = trace.NOT_CONNECTED
         self._chronicle.accuse(effect.peer, effect.fault, effect.round, effect.named, reason)
 
-    def _suspected(self, effect: Suspected) -> None:
+    def _suspected(self, effect: PeerSuspected) -> None:
         self._chronicle.accuse(
             effect.peer, effect.fault, self._current_round(), False, effect.reason
         )
@@ -693,14 +706,17 @@ class PeerHost:
         """``torchbft vote``; and ``void``: the operator would rather void a round than wait for its
         root."""
         self._members.look()
-        reason, due = wish.taken(self._folder), self._machine.application.state.unsigned
+        reason, due = (
+            wish.pop_void_request(self._folder),
+            self._machine.application.state.unsigned_round,
+        )
         if reason is None:
             return
         if due is None:
             self._chronicle.notice("asked to void a round, but none waits for its root")
             return
         self._chronicle.notice(f"round {due.number}: this peer votes to void it: {reason}")
-        self.feed(rounds.PreferVoid(Round(due.number), reason))
+        self.feed(rounds.VoidRequested(Round(due.number), reason))
 
     def _finish(self, effect: rounds.Finished) -> None:
         self._ending.finished(self._me)
@@ -774,12 +790,12 @@ _HANDLERS: dict[type, Callable[[Any, Any], None]] = {
     rounds.RootAgreed: PeerHost._root_agreed,
     rounds.Halt: PeerHost._halt,
     rounds.Finished: PeerHost._finish,
-    rounds.Accuse: PeerHost._accused,
+    rounds.ReportFault: PeerHost._accused,
     rounds.Waiting: PeerHost._waiting,
-    rounds.ChangeTold: lambda host, effect: host._members.told(effect),
-    KeySpent: lambda host, effect: host._members.spent(effect.public),
-    BlockDone: PeerHost._block_done,
-    Order: PeerHost._order,
+    rounds.ProposalStatus: lambda host, effect: host._members.told(effect),
+    EraseKey: lambda host, effect: host._members.spent(effect.public),
+    BlockCommitted: PeerHost._block_done,
+    SubmitToEngine: PeerHost._order,
     SaveApplication: PeerHost._save_application,
-    Suspected: PeerHost._suspected,
+    PeerSuspected: PeerHost._suspected,
 }

@@ -9,7 +9,7 @@ from typing import get_args
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import Bytes32, Wire, decode, encode
-from torchbft.protocols.fingerprints import Subject, mismatch
+from torchbft.protocols.fingerprints import Subject, mismatch_warning
 
 FINGERPRINT = b"\x06"
 """First byte of a control message that carries a ``Fingerprint``."""
@@ -59,7 +59,7 @@ class Fingerprints:
         """Return the mismatches that have appeared or changed since the last call."""
         warnings = []
         for subject, digests in self._digests.items():
-            warning = mismatch(subject, self._me, digests)
+            warning = mismatch_warning(subject, self._me, digests)
             if warning and warning != self._reported.get(subject):
                 self._reported[subject] = warning
                 warnings.append(warning)

@@ -31,13 +31,13 @@ _LENGTH = struct.Struct("!II")
 Text = Annotated[str, msgspec.Meta(max_length=2000)]
 
 
-class Hello(wire.Wire, frozen=True, tag="hello"):
+class TrainerHello(wire.Wire, frozen=True, tag="hello"):
     """Trainer to node. Blob: its own initial ``AgreedState``."""
 
     root: wire.Bytes32
 
 
-class Submit(wire.Wire, frozen=True, tag="submit"):
+class SubmitUpdate(wire.Wire, frozen=True, tag="submit"):
     """Trainer to node. Blob: the payload."""
 
     round: wire.Count
@@ -47,13 +47,13 @@ class Submit(wire.Wire, frozen=True, tag="submit"):
 
 
 class Abstain(wire.Wire, frozen=True, tag="abstain"):
-    """Trainer to node, in place of ``Submit``: there is no update for this round."""
+    """Trainer to node, in place of ``SubmitUpdate``: there is no update for this round."""
 
     round: wire.Count
     reason: Text
 
 
-class Stop(wire.Wire, frozen=True, tag="stop"):
+class VoteStop(wire.Wire, frozen=True, tag="stop"):
     """Trainer to node: vote to end the run early."""
 
 
@@ -63,7 +63,7 @@ class DataDigest(wire.Wire, frozen=True, tag="data"):
     digest: wire.Bytes32
 
 
-class Notice(wire.Wire, frozen=True, tag="notice"):
+class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
     """Node to trainer: a warning for the user."""
 
     text: Text
@@ -83,15 +83,15 @@ class Leave(wire.Wire, frozen=True, tag="leave"):
     """Trainer to node: shut down cleanly."""
 
 
-class Begin(wire.Wire, frozen=True, tag="begin"):
+class BeginRun(wire.Wire, frozen=True, tag="begin"):
     """Node to trainer. Blobs: the agreed state to go on from; in version 2 the start state."""
 
     round: wire.Count
 
 
-class Open(wire.Wire, frozen=True, tag="open"):
+class OpenRound(wire.Wire, frozen=True, tag="open"):
     """Node to trainer: train this round. Blobs: the agreed state, empty if it is that of the
-    ``Close`` before; positions (int64) if assigned."""
+    ``CloseRound`` before; positions (int64) if assigned."""
 
     round: wire.Count
     assigned: bool
@@ -99,7 +99,7 @@ class Open(wire.Wire, frozen=True, tag="open"):
     seed: bytes = b""
 
 
-class Close(wire.Wire, frozen=True, tag="close"):
+class CloseRound(wire.Wire, frozen=True, tag="close"):
     """Node to trainer: how the round ended. Blob: the agreed state after it."""
 
     round: wire.Count
@@ -109,7 +109,7 @@ class Close(wire.Wire, frozen=True, tag="close"):
     members: tuple[wire.Name, ...] = ()
 
 
-class Over(wire.Wire, frozen=True, tag="over"):
+class EndRun(wire.Wire, frozen=True, tag="over"):
     """Node to trainer: the run is over. Blob: the agreed state."""
 
     status: Text
@@ -117,31 +117,33 @@ class Over(wire.Wire, frozen=True, tag="over"):
     hint: Text
 
 
-Message = (
-    Hello
-    | Submit
+IpcMessage = (
+    TrainerHello
+    | SubmitUpdate
     | Abstain
-    | Stop
+    | VoteStop
     | DataDigest
     | Evaluation
     | Leave
-    | Begin
-    | Open
-    | Close
-    | Notice
-    | Over
+    | BeginRun
+    | OpenRound
+    | CloseRound
+    | TrainerWarning
+    | EndRun
 )
 
 
-MAX_WORDS = 2000
+MAX_TEXT_CHARS = 2000
 """Characters of a reason or hint, as ``Text`` bounds them."""
 
 
-def refusal(error: BaseException) -> Over:
+def startup_failure(error: BaseException) -> EndRun:
     """The end of a run that could not be entered, for the trainer to raise again."""
     kinds = {ConfigError: "refused", StorageError: "storage"}
     status = next((name for kind, name in kinds.items() if isinstance(error, kind)), "halted")
-    return Over(status, str(error)[:MAX_WORDS], str(getattr(error, "hint", ""))[:MAX_WORDS])
+    return EndRun(
+        status, str(error)[:MAX_TEXT_CHARS], str(getattr(error, "hint", ""))[:MAX_TEXT_CHARS]
+    )
 
 
 class Blob:
@@ -163,10 +165,10 @@ class Blob:
 
 
 @dataclass(frozen=True, slots=True)
-class Delivery:
+class IpcDelivery:
     """One received message and its shared memory."""
 
-    message: Message
+    message: IpcMessage
     blobs: tuple[Blob, ...]
 
     def take(self, index: int = 0) -> bytes:
@@ -207,13 +209,13 @@ def _mapped(descriptors: Sequence[int]) -> tuple[Blob, ...]:
     return tuple(blobs)
 
 
-class Endpoint:
+class IpcEndpoint:
     """One end of the link, blocking. ``receive`` returns None once the other end is gone."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
 
-    def send(self, message: Message, *blobs: bytes | memoryview | BufferedReader) -> None:
+    def send(self, message: IpcMessage, *blobs: bytes | memoryview | BufferedReader) -> None:
         """Send a header and its blobs, an open or mapped file without a copy; raises HaltError if
         the other end is gone."""
         body = wire.encode(message)
@@ -234,7 +236,7 @@ class Endpoint:
             for descriptor in descriptors:
                 os.close(descriptor)
 
-    def receive(self) -> Delivery | None:
+    def receive(self) -> IpcDelivery | None:
         """Wait for one message. None at end of stream; DecodeError breaks the link for good."""
         try:
             head, descriptors, _, _ = socket.recv_fds(self.socket, _LENGTH.size, MAX_BLOBS)
@@ -255,7 +257,7 @@ class Endpoint:
         poller.register(self.socket, select.POLLIN)
         return bool(poller.poll(1000 * max(timeout, 0.0)))
 
-    def _delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> Delivery | None:
+    def _delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> IpcDelivery | None:
         head += self._exactly(_LENGTH.size - len(head))
         if len(head) < _LENGTH.size:
             return None
@@ -265,8 +267,8 @@ class Endpoint:
         body = self._exactly(length)
         if len(body) < length:
             return None
-        message: Message = wire.decode(body, Message, limit=MAX_HEADER_BYTES)  # type: ignore[arg-type]
-        return Delivery(message, blobs)
+        message: IpcMessage = wire.decode(body, IpcMessage, limit=MAX_HEADER_BYTES)  # type: ignore[arg-type]
+        return IpcDelivery(message, blobs)
 
     def _exactly(self, count: int) -> bytes:
         data = bytearray()
@@ -284,7 +286,7 @@ class Endpoint:
         self.socket.close()
 
 
-def endpoints() -> tuple[Endpoint, Endpoint]:
+def endpoint_pair() -> tuple[IpcEndpoint, IpcEndpoint]:
     """A connected pair, to be shared out between two processes."""
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    return Endpoint(left), Endpoint(right)
+    return IpcEndpoint(left), IpcEndpoint(right)

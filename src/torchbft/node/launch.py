@@ -14,19 +14,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchbft.node.ipc import Endpoint, endpoints, refusal
+from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, load_key, save_key
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.storage.keystore import VOTING_KEY, entry, is_erased, oldest_key, own_entry
+from torchbft.storage.keystore import (
+    VOTING_KEY,
+    is_erased,
+    member_entry,
+    oldest_voting_key,
+    own_entry,
+)
 from torchbft.storage.lock import LEAVE_SECONDS
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
-"""In a peer's folder, in the order of the fields of ``Keys``."""
+"""In a peer's folder, in the order of the fields of ``PeerKeys``."""
 
 YOUNG_OBJECTS = 50_000
 """Made before a collection looks for cycles among them: some megabytes. With Python's 700 that is
@@ -34,7 +40,7 @@ several times a block, for a tenth of a node's processor time."""
 
 
 @dataclass(frozen=True)
-class Keys:
+class PeerKeys:
     """A peer's three secrets: who it is, what it votes with, what salts and shares derive from."""
 
     identity: SigningKey
@@ -42,21 +48,23 @@ class Keys:
     secret: SigningKey
 
     @staticmethod
-    def generate() -> Keys:
+    def generate() -> PeerKeys:
         """Fresh keys, nowhere saved."""
-        return Keys(*(SigningKey.generate() for _ in KEY_FILES))
+        return PeerKeys(*(SigningKey.generate() for _ in KEY_FILES))
 
     @staticmethod
-    def create(folder: Path) -> Keys:
+    def create(folder: Path) -> PeerKeys:
         """Make what is missing of a folder's keys (files of mode 0600), and read all of them."""
-        Keys.generate()._save(folder, [name for name in KEY_FILES if not (folder / name).exists()])
-        return Keys.load(folder)
+        PeerKeys.generate()._save(
+            folder, [name for name in KEY_FILES if not (folder / name).exists()]
+        )
+        return PeerKeys.load(folder)
 
     @staticmethod
-    def load(folder: Path) -> Keys:
+    def load(folder: Path) -> PeerKeys:
         """Read a peer's keys; of voting keys the first not erased. Raises ConfigError."""
         identity, _, secret = (folder / name for name in KEY_FILES)
-        return Keys(load_key(identity), oldest_key(folder), load_key(secret))
+        return PeerKeys(load_key(identity), oldest_voting_key(folder), load_key(secret))
 
     def save(self, folder: Path) -> None:
         """Write all three key files. Raises ConfigError rather than overwrite one."""
@@ -72,7 +80,7 @@ class Keys:
         """Raise ConfigError unless these are the keys that the roster has under this name. With the
         peer's ``folder`` a member that is admitted during the run is known by its own entry, and
         the voting key of one whose first is erased there by the ledger alone."""
-        member = entry(run, folder, name) if folder is not None else run.member(name)
+        member = member_entry(run, folder, name) if folder is not None else run.member(name)
         for what, key, listed in (
             ("identity", self.identity, member.identity),
             ("voting", self.voting, member.voting),
@@ -108,7 +116,7 @@ def run_node(
     folder: Path,
     sock: socket.socket | None,
     *,
-    keys: Keys | None = None,
+    keys: PeerKeys | None = None,
     build: BuildPeer | None = None,
     listen: tuple[str, int] | None = None,
     head: str = "",
@@ -124,11 +132,11 @@ def run_node(
 
     from torchbft.cometbft.sync.state_sync import parse_head
     from torchbft.node.driver import PeerHost
-    from torchbft.protocols.peer import peer_of
+    from torchbft.protocols.peer import create_peer
 
     torch.set_num_threads(1)
 
-    async def host(mine: Keys) -> int:
+    async def host(mine: PeerKeys) -> int:
         peer = PeerHost(
             run,
             me,
@@ -136,8 +144,8 @@ def run_node(
             identity=mine.identity,
             voting=mine.voting,
             secret=mine.secret.seed(),
-            link=Endpoint(sock) if sock is not None else None,
-            build=build or peer_of,
+            link=IpcEndpoint(sock) if sock is not None else None,
+            build=build or create_peer,
             listen=listen,
             head=parse_head(head) if head else None,
             metrics_port=metrics_port,
@@ -146,7 +154,7 @@ def run_node(
 
     with _told_to(sock):
         run.check_signed()
-        mine = keys or Keys.load(folder)
+        mine = keys or PeerKeys.load(folder)
         mine.check(run, me, folder)
         gc.collect()
         gc.freeze()  # torch's objects live as long as the node: no collection has to walk them
@@ -167,16 +175,16 @@ def _told_to(sock: socket.socket | None) -> Iterator[None]:
     except TorchbftError as error:
         with suppress(HaltError):
             if sock is not None:
-                Endpoint(sock).send(refusal(error))
+                IpcEndpoint(sock).send(startup_failure(error))
         raise
 
 
 def spawn(
     run_path: Path, folder: Path, listen: str = "", head: str = "", metrics_port: int = 0
-) -> tuple[Endpoint, subprocess.Popen[bytes]]:
+) -> tuple[IpcEndpoint, subprocess.Popen[bytes]]:
     """Start a node as a program of its own, which writes to ``node.log``. Returns the trainer's end
     of its link and the process."""
-    ours, theirs = endpoints()
+    ours, theirs = endpoint_pair()
     descriptor = theirs.socket.fileno()
     command = [sys.executable, "-m", "torchbft.node", str(run_path), str(folder), str(descriptor)]
     try:

@@ -14,17 +14,24 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.telemetry import VoteCount
-from torchbft.protocols.round.changes import Change, described
-from torchbft.protocols.round.interface import ChangeTold, KeyAdded, Want
+from torchbft.protocols.round.changes import Change, describe_change
+from torchbft.protocols.round.interface import KeyAdded, ProposalStatus, SetProposals
 from torchbft.protocols.round.membership import vote_counts
-from torchbft.protocols.round.state import LedgerState, Phase
-from torchbft.storage.keystore import entry, erase_key, forget, ring_of, rotated_keys, wanted
+from torchbft.protocols.round.state import LedgerState, RoundPhase
+from torchbft.storage.keystore import (
+    erase_key,
+    load_keyring,
+    load_proposals,
+    member_entry,
+    remove_proposal,
+    rotated_keys,
+)
 
 
 def contacts(state: LedgerState, own: Member) -> dict[PeerId, Contact]:
     """Whom to connect to: the ledger's members, those who still have to sign for the round before,
     and oneself. Members of the run file are found where it says, or where they were admitted."""
-    last = state.previous.seats if state.previous is not None else ()
+    last = state.previous.members if state.previous is not None else ()
     leaving = {seat.name for seat in last} | {own.name}
     found = {
         PeerId(m.name): Contact(m.host, m.port, m.identity)
@@ -35,7 +42,7 @@ def contacts(state: LedgerState, own: Member) -> dict[PeerId, Contact]:
     return found
 
 
-class Members:
+class MembershipService:
     """Follows the ledger's members for one node, and hands its operator's wishes to its machine.
 
     ``feed`` gives the machine an input; ``notice`` writes a line for people.
@@ -50,7 +57,7 @@ class Members:
         notice: Callable[[str], None],
     ) -> None:
         self._folder, self._feed, self._notice = folder, feed, notice
-        self._own = entry(run, folder, me)
+        self._own = member_entry(run, folder, me)
         self._wanted: tuple[Change, ...] = ()
         self._keys: set[bytes] = set()
         """Of rotations that the machine was given."""
@@ -64,7 +71,7 @@ class Members:
 
     def keys(self, voting: SigningKey) -> SigningKey | KeyRing:
         """The voting key, with those of rotations if there are any."""
-        return ring_of(voting, self._folder)
+        return load_keyring(voting, self._folder)
 
     def roster(self, state: LedgerState) -> dict[PeerId, Contact]:
         return contacts(state, self._own)
@@ -75,10 +82,10 @@ class Members:
             if key.public not in self._keys:
                 self._keys.add(key.public)
                 self._feed(KeyAdded(key))
-        changes = wanted(self._folder)
+        changes = load_proposals(self._folder)
         if changes != self._wanted:
             self._wanted = changes
-            self._feed(Want(changes))
+            self._feed(SetProposals(changes))
 
     def spent(self, public: bytes) -> None:
         """Nothing is signed with this own key any more. If it cannot be erased now, it is at the
@@ -90,13 +97,13 @@ class Members:
         except TorchbftError as error:
             self._notice(f"{key}: not erased: {error}; {error.hint}")
 
-    def told(self, effect: ChangeTold) -> None:
+    def told(self, effect: ProposalStatus) -> None:
         """What became of a wish; one that came true is put away."""
         news = "is in force" if effect.in_force else f"cannot be voted for now: {effect.reason}"
-        self._notice(f"{described(effect.change)}: {news}")
+        self._notice(f"{describe_change(effect.change)}: {news}")
         if effect.in_force:
-            forget(self._folder, effect.change)
-            self._wanted = wanted(self._folder)
+            remove_proposal(self._folder, effect.change)
+            self._wanted = load_proposals(self._folder)
 
     def counted(self, state: LedgerState) -> tuple[VoteCount, ...]:
         """How the changes stand that members are for; what is new is told."""
@@ -110,14 +117,14 @@ class Members:
         """Whether the members voted this one out and the run needs nothing of it any more: no
         signature under a root, and no vote: the next block is still the old validators'. One that
         has another key came back, or will."""
-        if state.phase == Phase.READY:
+        if state.phase == RoundPhase.READY:
             return False
         me = state.member(self._own.name)
-        if me is None or not me.left or state.current.seat(me.name) is not None:
+        if me is None or not me.left or state.current.member(me.name) is not None:
             return False
         newest = [self._own.voting, *(k.public.hex() for k in rotated_keys(self._folder))][-1]
         last = state.previous
-        owes = last is not None and last.seat(me.name) is not None and last.root_due
+        owes = last is not None and last.member(me.name) is not None and last.awaits_root
         return not owes and me.voting.hex() == newest
 
     def follow(

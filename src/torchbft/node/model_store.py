@@ -18,15 +18,15 @@ import torch
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
-from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import Advanced, LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_file import START_FILE
-from torchbft.tensors.workspace import zeros
+from torchbft.tensors.workspace import lazy_zeros
 
 START = START_FILE
 """The state before round 0, never pruned: a verifier replays the run from it."""
@@ -37,7 +37,7 @@ GONE = "no longer held"
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class AppliedRound:
     """A round applied here: the new root, and what the rule made of each contribution."""
 
     round: int
@@ -47,7 +47,7 @@ class Applied:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class StoredState:
     """The agreed state and the file that holds it, which stays readable after its name is gone:
     given to the trainer, so that nobody encodes a model on the event loop."""
 
@@ -57,15 +57,15 @@ class Saved:
     """The start state of a version 2 run, which holds the frozen tensors."""
 
 
-class ModelKeeper:
+class ModelStore:
     """Holds the agreed state after ``state.round`` rounds."""
 
     def __init__(
         self,
         run: RunSpec,
-        recipe: Recipe,
+        recipe: UpdatePipeline,
         folder: Path,
-        checkpoints: Checkpoints,
+        checkpoints: CheckpointStore,
         store: PayloadStore,
     ) -> None:
         self._run, self._recipe, self._store = run, recipe, store
@@ -73,9 +73,9 @@ class ModelKeeper:
         self._own_start = self._start.with_suffix(".own")
         self._valid: set[bytes] = set()
         """Payloads that were validated since the last round was applied."""
-        self._first: Saved | None = None
+        self._first: StoredState | None = None
         self._before: AgreedState | None = None
-        self._held: Saved | None = None
+        self._held: StoredState | None = None
         self.unusable: list[str] = []
         """One line for each saved state that could not be read."""
 
@@ -87,7 +87,7 @@ class ModelKeeper:
         """The agreed state. Raises MisuseError before ``begin`` or ``resume``."""
         return self.saved().state
 
-    def saved(self) -> Saved:
+    def saved(self) -> StoredState:
         """The agreed state and its file. Raises MisuseError before ``begin`` or ``resume``."""
         if self._held is None:
             raise MisuseError("the model is not there yet", where="node")
@@ -105,11 +105,11 @@ class ModelKeeper:
     def _hold(self, state: AgreedState, path: Path) -> None:
         """Go on with a state that was saved at ``path``."""
         first = self._first if state.layout.version > 1 else None
-        self._held = Saved(state, _open(path), first.file if first else None)
+        self._held = StoredState(state, _open(path), first.file if first else None)
 
     def _begin_with(self, start: AgreedState, path: Path) -> None:
         start.save(path)
-        self._first = Saved(start.moved_to(path, {}), _open(path))
+        self._first = StoredState(start.remap(path, {}), _open(path))
         self._hold(self._first.state, path)
 
     def _load(self, path: Path) -> AgreedState | None:
@@ -125,7 +125,7 @@ class ModelKeeper:
         """Take up the newest usable checkpoint, and the one before it, for others may need that:
         its root may be the newest that is signed. False if there is none: a fresh peer."""
         if (start := self._load(self._start)) is not None:
-            self._first = Saved(start, _open(self._start))
+            self._first = StoredState(start, _open(self._start))
         saved = self._on_disk()
         for state, path in saved:
             self._hold(state, path)
@@ -148,7 +148,7 @@ class ModelKeeper:
         self._begin_with(initial, path)
 
     @property
-    def lacks(self) -> bytes | None:
+    def missing_start_root(self) -> bytes | None:
         """The root of the start state, where the model here began with another and has to be
         replaced by a copy of that one: equal seeds draw equal values on one kind of processor."""
         named, state = self._run.task.start_root, self.state
@@ -180,7 +180,7 @@ class ModelKeeper:
         except DecodeError:
             self._store.check(root)  # the author is not to blame for this member's disk
             raise
-        self._store.settle(root)
+        self._store.make_permanent(root)
         self._valid.add(root)
         return reader
 
@@ -214,14 +214,14 @@ class ModelKeeper:
                 where="initial model",
                 hint="build it as the other members do, or use the run's task",
             )
-        if self.lacks and not _is_rounding(self.current(), state):
+        if self.missing_start_root and not _is_rounding(self.current(), state):
             raise HaltError(
                 f"this model starts at root {self.current().root().hex()[:16]}…, the run file names"
                 f" {state.root().hex()[:16]}…, and they differ by more than rounding",
                 where="initial model",
                 hint="use the task and the torch version that the run was made with",
             )
-        if self.lacks or self._first is None:
+        if self.missing_start_root or self._first is None:
             return
         own, agreed = self._first.state.layout, state.layout
         for spec in agreed.frozen:
@@ -234,11 +234,11 @@ class ModelKeeper:
                 )
 
     def _save(self, state: AgreedState) -> None:
-        path = self._checkpoints.save(Round(state.round), state.pieces())
-        self._hold(state.moved_to(path, self._initial_values), path)
+        path = self._checkpoints.save(Round(state.round), state.encode_chunks())
+        self._hold(state.remap(path, self._initial_values), path)
         self._valid.clear()
 
-    def take_back(self, round_: int) -> bool:
+    def rollback(self, round_: int) -> bool:
         """Undo a round that votes voided after it was fixed; False if it was not applied here."""
         if self.state is None or self.state.round != round_ + 1:
             return False
@@ -256,7 +256,7 @@ class ModelKeeper:
         accepted: Sequence[tuple[PeerId, bytes]],
         f: int,
         ledger: LedgerFields,
-    ) -> Applied | None:
+    ) -> AppliedRound | None:
         """Apply a fixed round's accepted set (member, payload root) to the state of ``from_root``;
         every payload was held. None if a copy took the place of that state meanwhile, or if the
         round was pruned: the ledger is then two rounds ahead, and this member copies the state."""
@@ -281,7 +281,7 @@ class ModelKeeper:
         root = after.root()
         self._save(after)
         self._before = before
-        return Applied(round_, root, advanced, time.perf_counter() - started)
+        return AppliedRound(round_, root, advanced, time.perf_counter() - started)
 
 
 def _is_rounding(own: AgreedState, other: AgreedState) -> bool:
@@ -294,7 +294,7 @@ def _is_rounding(own: AgreedState, other: AgreedState) -> bool:
                 return False
         elif not (mine.float() - theirs).abs().max() <= START_ROUNDING * mine.abs().max():
             return False
-    nothing_D = zeros(other.layout.parameter_count)
+    nothing_D = lazy_zeros(other.layout.parameter_count)
     alike = replace(
         own,
         layout=other.layout,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from torchbft.net.payloads.plane import DataPlane
-from torchbft.node.model_store import GONE, ModelKeeper
+from torchbft.node.model_store import GONE, ModelStore
 from torchbft.node.state_sync.service import InThread
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.state import Accepted
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.state import PayloadRef
 from torchbft.storage.payloads import PayloadStore
 
 MAX_VERDICTS = 512
@@ -28,9 +28,9 @@ class PayloadService:
     def __init__(
         self,
         me: PeerId,
-        application: Application,
+        application: RoundApplication,
         store: PayloadStore,
-        keeper: ModelKeeper,
+        keeper: ModelStore,
         data: DataPlane,
         feed: Callable[[object], None],
         in_thread: InThread,
@@ -52,15 +52,15 @@ class PayloadService:
         if self._store.keep(root, effect.round):
             self.inspect(root)
         elif effect.length > self._data.max_payload:
-            self._feed(rounds.PayloadRefused(effect.round, effect.author, root, "oversized"))
+            self._feed(rounds.PayloadRejected(effect.round, effect.author, root, "oversized"))
         else:
             self._data.fetch(root, effect.length, effect.holders, (effect.round, effect.author))
 
     def inspect(self, root: bytes) -> None:
         """Validate a stored payload, and report the verdict for every member that revealed it."""
-        if not self._keeper.ready or self._keeper.lacks:
+        if not self._keeper.ready or self._keeper.missing_start_root:
             return  # ``inspect_all`` follows once the model is there
-        if root in self.verdicts and not self._store.passing(root):
+        if root in self.verdicts and not self._store.is_transient(root):
             self._report(root)
             return
 
@@ -80,11 +80,11 @@ class PayloadService:
             if self._store.keep(item.payload_root, Round(number)):
                 self.inspect(item.payload_root)
 
-    def revealed(self, number: int, items: Sequence[Accepted]) -> None:
+    def revealed(self, number: int, items: Sequence[PayloadRef]) -> None:
         """Report the payloads that arrived before the ledger named them."""
         for item in items:
             held = self._store.keep(item.payload_root, Round(number))
-            if held and self._store.passing(item.payload_root):
+            if held and self._store.is_transient(item.payload_root):
                 self.inspect(item.payload_root)  # so that its file stays
             elif held and item.payload_root in self.verdicts:
                 self._report_item(number, item)
@@ -94,7 +94,7 @@ class PayloadService:
             if item.payload_root == root and self._store.keep(root, Round(number)):
                 self._report_item(number, item)
 
-    def _report_item(self, number: int, item: Accepted) -> None:
+    def _report_item(self, number: int, item: PayloadRef) -> None:
         author, root = PeerId(item.author), item.payload_root
         reason = self.verdicts[root]
         if item.payload_length != self._store.length(root):
@@ -102,9 +102,9 @@ class PayloadService:
         if reason is None:
             self._feed(rounds.PayloadStored(Round(number), author, root))
         else:
-            self._feed(rounds.PayloadRefused(Round(number), author, root, reason))
+            self._feed(rounds.PayloadRejected(Round(number), author, root, reason))
 
-    def _revealed(self) -> list[tuple[int, Accepted]]:
+    def _revealed(self) -> list[tuple[int, PayloadRef]]:
         state = self._application.state
         known = [r for r in (state.previous, state.current) if r is not None]
-        return [(r.number, item) for r in known for item in r.opened]
+        return [(r.number, item) for r in known for item in r.revealed]

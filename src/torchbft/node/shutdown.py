@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 from torchbft.net.control import ControlChannel
 from torchbft.node.supervisor import EXIT_FINISHED
-from torchbft.node.telemetry.recorder import Chronicle
+from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.state import RoundPhase
 from torchbft.protocols.round.timeouts import SLOWEST_LINK
 
-SPAN = 20.0
+LINGER_SECONDS = 20.0
 """Seconds for which blocks and payloads are still served after the end, unless the node is told to
 stop before: once, and once more after the last late member has come."""
 LATE_SECONDS = 3600.0
@@ -23,22 +23,22 @@ FINISHED = b"\x05"
 """A control message: its sender holds the last agreed state."""
 
 
-class Ending:
+class GracefulShutdown:
     """The end of one peer, whose ``code`` is None while it takes part; ``end`` ends its node."""
 
     def __init__(
         self,
         me: PeerId,
-        application: Application,
+        application: RoundApplication,
         control: ControlChannel,
-        chronicle: Chronicle,
+        chronicle: TelemetryRecorder,
         end: Callable[[int], None],
     ) -> None:
         self._me, self._application = me, application
         self._control, self._chronicle, self._end = control, chronicle, end
         self._finished: set[PeerId] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._was_over = application.state.phase == Phase.FINISHED
+        self._was_over = application.state.phase == RoundPhase.FINISHED
         """Whether the run was over when this process began: then the others may have gone."""
         self.code: int | None = None
 
@@ -71,7 +71,7 @@ class Ending:
         """Members that may lack the last state: whoever had a part in the last round may have
         crashed since."""
         state = self._application.state
-        if state.phase != Phase.FINISHED:
+        if state.phase != RoundPhase.FINISHED:
             return []
         gone = {PeerId(member.name) for member in state.members if member.left}
         if self._was_over:
@@ -96,7 +96,7 @@ class Ending:
                 " or torchbft leave"
             )
         loop = asyncio.get_running_loop()
-        if late and spans * SPAN < self._patience():
-            self._timer = loop.call_later(SPAN, self._serve, spans + 1)
+        if late and spans * LINGER_SECONDS < self._patience():
+            self._timer = loop.call_later(LINGER_SECONDS, self._serve, spans + 1)
         else:
-            self._timer = loop.call_later(SPAN, self._end, self.code or EXIT_FINISHED)
+            self._timer = loop.call_later(LINGER_SECONDS, self._end, self.code or EXIT_FINISHED)

@@ -31,7 +31,7 @@ STOP_GRACE = 5.0
 
 EXIT_FINISHED = 0
 EXIT_FAILED = 1
-EXIT_REFUSED = 2
+EXIT_REJECTED = 2
 EXIT_HALTED = 3
 EXIT_RESTART = 75
 """The node asks to be started again (a simulated crash)."""
@@ -41,7 +41,7 @@ Role = Callable[[PeerId, socket.socket], int]
 
 
 @dataclass(slots=True)
-class Seat:
+class PeerProcesses:
     """One peer's processes as its supervisor sees them."""
 
     name: PeerId
@@ -80,7 +80,7 @@ def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, lo
         code = role(name, sock)
     except TorchbftError as error:
         print(f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else ""), file=sys.stderr)
-        code = EXIT_REFUSED
+        code = EXIT_REJECTED
     except SystemExit as stop:
         code = stop.code if isinstance(stop.code, int) else EXIT_FAILED
     except BaseException:
@@ -96,16 +96,16 @@ class Supervisor:
 
     def __init__(self, folders: Mapping[PeerId, Path], node: Role, trainer: Role) -> None:
         self._folders, self._node, self._trainer = dict(folders), node, trainer
-        self.seats = {name: Seat(name) for name in sorted(folders)}
+        self.peers = {name: PeerProcesses(name) for name in sorted(folders)}
 
     def start(self) -> None:
         """Fork every peer's processes."""
         gc.collect()
         gc.freeze()  # children neither walk nor, by walking, copy what all share
-        for seat in self.seats.values():
+        for seat in self.peers.values():
             self._start(seat)
 
-    def _start(self, seat: Seat) -> None:
+    def _start(self, seat: PeerProcesses) -> None:
         left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         folder = self._folders[seat.name]
         seat.pids = {
@@ -118,13 +118,13 @@ class Supervisor:
 
     def poll(self) -> None:
         """Reap what has ended and start again what should run. Call it a few times a second."""
-        for seat in self.seats.values():
+        for seat in self.peers.values():
             self._reap(seat)
             if seat.start_again_at is not None and time.monotonic() >= seat.start_again_at:
                 seat.restarts += 1
                 self._start(seat)
 
-    def _reap(self, seat: Seat) -> None:
+    def _reap(self, seat: PeerProcesses) -> None:
         for role, pid in list(seat.pids.items()):
             done, status = os.waitpid(pid, os.WNOHANG)
             if done:
@@ -134,15 +134,15 @@ class Supervisor:
         if not seat.pids and seat.codes and seat.start_again_at is None:
             self._consider_restart(seat)
 
-    def _end_half(self, seat: Seat) -> None:
+    def _end_half(self, seat: PeerProcesses) -> None:
         """Half a peer is started again as a whole, and what a trainer works on is of no use to
         another node. Where none was killed each ends by itself."""
         for role, other in (("trainer", "node"), ("node", "trainer")):
             if seat.codes.get(role, EXIT_FINISHED) < 0 and other in seat.pids:
                 os.kill(seat.pids[other], signal.SIGKILL)
 
-    def _consider_restart(self, seat: Seat) -> None:
-        final = {EXIT_FINISHED, EXIT_REFUSED, EXIT_HALTED}
+    def _consider_restart(self, seat: PeerProcesses) -> None:
+        final = {EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED}
         if seat.codes.get("node") in final or seat.restarts >= MAX_RESTARTS:
             return
         lived = time.monotonic() - seat.started
@@ -151,7 +151,7 @@ class Supervisor:
 
     def kill(self, name: PeerId, role: str = "node") -> bool:
         """SIGKILL one process of a peer; it is started again. False if it was not running."""
-        pid = self.seats[name].pids.get(role)
+        pid = self.peers[name].pids.get(role)
         if pid is None:
             return False
         os.kill(pid, signal.SIGKILL)
@@ -159,26 +159,26 @@ class Supervisor:
 
     @property
     def running(self) -> list[PeerId]:
-        return [seat.name for seat in self.seats.values() if seat.running]
+        return [seat.name for seat in self.peers.values() if seat.running]
 
     def stop(self) -> None:
         """Ask every process to leave, then kill what stays. Leaves no child behind."""
-        for seat in self.seats.values():
+        for seat in self.peers.values():
             seat.start_again_at = None
             seat.restarts = MAX_RESTARTS
         self._signal(signal.SIGTERM)
         until = time.monotonic() + STOP_GRACE
-        while any(seat.pids for seat in self.seats.values()) and time.monotonic() < until:
+        while any(seat.pids for seat in self.peers.values()) and time.monotonic() < until:
             self.poll()
             time.sleep(0.02)
         self._signal(signal.SIGKILL)
         gc.unfreeze()  # or libraries complain at the end of what was not collected
-        for seat in self.seats.values():
+        for seat in self.peers.values():
             for pid in seat.pids.values():
                 os.waitpid(pid, 0)
             seat.pids = {}
 
     def _signal(self, number: signal.Signals) -> None:
-        for seat in self.seats.values():
+        for seat in self.peers.values():
             for pid in seat.pids.values():
                 os.kill(pid, number)

@@ -1,7 +1,7 @@
 """The node's side of its trainer: which round it works on, and what it is told when.
 
 A trainer is slower than the protocol: it may hand over a round that was decided long ago. It is
-answered in the order in which it asks: ``Close`` for the round that it submitted, then ``Open`` for
+answered in the order in which it asks: ``CloseRound`` for the round that it submitted, then ``OpenRound`` for
 the newest round to train.
 """
 
@@ -16,18 +16,18 @@ from io import BufferedReader
 import numpy as np
 
 from torchbft.node.ipc import (
-    MAX_WORDS,
-    Begin,
-    Close,
-    Delivery,
-    Endpoint,
-    Message,
-    Notice,
-    Open,
-    Over,
-    refusal,
+    MAX_TEXT_CHARS,
+    BeginRun,
+    CloseRound,
+    EndRun,
+    IpcDelivery,
+    IpcEndpoint,
+    IpcMessage,
+    OpenRound,
+    TrainerWarning,
+    startup_failure,
 )
-from torchbft.node.model_store import Saved
+from torchbft.node.model_store import StoredState
 from torchbft.primitives.errors import DecodeError, HaltError
 
 SAME = b""
@@ -35,7 +35,7 @@ SAME = b""
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class ContributionResult:
     """How a round ended for this peer's contribution."""
 
     accepted: bool
@@ -45,7 +45,7 @@ class Ended:
 
 
 @dataclass(frozen=True, slots=True)
-class Assigned:
+class TrainingAssignment:
     """A round to train: sample positions, or None with data of the peer's own."""
 
     round: int
@@ -62,9 +62,9 @@ class TrainerPort:
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: IpcEndpoint,
         loop: asyncio.AbstractEventLoop,
-        on_message: Callable[[Delivery | None], None],
+        on_message: Callable[[IpcDelivery | None], None],
         peers: tuple[str, ...],
         warnings: Callable[[], Sequence[str]] = tuple,
     ) -> None:
@@ -72,8 +72,8 @@ class TrainerPort:
         self._peers, self._warnings = peers, warnings
         self._working: int | None = None
         self._submitted = False
-        self._next: Assigned | None = None
-        self._over: Over | None = None
+        self._next: TrainingAssignment | None = None
+        self._over: EndRun | None = None
         self._told_over = False
         self._gone = False
         self._begun = False
@@ -101,32 +101,45 @@ class TrainerPort:
         """Whether nothing is left to tell or to receive."""
         return self._gone or self._told_over
 
-    def begin(self, ended: Callable[[int], Ended], state: Saved) -> None:
+    def begin(self, ended: Callable[[int], ContributionResult], state: StoredState) -> None:
         """Answer the trainer's ``Hello``; a round may wait for it already, as after a restart."""
         self._begun = True
         start = [state.start] if state.start is not None else []
-        self._send(Begin(state.state.round), state.file, *start)
+        self._send(BeginRun(state.state.round), state.file, *start)
         self._go_on(ended, state)
 
     def refuse(self, error: BaseException) -> None:
         """Answer ``Hello`` with the reason why there is no run."""
-        self._send(refusal(error))
+        self._send(startup_failure(error))
 
-    def assign(self, assigned: Assigned, ended: Callable[[int], Ended], state: Saved) -> None:
+    def assign(
+        self,
+        assigned: TrainingAssignment,
+        ended: Callable[[int], ContributionResult],
+        state: StoredState,
+    ) -> None:
         """A round to train from ``state``; closes the one before, if the trainer waits for it."""
         self._next = assigned
         self._go_on(ended, state)
 
-    def submitted(self, round_: int, ended: Callable[[int], Ended], state: Saved) -> None:
+    def submitted(
+        self, round_: int, ended: Callable[[int], ContributionResult], state: StoredState
+    ) -> None:
         """The trainer handed over a round and waits for its end; it may have ended already."""
         self._submitted = True
         self._go_on(ended, state)
 
-    def finish(self, status: str, reason: str, ended: Callable[[int], Ended], state: Saved) -> None:
+    def finish(
+        self,
+        status: str,
+        reason: str,
+        ended: Callable[[int], ContributionResult],
+        state: StoredState,
+    ) -> None:
         """No further round. A trainer is told at once, in the middle of a round as well, unless
         the run finished without it: then it is answered for its own round first. A run that
         finished with a reason was stopped early, which drops the round that was open."""
-        self._over = Over(status, reason[:MAX_WORDS], "")
+        self._over = EndRun(status, reason[:MAX_TEXT_CHARS], "")
         self._next = None
         early = status == "finished" and bool(reason)
         dropped = early and self._working is not None and self._working >= state.state.round
@@ -137,14 +150,14 @@ class TrainerPort:
     def gone(self) -> None:
         self._gone = True
 
-    def _go_on(self, ended: Callable[[int], Ended], state: Saved) -> None:
+    def _go_on(self, ended: Callable[[int], ContributionResult], state: StoredState) -> None:
         if not self.attached or self._told_over:
             return
         held: bytes | BufferedReader = state.file
         if self._working is not None and self._submitted and self._is_past(self._working):
             end = ended(self._working)
-            closed = Close(
-                self._working, end.accepted, end.void, end.reason[:MAX_WORDS], end.members
+            closed = CloseRound(
+                self._working, end.accepted, end.void, end.reason[:MAX_TEXT_CHARS], end.members
             )
             self._warn()
             self._send(closed, held)
@@ -161,18 +174,20 @@ class TrainerPort:
 
     def _warn(self) -> None:
         for warning in self._warnings():
-            self._send(Notice(warning[:MAX_WORDS]))
+            self._send(TrainerWarning(warning[:MAX_TEXT_CHARS]))
 
     def _is_past(self, round_: int) -> bool:
         return self._over is not None or (self._next is not None and self._next.round > round_)
 
-    def _open(self, assigned: Assigned, held: bytes | BufferedReader) -> None:
+    def _open(self, assigned: TrainingAssignment, held: bytes | BufferedReader) -> None:
         positions = np.asarray(assigned.positions or (), dtype="<i8").tobytes()
-        opened = Open(assigned.round, assigned.positions is not None, self._peers, assigned.seed)
+        opened = OpenRound(
+            assigned.round, assigned.positions is not None, self._peers, assigned.seed
+        )
         self._working, self._submitted = assigned.round, False
         self._send(opened, held, positions)
 
-    def _send(self, message: Message, *blobs: bytes | BufferedReader) -> None:
+    def _send(self, message: IpcMessage, *blobs: bytes | BufferedReader) -> None:
         try:
             self._endpoint.send(message, *blobs)
         except HaltError:

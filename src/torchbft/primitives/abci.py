@@ -16,7 +16,7 @@ CODE_OK = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Info:
+class AppInfo:
     """Where the application stands: the last committed height (0 = none) and its hash."""
 
     last_height: Height
@@ -72,7 +72,7 @@ class Application(Protocol):
     """A deterministic state machine. State changes in ``finalize_block`` and becomes visible, and
     durable under engines that expect it, in ``commit``. No call blocks."""
 
-    def info(self) -> Info: ...
+    def info(self) -> AppInfo: ...
 
     def init_chain(self, genesis: bytes) -> bytes: ...
 

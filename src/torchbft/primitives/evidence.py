@@ -10,7 +10,7 @@ from enum import StrEnum
 from torchbft.primitives.wire import Name, Wire
 
 
-class Outcome(StrEnum):
+class ContributionOutcome(StrEnum):
     """How a contribution ended, per member and round."""
 
     ACCEPTED = "accepted"
@@ -43,8 +43,13 @@ class Fault(StrEnum):
     NORM_OUTLIER = "norm-outlier"
 
 
-CONVICTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE})
-NAMES = CONVICTS | {Fault.BAD_OPENING, Fault.OUTVOTED, Fault.MALFORMED_PAYLOAD, Fault.OVERSIZED}
+BANNING_FAULTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE})
+PROVABLE_FAULTS = BANNING_FAULTS | {
+    Fault.BAD_OPENING,
+    Fault.OUTVOTED,
+    Fault.MALFORMED_PAYLOAD,
+    Fault.OVERSIZED,
+}
 """Faults that put a peer among the *named*; all others only make it *suspected*."""
 
 MAX_EVIDENCE_BYTES = 16 * 1024

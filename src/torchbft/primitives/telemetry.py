@@ -11,14 +11,14 @@ from typing import Annotated
 
 import msgspec
 
-LATEST = 1e11
+MAX_TIMESTAMP = 1e11
 """UNIX time in the year 5138: dates are made of times up to here everywhere."""
 
 
 class Record(msgspec.Struct, frozen=True, tag_field="type", kw_only=True, omit_defaults=True):
     """Base of all trace records."""
 
-    at: Annotated[float, msgspec.Meta(ge=0.0, le=LATEST)]
+    at: Annotated[float, msgspec.Meta(ge=0.0, le=MAX_TIMESTAMP)]
 
 
 class RunStarted(Record, frozen=True, tag="run"):
@@ -58,7 +58,7 @@ class Certified(Record, frozen=True, tag="certificate"):
     view: int
 
 
-class Phase(Record, frozen=True, tag="phase"):
+class PhaseTimed(Record, frozen=True, tag="phase"):
     """``name`` is one of train, wait, encode, commit, reveal, decide, fetch, aggregate, root."""
 
     round: int
@@ -66,7 +66,7 @@ class Phase(Record, frozen=True, tag="phase"):
     seconds: float
 
 
-class Refusal(msgspec.Struct, frozen=True):
+class Exclusion(msgspec.Struct, frozen=True):
     peer: str
     outcome: str
     reason: str
@@ -84,7 +84,7 @@ class RoundEnded(Record, frozen=True, tag="round"):
     f: int = 0
     """Of them, so many liars are withstood."""
     accepted: tuple[str, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[Exclusion, ...] = ()
     weights: dict[str, float] = {}
     """Share of each accepted contribution in the aggregate; 0 where a rule refused it."""
     root: str = ""
@@ -159,7 +159,7 @@ TraceRecord = (
     RunStarted
     | BlockFinalized
     | Certified
-    | Phase
+    | PhaseTimed
     | RoundEnded
     | Evaluated
     | Accused

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def told_after(seconds: float, tell: Callable[[], None]) -> Iterator[None]:
+def warn_if_slow(seconds: float, tell: Callable[[], None]) -> Iterator[None]:
     """Call ``tell`` once if the block takes longer. No thread is left of it afterwards, so
     processes may be forked then."""
     timer = threading.Timer(seconds, tell)

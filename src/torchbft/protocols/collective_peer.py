@@ -18,7 +18,7 @@ from torchbft.protocols.allreduce.machine import AllReduceMachine, CollectiveCon
 from torchbft.protocols.allreduce.state import Group, GroupState
 from torchbft.protocols.pbft import state as ledger_effects
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
 
 LEDGER, CALLS, TRANSACTION = b"\x00", b"\x01", b"\x02"
@@ -26,7 +26,7 @@ LEDGER, CALLS, TRANSACTION = b"\x00", b"\x01", b"\x02"
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class CollectiveTimeouts:
     """Seconds. ``timeout``: of each window of a call. ``proposal_wait``: how long a leader waits
     for a window's missing items. ``view_timeout``: until another leader takes over."""
 
@@ -46,12 +46,17 @@ class CollectivePeer:
     """
 
     def __init__(
-        self, group: Group, me: PeerId, key: SigningKey, secret: bytes, pace: Pace | None = None
+        self,
+        group: Group,
+        me: PeerId,
+        key: SigningKey,
+        secret: bytes,
+        pace: CollectiveTimeouts | None = None,
     ) -> None:
-        self._me, pace = me, pace or Pace()
+        self._me, pace = me, pace or CollectiveTimeouts()
         self.application = CollectiveApplication(group)
-        self._ledger = LedgerMachine(
-            ledger_effects.LedgerConfig(
+        self._ledger = PbftMachine(
+            ledger_effects.PbftConfig(
                 run_id=group.id,
                 me=me,
                 proposal_wait=pace.proposal_wait,
@@ -61,7 +66,7 @@ class CollectivePeer:
             key,
             ValidatorSet(Validator(name, public) for name, public in group.publics.items()),
             self.application,
-            self.application.complete,
+            self.application.completes_window,
             {},
         )
         self._calls = AllReduceMachine(
@@ -107,9 +112,9 @@ class CollectivePeer:
         if kind == CALLS:
             return self._to_calls(Received(event.sender, body), now)
         if kind == TRANSACTION:
-            heard = self._to_calls(interface.Heard(body), now)
+            heard = self._to_calls(interface.CallTxReceived(body), now)
             return heard + self._to_ledger(Transaction(body, event.sender), now)
-        return [interface.Suspect(event.sender, "a control message for nobody")]
+        return [interface.CallSuspicion(event.sender, "a control message for nobody")]
 
     def _order(self, tx: bytes, now: float) -> list[Effect]:
         """Hand an own transaction to this peer's own ledger."""
@@ -127,16 +132,16 @@ class CollectivePeer:
         queue = deque(effects)
         while queue:
             effect = queue.popleft()
-            if isinstance(effect, interface.Submit):
+            if isinstance(effect, interface.SubmitCallTx):
                 done.append(Broadcast(TRANSACTION + effect.tx))
                 queue.extend(self._order(effect.tx, now))
             elif isinstance(effect, ledger_effects.Finalized):
                 for event in effect.result.events:
                     queue.extend(self._to_calls(event, now))
-            elif isinstance(effect, ledger_effects.Accuse):
-                done.append(interface.Accuse(effect.evidence))
-            elif isinstance(effect, ledger_effects.Suspect):
-                done.append(interface.Suspect(effect.peer, effect.reason))
+            elif isinstance(effect, ledger_effects.PbftAccusation):
+                done.append(interface.CallAccusation(effect.evidence))
+            elif isinstance(effect, ledger_effects.PbftSuspicion):
+                done.append(interface.CallSuspicion(effect.peer, effect.reason))
             elif not isinstance(effect, Persist):  # nothing outlives the process
                 done.append(effect)
         return done

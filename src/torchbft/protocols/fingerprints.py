@@ -24,7 +24,7 @@ _TEXT: dict[Subject, tuple[str, str]] = {
 }
 
 
-def mismatch(subject: Subject, me: str, digests: Mapping[str, bytes]) -> str | None:
+def mismatch_warning(subject: Subject, me: str, digests: Mapping[str, bytes]) -> str | None:
     """Return a warning that names the members whose digest differs from ``me``'s, or None."""
     if me not in digests:
         return None

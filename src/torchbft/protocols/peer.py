@@ -3,7 +3,7 @@
 The protocols never import each other; what one wants of the other passes through here. A message on
 the control channel starts with one byte that says for whom it is. Transactions are sent to every
 member by their author and handed to each peer's own ordering engine (ROUND.md 18). That engine is
-the embedded ledger (``PeerMachine``) or stands outside (``OrderedPeer``); ``peer_of`` builds what a
+the embedded ledger (``PbftPeer``) or stands outside (``CometBftPeer``); ``create_peer`` builds what a
 run file names, and all that does not order blocks is the same code.
 """
 
@@ -25,10 +25,10 @@ from torchbft.protocols.cometbft import evidence as chain
 from torchbft.protocols.cometbft.messages import chain_id_of
 from torchbft.protocols.pbft import machine as ledger
 from torchbft.protocols.pbft import state as ledger_effects
-from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, check_double_vote
+from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, is_double_vote_proof
 from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import Application, proposal_complete
+from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 from torchbft.protocols.round.membership import spent_keys
 from torchbft.protocols.round.state import GenesisConfig, LedgerState
@@ -39,7 +39,7 @@ LEDGER, ROUND, TRANSACTION = b"\x00", b"\x01", b"\x02"
 
 
 @dataclass(frozen=True, slots=True)
-class BlockDone:
+class BlockCommitted:
     """Apply effect: a block was finalized, with its size in bytes; for traces. ``view`` is 0 where
     an engine outside tells it later, with the block's certificate."""
 
@@ -64,7 +64,7 @@ class CommitBlock:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotTaken:
+class SnapshotRestored:
     """Input: the engine outside has brought the application to the state of a snapshot."""
 
 
@@ -74,7 +74,7 @@ class EngineStarted:
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class SubmitToEngine:
     """Apply effect: hand this transaction to the engine outside. Already known is no error; while
     the engine is down it is lost, until ``EngineStarted``."""
 
@@ -91,14 +91,14 @@ class SaveApplication:
 
 
 @dataclass(frozen=True, slots=True)
-class KeySpent:
+class EraseKey:
     """Apply effect: this own voting key was rotated away and signs nothing any more; erase it."""
 
     public: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Suspected:
+class PeerSuspected:
     """Apply effect: a peer sent what no honest one sends, but which proves nothing to others."""
 
     peer: PeerId
@@ -106,7 +106,7 @@ class Suspected:
     reason: str
 
 
-def validators_of(run: RunSpec) -> ValidatorSet:
+def genesis_validators(run: RunSpec) -> ValidatorSet:
     """The ledger's validators in the first epoch."""
     return ValidatorSet(
         Validator(PeerId(member.name), bytes.fromhex(member.voting), member.power)
@@ -114,14 +114,14 @@ def validators_of(run: RunSpec) -> ValidatorSet:
     )
 
 
-def checks_of(run: RunSpec) -> EvidenceChecks:
+def evidence_checks(run: RunSpec) -> EvidenceChecks:
     """All evidence that convicts, that of whatever orders the blocks included."""
     run_id, outside = run.run_id, run.ledger.kind == "cometbft"
 
     def double_vote(evidence: Evidence, public: bytes) -> bool:
         if outside:
-            return chain.check_double_vote(evidence, public, chain_id_of(run_id))
-        return check_double_vote(evidence, public, run_id)
+            return chain.is_double_vote_proof(evidence, public, chain_id_of(run_id))
+        return is_double_vote_proof(evidence, public, run_id)
 
     return {**OWN_CHECKS, Fault.DOUBLE_VOTE: double_vote}
 
@@ -131,23 +131,23 @@ def genesis_config(run: RunSpec) -> GenesisConfig:
     return GenesisConfig.from_run(run)
 
 
-def application_of(run: RunSpec) -> Application:
+def create_application(run: RunSpec) -> RoundApplication:
     """The application at genesis."""
     genesis = genesis_config(run)
-    application = Application(genesis, checks_of(run))
+    application = RoundApplication(genesis, evidence_checks(run))
     application.init_chain(encode(genesis))
     return application
 
 
-class ComposedPeer:
+class BasePeer:
     """``start``, ``handle`` and ``deadline`` of a whole peer, whatever orders its blocks.
 
     ``key`` is the voting key, or a ring of an old and a new one; ``secret`` 32 bytes from which
     salts and shares are derived; ``records`` what was persisted before a restart, by log:
     ``statements`` and the engine's. Takes ``Received``, ``Tick`` and all inputs of
     ``protocols.round.interface`` but ``LedgerAdvanced`` and ``Heard``.
-    Gives the effects of ``primitives.effects``, the round's apply effects, ``BlockDone``,
-    ``KeySpent`` and ``Suspected``.
+    Gives the effects of ``primitives.effects``, the round's apply effects, ``BlockCommitted``,
+    ``EraseKey`` and ``PeerSuspected``.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class ComposedPeer:
         secret: bytes,
         records: Mapping[str, Sequence[bytes]],
     ) -> None:
-        self._me, self.application = me, application_of(run)
+        self._me, self.application = me, create_application(run)
         self._keys = keys = KeyRing.of(key)
         self._looked: LedgerState | None = None
         self._catch_up(run, keys, records)
@@ -202,7 +202,7 @@ class ComposedPeer:
         gone = [key for key in spent_keys(state, self._me) if self._keys.get(key) is not None]
         for public in gone:
             self._keys.forget(public)
-        return [KeySpent(public) for public in gone]
+        return [EraseKey(public) for public in gone]
 
     def deadline(self) -> float | None:
         """When to call ``handle(Tick())`` at the latest."""
@@ -228,9 +228,9 @@ class ComposedPeer:
         if kind == ROUND:
             return self._to_round(Received(event.sender, body), now)
         if kind == TRANSACTION:
-            heard = self._to_round(rounds.Heard(body), now)
+            heard = self._to_round(rounds.TxReceived(body), now)
             return heard + self._order(body, event.sender, now)
-        return [Suspected(event.sender, "malformed-message", "a control message for nobody")]
+        return [PeerSuspected(event.sender, "malformed-message", "a control message for nobody")]
 
     def _routed(self, effects: list[Effect], now: float) -> list[Effect]:
         """Carry what one machine wants to the other until only the host's effects are left."""
@@ -238,7 +238,7 @@ class ComposedPeer:
         queue = deque(effects)
         while queue:
             effect = queue.popleft()
-            if isinstance(effect, rounds.Submit):
+            if isinstance(effect, rounds.SubmitTx):
                 done.append(Broadcast(TRANSACTION + effect.tx))
                 queue.extend(self._order(effect.tx, self._me, now))
                 continue
@@ -256,14 +256,14 @@ class ComposedPeer:
         raise NotImplementedError
 
 
-class PeerMachine(ComposedPeer):
+class PbftPeer(BasePeer):
     """A peer under the embedded ledger, whose logs are ``votes`` and ``blocks``."""
 
     def _catch_up(
         self, run: RunSpec, keys: KeyRing, records: Mapping[str, Sequence[bytes]]
     ) -> None:
-        self._ledger = ledger.LedgerMachine(
-            ledger_effects.LedgerConfig(
+        self._ledger = ledger.PbftMachine(
+            ledger_effects.PbftConfig(
                 run_id=run.run_id,
                 me=self._me,
                 proposal_wait=run.ledger.proposal_wait,
@@ -271,9 +271,9 @@ class PeerMachine(ComposedPeer):
                 names=self.application.names,
             ),
             keys,
-            validators_of(run),
+            genesis_validators(run),
             self.application,
-            lambda pending: proposal_complete(self.application.state, pending),
+            lambda pending: is_proposal_complete(self.application.state, pending),
             records,
         )
 
@@ -316,18 +316,18 @@ class PeerMachine(ComposedPeer):
         if isinstance(effect, ledger_effects.Finalized):
             advanced = rounds.LedgerAdvanced(effect.height, effect.result.events)  # type: ignore[arg-type]
             return [_block_done(effect)], self._to_round(advanced, now)
-        if isinstance(effect, ledger_effects.Accuse):
-            return [], self._to_round(rounds.Found(effect.evidence), now)
-        if isinstance(effect, ledger_effects.Suspect):
-            return [Suspected(effect.peer, effect.fault, effect.reason)], []
+        if isinstance(effect, ledger_effects.PbftAccusation):
+            return [], self._to_round(rounds.EvidenceFound(effect.evidence), now)
+        if isinstance(effect, ledger_effects.PbftSuspicion):
+            return [PeerSuspected(effect.peer, effect.fault, effect.reason)], []
         return [effect], []
 
 
-class OrderedPeer(ComposedPeer):
+class CometBftPeer(BasePeer):
     """A peer whose blocks are ordered by an engine outside, which calls ``application`` by ABCI.
 
     Its log ``application`` has at most one record, that of the newest ``SaveApplication``. Takes
-    ``CommitBlock``, ``SnapshotTaken`` and ``EngineStarted`` as well, gives ``Order`` and
+    ``CommitBlock``, ``SnapshotRestored`` and ``EngineStarted`` as well, gives ``SubmitToEngine`` and
     ``SaveApplication`` as well.
     Raises StorageError if the saved state is of no use.
     """
@@ -349,16 +349,16 @@ class OrderedPeer(ComposedPeer):
     def _taken(self, event: object, now: float) -> list[Effect]:
         if isinstance(event, CommitBlock):
             return self._commit(event, now)
-        if isinstance(event, SnapshotTaken):
+        if isinstance(event, SnapshotRestored):
             return [*self._save(True), *self._advanced((), now)]
         if isinstance(event, EngineStarted):
-            return [Order(tx) for tx in self.application.pending()]
+            return [SubmitToEngine(tx) for tx in self.application.pending()]
         return super()._taken(event, now)
 
     def _commit(self, block: CommitBlock, now: float) -> list[Effect]:
         before = self.application.info().last_app_hash
         height = self.application.commit()
-        done = BlockDone(height, 0, block.txs, block.size, block.seconds, block.events)
+        done = BlockCommitted(height, 0, block.txs, block.size, block.seconds, block.events)
         settled = self.application.info().last_app_hash != before
         return [*self._save(settled), done, *self._advanced(block.events, now)]
 
@@ -378,18 +378,18 @@ class OrderedPeer(ComposedPeer):
 
     def _order(self, tx: bytes, sender: PeerId, now: float) -> list[Effect]:
         admitted = self.application.check_tx(tx).code == CODE_OK
-        return [Order(tx)] if admitted else []
+        return [SubmitToEngine(tx)] if admitted else []
 
 
-def peer_of(
+def create_peer(
     run: RunSpec,
     me: PeerId,
     key: SigningKey | KeyRing,
     secret: bytes,
     records: Mapping[str, Sequence[bytes]],
-) -> PeerMachine | OrderedPeer:
+) -> PbftPeer | CometBftPeer:
     """The peer for the ordering engine that the run file names."""
-    kind = OrderedPeer if run.ledger.kind == "cometbft" else PeerMachine
+    kind = CometBftPeer if run.ledger.kind == "cometbft" else PbftPeer
     return kind(run, me, key, secret, records)
 
 
@@ -406,9 +406,9 @@ def _tag(kind: bytes, effect: Effect) -> Effect:
     return effect
 
 
-def _block_done(effect: ledger_effects.Finalized) -> BlockDone:
+def _block_done(effect: ledger_effects.Finalized) -> BlockCommitted:
     txs = effect.block.txs
-    return BlockDone(
+    return BlockCommitted(
         effect.height,
         effect.view,
         len(txs),

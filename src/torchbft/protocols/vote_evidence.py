@@ -13,13 +13,13 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce.arithmetic import part_digest
-from torchbft.protocols.allreduce.messages import Opening, is_signed, parse
+from torchbft.protocols.allreduce.messages import CallReveal, is_signed, parse
 from torchbft.protocols.allreduce.state import Group
-from torchbft.protocols.redundancy.interface import Decided
+from torchbft.protocols.redundancy.interface import VoteResult
 from torchbft.protocols.redundancy.members import EXACT, SUBJECT_BYTES
 
 
-def evidence(decided: Decided, group: Group) -> dict[PeerId, Evidence]:
+def find_outlier_evidence(decided: VoteResult, group: Group) -> dict[PeerId, Evidence]:
     """Against each outlier of a deterministic vote; nobody else's is evidence."""
     agreeing = decided.agreeing[: group.faults.one_honest]
     found = {}
@@ -51,7 +51,7 @@ def _author(data: bytes, row: bytes, group: Group) -> PeerId | None:
     except DecodeError:
         return None
     author = PeerId(opening.author)
-    if not isinstance(opening, Opening) or opening.group != group.id:
+    if not isinstance(opening, CallReveal) or opening.group != group.id:
         return None
     if author not in group.publics or not is_signed(data, group.publics[author]):
         return None

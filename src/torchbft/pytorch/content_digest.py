@@ -22,7 +22,7 @@ from blake3 import blake3
 from torch import Tensor, nn
 
 from torchbft.primitives.digests import blake3_digest
-from torchbft.primitives.errors import CANNOT_TAKE
+from torchbft.primitives.errors import INPUT_ERRORS
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.randomness import RoundRandomness
 
@@ -51,7 +51,7 @@ def content_digest(dataset: MapStyle) -> bytes | None:
     randomness = RoundRandomness(nn.Module())
     try:
         return _digest(dataset, randomness, time.monotonic() + MAX_SECONDS)
-    except (*CANNOT_TAKE, OSError) as error:
+    except (*INPUT_ERRORS, OSError) as error:
         _log.warning(
             "the dataset is not compared with the other members' (%s: %s)",
             type(error).__name__, error,

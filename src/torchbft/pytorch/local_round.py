@@ -34,7 +34,7 @@ from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.model_sync import ModelSync
 from torchbft.pytorch.transcript import (
     LEAF_STEPS,
-    RoundTrace,
+    TrainingTranscript,
     inner_root,
     model_root,
     residual_root,
@@ -42,10 +42,10 @@ from torchbft.pytorch.transcript import (
 from torchbft.tensors.compression import PendingResidual, Residual
 from torchbft.tensors.exact import all_finite
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor
-from torchbft.tensors.update import Update, check, difference
+from torchbft.tensors.update import Update, difference, update_error
 
 HISTORY_ROUNDS = 16
 """Earlier aggregates kept for a test hook: enough for any attack at hand, bounded memory."""
@@ -86,11 +86,11 @@ def own_defaults() -> Iterator[None]:
 @own_defaults()
 def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
     """The state before round 0 with the values of ``model``; see ``AgreedState.initial``."""
-    rule = Recipe.of(run).rule
+    rule = UpdatePipeline.from_run(run).rule
     return AgreedState.initial(model, rule=rule, version=run.version, directory=directory)
 
 
-class RoundWork:
+class LocalRound:
     """A trainer's side of one round after another. ``begin``, ``batch_done`` …, ``finish``,
     ``settle``; a round that ends without a contribution skips ``finish``.
 
@@ -119,7 +119,7 @@ class RoundWork:
                 where="run file",
                 hint='with more inner steps the contribution is "pseudo_gradient"',
             )
-        recipe = Recipe.of(run)
+        recipe = UpdatePipeline.from_run(run)
         self.model, self.codec = model, recipe.codec
         self._max_payload = run.transport.max_payload_bytes
         if reason := self._size_error(start.layout):
@@ -150,7 +150,7 @@ class RoundWork:
         self._residual: Residual | None = None
         self._momentum_D: Tensor | None = None
         self._pending: PendingResidual | None = None
-        self._trace: RoundTrace | None = None
+        self._trace: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
         self._history: list[tuple[Tensor, StateLayout]] = []
         self._warned: set[str] = set()
@@ -208,7 +208,7 @@ class RoundWork:
         self._inner.begin(start.state)
         if self._watch is not None:
             self._watch.clear()
-        self._trace = RoundTrace(start.round, start.state.root()) if self._traced else None
+        self._trace = TrainingTranscript(start.round, start.state.root()) if self._traced else None
 
     def batch_done(self) -> None:
         """After each batch; commits every ``LEAF_STEPS`` inner steps."""
@@ -226,13 +226,13 @@ class RoundWork:
             return Contribution(b"", fault=reason)
         buffer = self._buffer_for(layout)
         in_place = self.codec.lossless and self._residual is None and self._hook is None
-        update = self._update(self.codec.values_in(buffer, layout) if in_place else None)
+        update = self._update(self.codec.parameters_view(buffer, layout) if in_place else None)
         if isinstance(update, bytes):
             return Contribution(update)
         payload: bytes | memoryview
         if self._hook is None:
             payload, pending = self.codec.encode_into(buffer, update, self._residual)
-            if fault := check(replace(update, parameters_D=pending.sent_D), layout):
+            if fault := update_error(replace(update, parameters_D=pending.sent_D), layout):
                 self._inner.reset()  # with inner_state = "keep" it would spoil the next round too
                 return Contribution(b"", fault=fault)
             payload = bytes(payload) if self._buffer is None else payload
@@ -321,7 +321,7 @@ class RoundWork:
     def _model_root(self) -> bytes:
         layout = self._state.layout
         live = layout.tensors_of(self.model)
-        names = (name for name in layout.specs if name in layout.places or live[name].requires_grad)
+        names = (name for name in layout.specs if name in layout.slices or live[name].requires_grad)
         return model_root({name: live[name] for name in names})
 
     def _trace_root(self, payload: bytes | memoryview, pending: PendingResidual) -> bytes:
@@ -334,7 +334,7 @@ class RoundWork:
 
     def _warn_of_discarded(self, agreed: StateLayout) -> None:
         sent = (spec.name for spec, _ in self._sent.group("parameter"))
-        names = [name for name in sent if name not in agreed.places and name not in self._warned]
+        names = [name for name in sent if name not in agreed.slices and name not in self._warned]
         if names:
             self._warned.update(names)
             _log.warning(
@@ -348,7 +348,7 @@ class RoundWork:
         """Keep the aggregate that led to ``state``, for a test hook."""
         if self._hook is None or state.round == self._state.round:
             return
-        before = self._state.select(state.layout.places)
+        before = self._state.select(state.layout.slices)
         if self._outer.momentum == 0:
             aggregate_D = (before.parameters_D - state.parameters_D) / self._outer.lr
         else:

@@ -15,7 +15,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from torchbft.primitives.errors import CANNOT_TAKE, DecodeError
+from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 
 MODEL_CONFIG = "model_config.json"
 MAX_CONFIG_BYTES = 1 << 26
@@ -58,7 +58,7 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
         config = _describe(getattr(model, "_orig_mod", model))
         if config is not None:
             path.write_bytes(msgspec.json.encode(config, order="sorted"))
-    except (OSError, ImportError, *CANNOT_TAKE) as error:
+    except (OSError, ImportError, *INPUT_ERRORS) as error:
         _log.warning(
             "the model's config was not stored, so torchbft export will write a plain state dict"
             " for load_state_dict: %s",
@@ -79,7 +79,7 @@ def load_model_config(folder: Path) -> ModelConfig | None:
         data = file.read(MAX_CONFIG_BYTES)
     try:
         return msgspec.json.decode(data, type=ModelConfig)
-    except (msgspec.DecodeError, *CANNOT_TAKE) as error:
+    except (msgspec.DecodeError, *INPUT_ERRORS) as error:
         raise DecodeError(f"is not a model config: {error}", where=str(path)) from None
 
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.timers import told_after
+from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
 
 _LATE = (
@@ -63,7 +63,7 @@ class Notices:
         """Report a block that waits long for the other members."""
         if (folder := self._folder) is None:
             return nullcontext()
-        return told_after(self._patience, lambda: self._report_wait(folder))
+        return warn_if_slow(self._patience, lambda: self._report_wait(folder))
 
     def opened(self, round: int) -> None:
         """Report the end of a wait that was reported."""

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 
-from torchbft.primitives.errors import CANNOT_TAKE, ConfigError
+from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 
 _HINT = (
     "name a causal language model with safetensors weights and a tokenizer: a hub name such as"
@@ -106,7 +106,7 @@ def _loading(name: str) -> Iterator[None]:
     os.environ.setdefault("DISABLE_SAFETENSORS_CONVERSION", "true")  # would open a hub PR
     try:
         yield
-    except (OSError, ImportError, SafetensorError, StrictDataclassError, *CANNOT_TAKE) as error:
+    except (OSError, ImportError, SafetensorError, StrictDataclassError, *INPUT_ERRORS) as error:
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
         raise ConfigError(f"cannot be loaded: {reason}", where=_place(name), hint=_HINT) from error
 

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.timers import told_after
+from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
-from torchbft.pytorch.local_round import RoundWork
+from torchbft.pytorch.local_round import LocalRound
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.progress import MetricsSink, ProgressBar
 from torchbft.pytorch.randomness import RoundRandomness
@@ -65,7 +65,7 @@ class RoundCycle:
         self,
         run: RunSpec,
         link: NodeLink,
-        work: RoundWork,
+        work: LocalRound,
         state: AgreedState,
         reporters: Reporters,
         *,
@@ -137,7 +137,7 @@ class RoundCycle:
             self._end(over)
 
     def suspend(self) -> None:
-        """Load the agreed weights while no loop runs; ``RoundWork.unsuspend`` goes on training."""
+        """Load the agreed weights while no loop runs; ``LocalRound.unsuspend`` goes on training."""
         if self.start is not None:
             self._work.suspend()
 
@@ -243,7 +243,7 @@ class RoundCycle:
         assert self.control is not None
         needed = self._run.contributor_faults.quorum
         waiting = f"waiting up to {STOP_SECONDS:.0f} s for {needed} members to vote to stop"
-        with told_after(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
+        with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
             over = self.control.poll(STOP_SECONDS)
         if over is not None:
             self._end(over)

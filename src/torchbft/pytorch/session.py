@@ -39,7 +39,7 @@ from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.links import connect as connection
 from torchbft.pytorch.links import ddp as group
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.local_round import RoundWork, initial_state
+from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.member_data import MemberData, RoundReader
 from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
@@ -54,7 +54,7 @@ from torchbft.tensors.state import AgreedState
 WAIT_SECONDS = 10.0
 """A plain loop that waits longer for the other members logs a warning, or it would seem to hang."""
 
-HABITS = "schedulers.json"
+SCHEDULER_CADENCE_FILE = "schedulers.json"
 """In the peer's folder: how often each scheduler is stepped in a round."""
 
 _log = logging.getLogger("torchbft")
@@ -115,7 +115,7 @@ class Swarm:
             self._opener = _FirstStep(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             failed.callback(self._hooks.remove)
-            self._work = RoundWork(
+            self._work = LocalRound(
                 self.model,
                 optimizers,
                 schedulers,
@@ -124,7 +124,9 @@ class Swarm:
                 hook=hook,
                 traced=replayable,
                 # Ranks must take equal scheduler steps, so none may know more than the others.
-                habits=folder / HABITS if folder is not None and share == (0, 1) else None,
+                habits=folder / SCHEDULER_CADENCE_FILE
+                if folder is not None and share == (0, 1)
+                else None,
             )
             sink = MetricsSink(metrics if first else None)
             failed.callback(sink.close)
@@ -532,7 +534,7 @@ def join(
         )
     spec = run if isinstance(run, RunSpec) else load_run(Path(run))
     spawns = link is None and group.is_first(process_group)
-    own = connection.peer_folder(run, folder, name) if spawns else None
+    own = connection.member_directory(run, folder, name) if spawns else None
 
     def connect(layout: StateLayout) -> NodeLink:
         node = link
@@ -541,7 +543,7 @@ def join(
             node = connection.connect(run, own)
             failed.callback(connection.stop_node, node)
         if process_group is not None:
-            return group.GroupLink(node, process_group, layout)
+            return group.DdpLink(node, process_group, layout)
         assert node is not None
         return node
 

@@ -19,12 +19,12 @@ from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, RunSpec, new_member
-from torchbft.protocols.fingerprints import mismatch
+from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -102,7 +102,7 @@ class LocalSwarm:
         self.stop_votes: set[PeerId] = set()
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
-        self._recipe = Recipe.of(run)
+        self._recipe = UpdatePipeline.from_run(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
         self._initial: dict[PeerId, AgreedState] = {}
@@ -154,7 +154,7 @@ class LocalSwarm:
         self._data_digests[peer] = digest
         if self.active <= self._data_digests.keys():
             for name in sorted(self.active):
-                if warning := mismatch("data", name, self._data_digests):
+                if warning := mismatch_warning("data", name, self._data_digests):
                     _log.warning("%s", warning)
 
     def _is_stopped(self) -> bool:

@@ -73,7 +73,7 @@ def source_digest(task: Task) -> str:
     return hashlib.sha256(Path(found).read_bytes()).hexdigest()
 
 
-def seeded(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> int:
+def derive_seed(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> int:
     """A 63-bit seed that every peer computes alike, from the run's seed and what it is for."""
     place = b"".join(number.to_bytes(8, "big") for number in numbers)
     digest = sha256("task/seed", bytes.fromhex(run.seed), purpose.encode(), peer.encode(), place)
@@ -83,7 +83,7 @@ def seeded(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> int:
 def build_model(task: Task, run: RunSpec) -> nn.Module:
     """The task's model with start values from the run's seed; torch's generator is left alone."""
     with torch.random.fork_rng():
-        torch.manual_seed(seeded(run, "model"))
+        torch.manual_seed(derive_seed(run, "model"))
         return task.build_model()
 
 
@@ -108,7 +108,7 @@ class TaskStep:
         step, part = divmod(index, accumulate)
         if part == 0:
             self._optimizer.zero_grad(set_to_none=True)
-        seed = seeded(self._run, "batch", round, index, peer=self._peer)
+        seed = derive_seed(self._run, "batch", round, index, peer=self._peer)
         _seed_torch(seed)
         loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
         (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
@@ -142,7 +142,7 @@ def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
     return measured
 
 
-def rehearse(task: Task, run: RunSpec) -> None:
+def dry_run(task: Task, run: RunSpec) -> None:
     """Do once what every peer will do in each round: the loss of a batch, and an evaluation.
 
     Raises ConfigError if they are of the wrong kind, and whatever the task's code raises. Nothing

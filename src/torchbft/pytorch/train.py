@@ -39,7 +39,7 @@ def train(
     """
     spec = load_run(Path(run))
     check_task(task, spec)
-    place = connection.peer_folder(run, folder, name)
+    place = connection.member_directory(run, folder, name)
     connection.check_member(spec, place)
     return train_with(
         task,

@@ -24,7 +24,7 @@ LEAF_STEPS = 16
 honest replays of so few steps stay close enough to be told from cheated ones."""
 
 
-class RoundTrace:
+class TrainingTranscript:
     """The leaves of one round, in order."""
 
     def __init__(self, round: int, start_root: bytes) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchbft.primitives.evidence import Outcome
-from torchbft.report.run_view import VOID, Accusation, Cell
+from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.report.run_view import VOID, Accusation, MatrixCell
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +34,26 @@ VOIDED = Look("∅", "v", "void round", "too few contributions: the model stayed
 NOTHING = Look(" ", " ", "not a contributor", "nothing was expected", "none")
 
 _REFUSED = {
-    Outcome.ABSENT: Look("·", ".", "absent", "no commitment in the window", "idle"),
-    Outcome.ABSTAINED: Look("A", "A", "abstained", "had no update and said so: no fault", "idle"),
-    Outcome.LATE: Look("L", "L", "late", "its item came after the window closed", "idle"),
-    Outcome.UNOPENED: Look("U", "U", "unopened", "committed, then did not open", "warn"),
-    Outcome.MISSING: Look("W", "W", "missing", "opened, but too few hold its payload", "warn"),
-    Outcome.MALFORMED: Look("M", "M", "malformed", "f+1 attest that it does not decode", "bad"),
-    Outcome.EQUIVOCATED: Look("E", "E", "equivocated", "signed two different statements", "bad"),
-    Outcome.REJECTED_BY_RULE: Look(
+    ContributionOutcome.ABSENT: Look("·", ".", "absent", "no commitment in the window", "idle"),
+    ContributionOutcome.ABSTAINED: Look(
+        "A", "A", "abstained", "had no update and said so: no fault", "idle"
+    ),
+    ContributionOutcome.LATE: Look(
+        "L", "L", "late", "its item came after the window closed", "idle"
+    ),
+    ContributionOutcome.UNOPENED: Look(
+        "U", "U", "unopened", "committed, then did not open", "warn"
+    ),
+    ContributionOutcome.MISSING: Look(
+        "W", "W", "missing", "opened, but too few hold its payload", "warn"
+    ),
+    ContributionOutcome.MALFORMED: Look(
+        "M", "M", "malformed", "f+1 attest that it does not decode", "bad"
+    ),
+    ContributionOutcome.EQUIVOCATED: Look(
+        "E", "E", "equivocated", "signed two different statements", "bad"
+    ),
+    ContributionOutcome.REJECTED_BY_RULE: Look(
         "R", "R", "rejected by rule", "the rule gave it weight 0", "low"
     ),
 }
@@ -83,7 +95,7 @@ PROOF = {
 """What sets a refused contribution apart from one that is merely different, by kind of proof."""
 
 
-def look(cell: Cell | None) -> Look:
+def look(cell: MatrixCell | None) -> Look:
     """How to show a cell of the matrix."""
     if cell is None:
         return NOTHING
@@ -92,7 +104,7 @@ def look(cell: Cell | None) -> Look:
     return VOIDED if cell.outcome == VOID else _BY_WORD.get(cell.outcome, UNKNOWN)
 
 
-def sentence(cell: Cell) -> str:
+def sentence(cell: MatrixCell) -> str:
     """A cell in words: outcome, reason, proof and weight."""
     parts = [look(cell).label]
     if cell.reason:

@@ -15,7 +15,7 @@ from torchbft._version import __version__
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.consensus_stats import ordering
 from torchbft.report.formatting import LEGEND, look, percent, seconds, sentence, size
-from torchbft.report.run_view import AGREEMENT, Cell, RoundCost, RunView
+from torchbft.report.run_view import AGREEMENT, MatrixCell, RoundCost, RunView
 from torchbft.report.summary import (
     cost,
     liars,
@@ -260,7 +260,7 @@ def _round_tip(ended: object) -> str:
     return f"round {number}: void, {reason}" if void else f"round {number}: {len(accepted)} counted"
 
 
-def _cell(name: str, number: int, cell: Cell | None) -> str:
+def _cell(name: str, number: int, cell: MatrixCell | None) -> str:
     shown = look(cell)
     if cell is None:
         return '<td class="s-none"></td>'

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from torchbft.primitives.errors import PreconditionError, TorchbftError
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.telemetry import (
@@ -27,9 +27,9 @@ from torchbft.primitives.telemetry import (
     BlockFinalized,
     Certified,
     Evaluated,
+    Exclusion,
     Notice,
-    Phase,
-    Refusal,
+    PhaseTimed,
     RoundEnded,
     RunEnded,
     RunStarted,
@@ -74,7 +74,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class MatrixCell:
     """How one contribution ended: a cell of the peer × round matrix."""
 
     outcome: str
@@ -87,7 +87,7 @@ class Cell:
 
     @property
     def accepted(self) -> bool:
-        return self.outcome == Outcome.ACCEPTED
+        return self.outcome == ContributionOutcome.ACCEPTED
 
     @property
     def relative(self) -> float | None:
@@ -101,7 +101,7 @@ class Cell:
         return self.accepted and self.relative is not None and self.relative < DOWN_WEIGHTED
 
 
-Matrix = dict[str, dict[int, Cell]]
+Matrix = dict[str, dict[int, MatrixCell]]
 """``matrix[peer][round]``."""
 
 
@@ -136,7 +136,7 @@ class PeerView:
                 self.ended = record
             case RoundEnded():
                 self.rounds[record.round] = record
-            case Phase():
+            case PhaseTimed():
                 times = self.phases.setdefault(record.round, {})
                 times[record.name] = times.get(record.name, 0.0) + record.seconds
             case Evaluated():
@@ -360,7 +360,7 @@ class RunView:
             return False
         rounds = self.rounds()
         cells = [round_cells(one, self.members_of(one)).get(item.peer) for one in rounds]
-        return {cell.outcome for cell in cells if cell} <= {Outcome.ABSENT, VOID}
+        return {cell.outcome for cell in cells if cell} <= {ContributionOutcome.ABSENT, VOID}
 
     @property
     def one_honest(self) -> int:
@@ -397,12 +397,12 @@ def _grouped(key: tuple[str, str], told: list[tuple[str, Accused]], enough: int)
     )
 
 
-def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, Cell]:
+def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCell]:
     """How each member's contribution to one round ended; in a void one nobody's counts."""
     share = 1.0 / len(ended.accepted) if ended.accepted else 0.0
-    cells = {name: Cell(VOID, ended.reason) for name in members} if ended.void else {}
+    cells = {name: MatrixCell(VOID, ended.reason) for name in members} if ended.void else {}
     cells |= {
-        name: Cell(Outcome.ACCEPTED, "", "", ended.weights.get(name), share)
+        name: MatrixCell(ContributionOutcome.ACCEPTED, "", "", ended.weights.get(name), share)
         for name in ended.accepted
     }
     for refusal in ended.refusals:
@@ -410,9 +410,9 @@ def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, Cell]:
     return cells
 
 
-def _refused(refusal: Refusal, ended: RoundEnded, share: float) -> Cell:
+def _refused(refusal: Exclusion, ended: RoundEnded, share: float) -> MatrixCell:
     weight = ended.weights.get(refusal.peer)
-    return Cell(refusal.outcome, refusal.reason, refusal.evidence, weight, share)
+    return MatrixCell(refusal.outcome, refusal.reason, refusal.evidence, weight, share)
 
 
 def _median(values: Iterable[float]) -> float:
@@ -432,7 +432,7 @@ def _plurality(records: list[_T], subject: Callable[[_T], object]) -> _T:
     return next(record for record in records if subject(record) == most)
 
 
-class Follower:
+class RunFollower:
     """Reads a run folder again and again, taking in only what was appended since."""
 
     def __init__(self, run_dir: Path) -> None:
@@ -499,8 +499,8 @@ def read_status(path: Path) -> PeerStatus | None:
         return None
 
 
-def gather(run_dir: Path) -> RunView:
+def load_run_view(run_dir: Path) -> RunView:
     """All traces of a run folder. Raises ConfigError if there is no run in it."""
     check_files(run_dir)
     check_holds_run(run_dir)
-    return Follower(run_dir).refresh()
+    return RunFollower(run_dir).refresh()

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from html import escape
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.report.formatting import PHASES, PROOF, accusation, look, percent, seconds, size, span
-from torchbft.report.run_view import AGREEMENT, VOID, Cell, RoundCost, RunView
+from torchbft.report.run_view import AGREEMENT, VOID, MatrixCell, RoundCost, RunView
 from torchbft.tensors.aggregation import describe
 from torchbft.verify.findings import Verdict
 
@@ -247,10 +247,10 @@ def _details(verdict: Verdict | None) -> _Details:
 
 
 def _refused(view: RunView, details: _Details) -> str:
-    groups: dict[tuple[str, str, str], list[tuple[int, Cell]]] = {}
+    groups: dict[tuple[str, str, str], list[tuple[int, MatrixCell]]] = {}
     for name, row in view.matrix().items():
         for number, cell in row.items():
-            if not cell.accepted and cell.outcome not in (VOID, Outcome.ABSTAINED):
+            if not cell.accepted and cell.outcome not in (VOID, ContributionOutcome.ABSTAINED):
                 groups.setdefault((name, cell.outcome, cell.evidence), []).append((number, cell))
     if not groups:
         return paragraph(
@@ -271,7 +271,11 @@ def _refused(view: RunView, details: _Details) -> str:
 def _abstentions(view: RunView) -> str:
     rows = []
     for name, row in view.matrix().items():
-        given = {n: cell.reason for n, cell in row.items() if cell.outcome == Outcome.ABSTAINED}
+        given = {
+            n: cell.reason
+            for n, cell in row.items()
+            if cell.outcome == ContributionOutcome.ABSTAINED
+        }
         if given:
             reasons = "; ".join(list(dict.fromkeys(given.values()))[:3])
             rows.append((escape(name), escape(span(tuple(given))), escape(reasons)))
@@ -284,7 +288,7 @@ def _abstentions(view: RunView) -> str:
 
 
 def _refused_row(
-    view: RunView, key: tuple[str, str, str], cells: list[tuple[int, Cell]], details: _Details
+    view: RunView, key: tuple[str, str, str], cells: list[tuple[int, MatrixCell]], details: _Details
 ) -> tuple[str, ...]:
     name, _, evidence = key
     shown = look(cells[0][1])

@@ -20,7 +20,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.chart import DRAWABLE
 from torchbft.report.consensus_stats import ordering
@@ -35,7 +35,7 @@ from torchbft.report.formatting import (
     seconds,
     span,
 )
-from torchbft.report.run_view import VOID, Follower, Matrix, PeerView, RunView
+from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView
 
 REFRESH_SECONDS = 0.5
 """Looks alive; a picture of seven peers and 200 rounds takes 20 ms, so 4 % of a core."""
@@ -64,7 +64,7 @@ class LiveView:
         history: bool = True,
     ) -> None:
         self._console = console or Console(stderr=True)
-        self._follower = Follower(run_dir)
+        self._follower = RunFollower(run_dir)
         self._total = total_rounds
         self._lines = _RoundLines(total_rounds)
         if not history:
@@ -402,7 +402,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
         parts += [f"accuracy {percent(statistics.median(right))}"] if right else []
     cost = view.cost(ended.round)
     parts.append(f"consensus {seconds(cost.consensus if cost else None)}")
-    without_update = (Outcome.ABSENT, Outcome.ABSTAINED)
+    without_update = (ContributionOutcome.ABSENT, ContributionOutcome.ABSTAINED)
     refused = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"refused {', '.join(refused)}"] if refused else []
     for outcome in without_update:

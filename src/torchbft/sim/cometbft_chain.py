@@ -18,7 +18,7 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.cometbft.checks import (
     BLOCK_VERSION,
-    Expected,
+    ExpectedHeader,
     Genesis,
     expected_after,
     expected_at_start,
@@ -34,17 +34,17 @@ from torchbft.protocols.cometbft.hashes import (
 )
 from torchbft.protocols.cometbft.messages import (
     NO_TIME,
+    BlockHeader,
     BlockId,
+    BlockIdFlag,
     ChainRecord,
+    CometValidator,
+    CometVote,
     Commit,
     CommitSig,
     DuplicateVote,
-    Flag,
-    Header,
+    SignedMsgType,
     Timestamp,
-    Validator,
-    Vote,
-    VoteKind,
 )
 
 MILLISECOND = 1_000_000
@@ -66,7 +66,7 @@ def crafted_signature(key: SigningKey, message: bytes) -> bytes:
     return shifted + s.to_bytes(32, "little")
 
 
-class ChainMaker:
+class ChainBuilder:
     """Makes one record after another, in ``records``, with the voting keys that it is given."""
 
     def __init__(self, genesis: Genesis, keys: Iterable[SigningKey]) -> None:
@@ -107,14 +107,14 @@ class ChainMaker:
 
     def expect(self, **fields: object) -> None:
         """Set what the next header carries for the application."""
-        told = {name: getattr(self.expected, name) for name in Expected.__slots__}
-        self.expected = Expected(**(told | fields))
+        told = {name: getattr(self.expected, name) for name in ExpectedHeader.__slots__}
+        self.expected = ExpectedHeader(**(told | fields))
 
-    def _header(self, txs: Sequence[bytes], evidence: Sequence[DuplicateVote]) -> Header:
+    def _header(self, txs: Sequence[bytes], evidence: Sequence[DuplicateVote]) -> BlockHeader:
         before = self.records[-1] if self.records else None
         last = before.commit if before else None
         time = median_time(last, before.validators) if last and before else self.genesis.time
-        return Header(
+        return BlockHeader(
             BLOCK_VERSION,
             self.genesis.app_version,
             self.genesis.chain_id,
@@ -134,8 +134,8 @@ class ChainMaker:
 
     def commit(
         self,
-        header: Header,
-        validators: Sequence[Validator],
+        header: BlockHeader,
+        validators: Sequence[CometValidator],
         *,
         absent: Collection[int] = (),
         nil: Collection[int] = (),
@@ -147,9 +147,9 @@ class ChainMaker:
         places = []
         for place, validator in enumerate(validators):
             if place in absent or validator.public not in self.keys:
-                places.append(CommitSig(Flag.ABSENT, b"", NO_TIME, b""))
+                places.append(CommitSig(BlockIdFlag.ABSENT, b"", NO_TIME, b""))
                 continue
-            flag = Flag.NIL if place in nil else Flag.COMMIT
+            flag = BlockIdFlag.NIL if place in nil else BlockIdFlag.COMMIT
             time = Timestamp(header.time.seconds + 1, (place + 1) * MILLISECOND)
             vote = self.vote(validator, header.height, round_, None if place in nil else id_, time)
             places.append(CommitSig(flag, validator.address, time, vote.signature))
@@ -157,25 +157,26 @@ class ChainMaker:
 
     def vote(
         self,
-        validator: Validator,
+        validator: CometValidator,
         height: int,
         round_: int,
         id_: BlockId | None,
         time: Timestamp,
-        kind: VoteKind = VoteKind.PRECOMMIT,
-    ) -> Vote:
+        kind: SignedMsgType = SignedMsgType.PRECOMMIT,
+    ) -> CometVote:
         """A signed vote of a validator whose key is known."""
         text = sign_bytes(self.genesis.chain_id, kind, height, round_, id_, time)
         sign = self.sign.get(validator.public, SigningKey.sign_foreign)
         signature = sign(self.keys[validator.public], text)
-        return Vote(kind, height, round_, id_, time, validator.address, 0, signature)
+        return CometVote(kind, height, round_, id_, time, validator.address, 0, signature)
 
-    def double_vote(self, validator: Validator, height: int) -> DuplicateVote:
+    def double_vote(self, validator: CometValidator, height: int) -> DuplicateVote:
         """Evidence that a validator signed two prevotes in round 0 of a height that is made."""
         at = self.records[height - 1]
         ids = [BlockId(bytes([k]) * 32, 1, bytes([k]) * 32) for k in (1, 2)]
         one, two = (
-            self.vote(validator, height, 0, id_, at.header.time, VoteKind.PREVOTE) for id_ in ids
+            self.vote(validator, height, 0, id_, at.header.time, SignedMsgType.PREVOTE)
+            for id_ in ids
         )
         total = sum(v.power for v in at.validators)
         return DuplicateVote(one, two, total, validator.power, at.header.time)

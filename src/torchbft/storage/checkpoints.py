@@ -14,7 +14,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import Round
 from torchbft.storage.fsync import replace_file, storage_error
 
-KEEP = 3
+CHECKPOINTS_KEPT = 3
 """Checkpoints kept: of the round in work, of the signed one before it, a spare."""
 
 _NAME = re.compile(r"round-(\d{1,19})\.safetensors")
@@ -25,14 +25,14 @@ def checkpoint_name(round: Round) -> str:
     return f"round-{round}.safetensors"
 
 
-class Checkpoints:
+class CheckpointStore:
     """Files ``round-R.safetensors`` in one folder. All methods raise StorageError on disk faults.
 
     A file that exists is whole (it is renamed into place); what it holds is the caller's to check
     against the signed root.
     """
 
-    def __init__(self, folder: Path, keep: int = KEEP) -> None:
+    def __init__(self, folder: Path, keep: int = CHECKPOINTS_KEPT) -> None:
         if keep < 1:
             raise MisuseError(f"at least one checkpoint is kept, not {keep}")
         self.folder, self._keep = folder, keep

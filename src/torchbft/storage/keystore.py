@@ -20,9 +20,9 @@ from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.toml import decode_toml
 from torchbft.primitives.wire import MAX_ITEM_BYTES, decode, encode
 from torchbft.protocols.round.changes import Change
-from torchbft.storage.fsync import replace_file, storage_error, sync_folder
+from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
-WISHES = "wishes"
+PROPOSALS_DIR = "wishes"
 """Folder of the changes that this member's operator is for."""
 VOTING_KEY = "voting.key"
 ROTATED = "voting-*.key"
@@ -42,7 +42,7 @@ def own_entry(folder: Path) -> tuple[Member, ...]:
     return ()
 
 
-def entry(run: RunSpec, folder: Path, name: str) -> Member:
+def member_entry(run: RunSpec, folder: Path, name: str) -> Member:
     """A member's entry: of the run file, or for one that is admitted during the run its own.
     Raises ConfigError if there is neither."""
     for member in (*run.members, *own_entry(folder)):
@@ -64,28 +64,28 @@ def rotated_keys(folder: Path) -> list[SigningKey]:
     return [load_key(path) for path in kept[:MAX_ROTATED]]
 
 
-def oldest_key(folder: Path) -> SigningKey:
+def oldest_voting_key(folder: Path) -> SigningKey:
     """The first voting key, or the oldest after it that is not erased. Raises ConfigError."""
     first = folder / VOTING_KEY
     later = rotated_keys(folder) if is_erased(first) else []
     return later[0] if later else load_key(first)
 
 
-def ring_of(voting: SigningKey, folder: Path) -> SigningKey | KeyRing:
+def load_keyring(voting: SigningKey, folder: Path) -> SigningKey | KeyRing:
     """The voting key, unless it was erased, with those of rotations if there are any."""
     later = rotated_keys(folder)
     kept = [] if later and is_erased(folder / VOTING_KEY) else [voting]
     return KeyRing(*kept, *later) if later else voting
 
 
-def make_rotated_key(folder: Path) -> SigningKey:
+def create_rotated_key(folder: Path) -> SigningKey:
     """Make and save a further voting key. Raises ConfigError after too many."""
     count = len(_rotated_files(folder))
     if count >= MAX_ROTATED:
         raise ConfigError("has had too many voting keys", where=str(folder))
     key = SigningKey.generate()
     save_key(folder / f"voting-{count + 2}.key", key)
-    sync_folder(folder)
+    sync_directory(folder)
     return key
 
 
@@ -131,10 +131,10 @@ def _erase(path: Path, public: bytes) -> None:
 
 def _path(folder: Path, change: Change) -> Path:
     digest = hashlib.sha256(encode(change)).hexdigest()[:16]
-    return folder / WISHES / f"{change.name}-{digest}"
+    return folder / PROPOSALS_DIR / f"{change.name}-{digest}"
 
 
-def wish_for(folder: Path, change: Change) -> Path:
+def save_proposal(folder: Path, change: Change) -> Path:
     """Write a change down as wanted."""
     path = _path(folder, change)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -144,7 +144,7 @@ def wish_for(folder: Path, change: Change) -> Path:
     return path
 
 
-def forget(folder: Path, change: Change) -> bool:
+def remove_proposal(folder: Path, change: Change) -> bool:
     """Want a change no more; whether it was wanted."""
     path = _path(folder, change)
     there = path.exists()
@@ -152,12 +152,12 @@ def forget(folder: Path, change: Change) -> bool:
     return there
 
 
-def wanted(folder: Path) -> tuple[Change, ...]:
+def load_proposals(folder: Path) -> tuple[Change, ...]:
     """All changes that are wanted; files that are none are passed over."""
     return tuple(_read(folder))
 
 
 def _read(folder: Path) -> Iterator[Change]:
-    for path in sorted((folder / WISHES).glob("*-*")):
+    for path in sorted((folder / PROPOSALS_DIR).glob("*-*")):
         with suppress(OSError, DecodeError), path.open("rb") as file:
             yield cast(Change, decode(file.read(MAX_ITEM_BYTES + 1), Change))  # type: ignore[arg-type]

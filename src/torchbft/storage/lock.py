@@ -30,7 +30,7 @@ LEAVE_SECONDS = 15.0
 """A node closes its logs and connections well within this."""
 
 
-def holder_of(folder: Path) -> int | None:
+def lock_holder(folder: Path) -> int | None:
     """The process that holds a folder's lock; None if nobody does.
 
     Raises StorageError when it is held and the holder cannot be told, as from another container.
@@ -56,12 +56,12 @@ def holder_of(folder: Path) -> int | None:
     )
 
 
-def stop_holder(folder: Path, pid: int) -> bool:
+def stop_lock_holder(folder: Path, pid: int) -> bool:
     """Ask the process that holds a folder to end cleanly; whether it let go in time."""
     with contextlib.suppress(ProcessLookupError):  # it went by itself
         os.kill(pid, signal.SIGTERM)
     until = time.monotonic() + LEAVE_SECONDS
-    while holder_of(folder) == pid:
+    while lock_holder(folder) == pid:
         if time.monotonic() > until:
             return False
         time.sleep(LOOK_SECONDS)
@@ -97,7 +97,7 @@ def _is_file(path: str, file: os.stat_result) -> bool:
     return False
 
 
-class FolderLock:
+class DirectoryLock:
     """Holds ``flock`` on a file in the folder until ``release`` or the end of the process.
 
     The kernel frees it when the process dies, so a crash leaves no stale lock. Raises StorageError
@@ -137,11 +137,11 @@ class FolderLock:
         """The lock, once a node without a trainer has stopped; False where there is none such."""
         if ALONE not in os.pread(self._descriptor, 32, 0):
             return False
-        holder = holder_of(folder)
+        holder = lock_holder(folder)
         if holder is not None:
             if os.pread(self._descriptor, 32, 0).strip() != b"%d %s" % (holder, ALONE):
                 return False  # another's by now
-            stop_holder(folder, holder)
+            stop_lock_holder(folder, holder)
         return self._take()
 
     def alone(self) -> None:
@@ -155,7 +155,7 @@ class FolderLock:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __enter__(self) -> FolderLock:
+    def __enter__(self) -> DirectoryLock:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -164,6 +164,6 @@ class FolderLock:
 
 def _told(folder: Path) -> str:
     try:
-        return str(holder_of(folder) or "(just gone: try again)")
+        return str(lock_holder(folder) or "(just gone: try again)")
     except StorageError:
         return "(unknown)"

@@ -41,9 +41,9 @@ from torchbft.primitives.digests import (
 )
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
-from torchbft.storage.fsync import replace_file, storage_error, sync_folder, write_all
+from torchbft.storage.fsync import replace_file, storage_error, sync_directory, write_all
 
-INCOMING, PASSING = "incoming", "passing"
+INCOMING, TRANSIENT = "incoming", "passing"
 _STORED = re.compile(rf"(0|[1-9][0-9]*)/[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 
 ROUNDS_NEEDED = 2
@@ -159,7 +159,7 @@ class PayloadStore:
         self._lock = threading.Lock()
         """Held while what is known of them changes: never while the disk works."""
         try:
-            for name in (INCOMING, PASSING):
+            for name in (INCOMING, TRANSIENT):
                 shutil.rmtree(folder / name, ignore_errors=True)
                 (folder / name).mkdir(parents=True)
             self._index()
@@ -173,16 +173,16 @@ class PayloadStore:
             self._round_bytes[round] += length
 
     def _adopt(self, path: Path, root: bytes, length: int, round: Round, passing: bool) -> None:
-        folder = self.folder / (PASSING if passing else str(round))
+        folder = self.folder / (TRANSIENT if passing else str(round))
         if not folder.exists():
             folder.mkdir(exist_ok=True)
-            sync_folder(self.folder)
+            sync_directory(self.folder)
         target = folder / root.hex()
         is_new = not passing and not target.exists()
         os.replace(path, target)
         if is_new:
             self._round_bytes[round] += length
-        sync_folder(folder)
+        sync_directory(folder)
         with self._lock:
             known = self._held.get(root)
             self._held[root] = _Held(target, length, max(round, known.round) if known else round)
@@ -265,22 +265,22 @@ class PayloadStore:
                 held.round = max(round, held.round)
             return held is not None
 
-    def settle(self, root: bytes) -> None:
+    def make_permanent(self, root: bytes) -> None:
         """Let the file of a held payload stay, though it came as one that is of use for a while:
         whoever offers a model's copy chooses what it sends."""
         with self._names:
             held = self._held.get(root)
-            if held is None or not self.passing(root):
+            if held is None or not self.is_transient(root):
                 return
             try:
                 self._adopt(held.path, root, held.length, held.round, False)
             except OSError as error:
                 raise storage_error(error, held.path, "keeping a payload") from error
 
-    def passing(self, root: bytes) -> bool:
+    def is_transient(self, root: bytes) -> bool:
         """Whether a held payload's file goes with its round. Never touches the disk."""
         held = self._held.get(root)
-        return held is not None and held.path.parent.name == PASSING
+        return held is not None and held.path.parent.name == TRANSIENT
 
     def receive(self, root: bytes, length: int) -> IncomingPayload:
         """Begin a payload that arrives in pieces."""
@@ -352,7 +352,7 @@ class PayloadStore:
                 }
 
     def _is_contribution(self, root: bytes, held: _Held) -> bool:
-        return root in self._named and held.path.parent.name != PASSING
+        return root in self._named and held.path.parent.name != TRANSIENT
 
     def _evict(self, chosen: Callable[[bytes, _Held], bool]) -> None:
         """Forget the chosen payloads, and delete those that are not contributions."""
@@ -363,7 +363,7 @@ class PayloadStore:
             gone = [held for root, held in old.items() if not self._is_contribution(root, held)]
         for held in gone:
             _remove(held.path)
-            if held.path.parent.name != PASSING:
+            if held.path.parent.name != TRANSIENT:
                 self._round_bytes[int(held.path.parent.name)] -= held.length
 
     def _forget(self, root: bytes) -> None:
@@ -406,7 +406,7 @@ class PayloadStore:
             unnamed = sum(
                 held.length
                 for root, held in self._held.items()
-                if root not in self._named and held.path.parent.name != PASSING
+                if root not in self._named and held.path.parent.name != TRANSIENT
             )
         return self._round_bytes.total() - unnamed > self.budget
 

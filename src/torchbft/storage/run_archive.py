@@ -9,22 +9,22 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from torchbft.storage.fsync import replace_file, storage_error, sync_folder
+from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 MARK = "run-id"
 """Whose files lie in the folder, and behind it whether they are being moved."""
-EARLIER = "earlier"
+ARCHIVE_DIR = "earlier"
 """Holds a folder for the files of each other run."""
 LEAVING, RETURNING = "leaving", "returning"
-STAYS = ("*.key", "*.toml", "*.tmp", "lock", "node.log", "trainer.log", MARK, EARLIER)
+STAYS = ("*.key", "*.toml", "*.tmp", "lock", "node.log", "trainer.log", MARK, ARCHIVE_DIR)
 
 
-def use_for(folder: Path, run_id: bytes) -> Path | None:
+def archive_previous_run(folder: Path, run_id: bytes) -> Path | None:
     """Make a locked folder that of a run; returns where it set another run's files aside, if any.
 
     Without a mark they are taken for this run's. Raises StorageError.
     """
-    mark, place, wanted = folder / MARK, folder / EARLIER, run_id.hex()
+    mark, place, wanted = folder / MARK, folder / ARCHIVE_DIR, run_id.hex()
     try:
         held, _, moving = mark.read_text().partition(" ") if mark.exists() else ("", "", "")
         if (held, moving) == (wanted, ""):
@@ -43,7 +43,7 @@ def use_for(folder: Path, run_id: bytes) -> Path | None:
     return place / held if held not in ("", wanted) else None
 
 
-def is_of(folder: Path, run_id: bytes) -> bool:
+def belongs_to_run(folder: Path, run_id: bytes) -> bool:
     """Whether the files in a folder may be this run's."""
     mark = folder / MARK
     return not mark.exists() or mark.read_text() == run_id.hex()
@@ -64,7 +64,7 @@ def _move(source: Path, target: Path) -> None:
     for path in source.iterdir():
         if not any(path.match(pattern) for pattern in STAYS):
             os.rename(path, target / path.name)
-    sync_folder(target)
-    sync_folder(source)
-    if source.parent.name == EARLIER:
+    sync_directory(target)
+    sync_directory(source)
+    if source.parent.name == ARCHIVE_DIR:
         source.rmdir()

@@ -23,7 +23,7 @@ from typing import BinaryIO, overload
 
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import CorruptLogError, MisuseError, StorageError
-from torchbft.storage.fsync import storage_error, sync_folder, write_all
+from torchbft.storage.fsync import storage_error, sync_directory, write_all
 
 MAGIC = b"torchbft-log/1\r\n"
 HEAD_BYTES = 8
@@ -141,7 +141,7 @@ class AppendLog(Sequence[bytes]):
             fresh = not path.exists()
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             if fresh:
-                sync_folder(path.parent)
+                sync_directory(path.parent)
         except OSError as error:
             raise storage_error(error, path, "opening a log") from error
         try:

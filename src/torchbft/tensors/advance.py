@@ -38,9 +38,9 @@ from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor
-from torchbft.tensors.update import WRONG_SHAPE, Update, check
+from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 from torchbft.tensors.update_rows import UpdateRows, buffer_rows
-from torchbft.tensors.workspace import fresh
+from torchbft.tensors.workspace import pooled_empty
 
 STEP_VALUES = 1 << 17
 """Values of one block of the outer step: its temporaries fit a core's cache."""
@@ -94,7 +94,7 @@ def advance(
         f,
         dict(moving.rule_state),
         mode="deterministic",
-        out=fresh(layout.parameter_count, moving.parameters_D),
+        out=pooled_empty(layout.parameter_count, moving.parameters_D),
     )
     parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
     moved = AgreedState(
@@ -124,16 +124,16 @@ def _moving_part(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> 
     """The state with only the tensors that move in this round."""
     if state.layout.version == 1:
         return state
-    senders = Counter(name for layout in layouts for name in layout.places)
+    senders = Counter(name for layout in layouts for name in layout.slices)
     return state.select({name for name, count in senders.items() if count > f})
 
 
 def _with_resting(moved: AgreedState, before: AgreedState) -> AgreedState:
     """Add the tensors that were trained earlier and did not move in this round."""
-    resting = before.trained() - moved.layout.places.keys()
+    resting = before.trained() - moved.layout.slices.keys()
     if not resting:
         return moved
-    layout = moved.layout.select(resting | moved.layout.places.keys())
+    layout = moved.layout.select(resting | moved.layout.slices.keys())
     parameters_D, float_buffers_B, int_buffers_I = (
         layout.gather(kind, lambda name: (before if name in resting else moved).value(name))
         for kind in AGREED_DTYPES
@@ -156,7 +156,7 @@ def _outer_step(
     gradient with the parameters."""
     if type(outer) is not OuterSGD:
         return outer.step(state.parameters_D, state.outer_momentum_D, gradient_D)
-    momentum_D = fresh(len(gradient_D), gradient_D)
+    momentum_D = pooled_empty(len(gradient_D), gradient_D)
     for span in spans(len(gradient_D), STEP_VALUES):
         old = state.parameters_D[span], state.outer_momentum_D[span]
         gradient_D[span], momentum_D[span] = outer.step(*old, gradient_D[span])
@@ -177,7 +177,7 @@ def _ordered(
     if len({peer for peer, _ in ordered}) != len(ordered):
         raise MisuseError("one peer contributes twice", where="advance")
     for peer, update in ordered:
-        reason = check(update, layout) if isinstance(update, Update) else None
+        reason = update_error(update, layout) if isinstance(update, Update) else None
         if update.layout is not None and update.layout.architecture != layout.architecture:
             reason = WRONG_SHAPE
         if reason is not None:

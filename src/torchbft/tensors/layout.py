@@ -33,7 +33,7 @@ from torch.nn.parameter import is_lazy
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
-from torchbft.tensors.workspace import zeros
+from torchbft.tensors.workspace import lazy_zeros
 
 Kind = Literal["parameter", "float_buffer", "int_buffer"]
 
@@ -150,7 +150,7 @@ class StateLayout:
         return {spec.name: spec for spec in self.all_tensors}
 
     @cached_property
-    def places(self) -> dict[str, slice]:
+    def slices(self) -> dict[str, slice]:
         """Where each stored tensor is in its flat group."""
         return {spec.name: place for kind in AGREED_DTYPES for spec, place in self.group(kind)}
 
@@ -165,7 +165,7 @@ class StateLayout:
 
     def select(self, names: Collection[str]) -> StateLayout:
         """Return the layout that stores exactly these tensors; this one if it does already."""
-        if self.places.keys() == set(names):
+        if self.slices.keys() == set(names):
             return self
         return replace(
             self,
@@ -184,10 +184,10 @@ class StateLayout:
         """Return per-parameter values of ``source`` in this layout; zero where it has none."""
         if source.tensors == self.tensors:
             return values_D
-        aligned_D = zeros(self.parameter_count)
+        aligned_D = lazy_zeros(self.parameter_count)
         for spec, place in self.group("parameter"):
-            if spec.name in source.places:
-                aligned_D[place] = values_D[source.places[spec.name]]
+            if spec.name in source.slices:
+                aligned_D[place] = values_D[source.slices[spec.name]]
         return aligned_D
 
     def count(self, kind: Kind) -> int:
@@ -296,7 +296,7 @@ class StateLayout:
 
         def gradient(name: str) -> Tensor:
             found = live[name].grad
-            return zeros(live[name].numel()) if found is None else found
+            return lazy_zeros(live[name].numel()) if found is None else found
 
         return self.gather("parameter", gradient)
 

@@ -15,7 +15,7 @@ from torchbft.tensors.outer import OuterSGD
 
 
 @dataclass(frozen=True)
-class Recipe:
+class UpdatePipeline:
     """How a run's contributions become bytes and an agreed state."""
 
     rule: Rule
@@ -23,7 +23,7 @@ class Recipe:
     outer: OuterSGD
 
     @staticmethod
-    def of(run: RunSpec) -> Recipe:
+    def from_run(run: RunSpec) -> UpdatePipeline:
         """Build and check it. Raises ConfigError unless the rule holds for the fewest
         contributions that a round may have, ``m_min``, with all f liars among them."""
         f = run.contributor_faults.f
@@ -42,7 +42,7 @@ class Recipe:
         except PreconditionError as error:
             fitting = ", ".join(aggregation.rules_that_fit(run.m_min, f)) or "none; raise m_min"
             raise _refusal(run, error, f"rules that fit: {fitting}") from None
-        return Recipe(rule, codec, outer_of(run))
+        return UpdatePipeline(rule, codec, outer_optimizer_for(run))
 
 
 def _refusal(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
@@ -55,7 +55,7 @@ def _refusal(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
 
 
 @cache
-def needs_of(rule: str) -> tuple[int, ...]:
+def min_updates_by_f(rule: str) -> tuple[int, ...]:
     """For f = 0, 1, …: the fewest contributions with which an aggregation rule withstands f of
     them. Empty for a rule that nobody knows: no run starts with it."""
     try:
@@ -70,7 +70,7 @@ def needs_of(rule: str) -> tuple[int, ...]:
     )
 
 
-def outer_of(run: RunSpec) -> OuterSGD:
+def outer_optimizer_for(run: RunSpec) -> OuterSGD:
     """DiLoCo's outer optimizer for pseudo-gradients; plain SGD for gradients and their momentum,
     whose history the contribution already holds (DESIGN §3, step 1)."""
     if run.training.contribution != "pseudo_gradient":

@@ -26,7 +26,7 @@ from blake3 import blake3
 from torch import Tensor, nn
 
 from torchbft.primitives.digests import blake3_digest, merkle_root
-from torchbft.primitives.errors import CANNOT_TAKE, DecodeError, MisuseError, StorageError
+from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
 from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
@@ -34,7 +34,7 @@ from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout,
 from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, START_FILE, Header
 from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
 from torchbft.tensors.tensor_file import Entry, stream
-from torchbft.tensors.workspace import zeros
+from torchbft.tensors.workspace import lazy_zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]
 
@@ -117,7 +117,7 @@ class AgreedState:
             flat.parameters_D,
             flat.float_buffers_B,
             flat.int_buffers_I,
-            zeros(layout.parameter_count),
+            lazy_zeros(layout.parameter_count),
             {} if rule is None else rule.init(layout.parameter_count),
             membership_digest=membership_digest,
             credit_digest=credit_digest,
@@ -136,8 +136,8 @@ class AgreedState:
             MisuseError: The tensor is frozen, and its initial values are missing or differ.
         """
         spec = self.layout.specs[name]
-        if name in self.layout.places:
-            return self.flat(spec.kind)[self.layout.places[name]]
+        if name in self.layout.slices:
+            return self.flat(spec.kind)[self.layout.slices[name]]
         found = self.initial_values.get(name)
         if found is None or not self.layout.is_initial(spec, _digest_of(spec, found)):
             raise MisuseError(
@@ -243,7 +243,7 @@ class AgreedState:
         yield blake3_digest("state/rule", *(key.encode() for key in keys))
         histories = (self.outer_momentum_D, *(self.rule_state[key] for key in keys))
         for spec in self.layout.all_tensors:
-            place = self.layout.places.get(spec.name) if spec.kind == "parameter" else None
+            place = self.layout.slices.get(spec.name) if spec.kind == "parameter" else None
             values = self._value_digests.get(spec.name) or self.layout.initial_digest[spec.name]
             history = (_digest_unless_zero(h[place]) if place else NO_DIGEST for h in histories)
             yield blake3_digest("state/tensor", values, *history)
@@ -252,7 +252,7 @@ class AgreedState:
     def _value_digests(self) -> dict[str, bytes]:
         return {spec.name: _digest_of(spec, self.value(spec.name)) for spec in self.layout.tensors}
 
-    def pieces(self, *, frozen: bool = True) -> Iterator[memoryview]:
+    def encode_chunks(self, *, frozen: bool = True) -> Iterator[memoryview]:
         """Yield the state's file piece by piece.
 
         Args:
@@ -271,7 +271,7 @@ class AgreedState:
 
     def encode(self) -> bytes:
         """The state as one safetensors file. Equal states give equal bytes."""
-        return b"".join(self.pieces())
+        return b"".join(self.encode_chunks())
 
     @staticmethod
     def decode(
@@ -300,7 +300,7 @@ class AgreedState:
             if not trusted and content.frozen:
                 for name in content.frozen:
                     state.value(name)
-        except (msgspec.MsgspecError, MisuseError, *CANNOT_TAKE) as error:
+        except (msgspec.MsgspecError, MisuseError, *INPUT_ERRORS) as error:
             raise DecodeError(f"not a model state: {error}") from error
         if layout is not None and state.layout.architecture != layout.architecture:
             raise DecodeError("the state has another layout than this model")
@@ -308,7 +308,7 @@ class AgreedState:
             object.__setattr__(state, "mapped", view)
         return state
 
-    def moved_to(self, path: Path, initial_values: Mapping[str, Tensor]) -> AgreedState:
+    def remap(self, path: Path, initial_values: Mapping[str, Tensor]) -> AgreedState:
         """Return this state as a view of the file that it was saved to, which frees its memory."""
         found = AgreedState.load(path, initial_values=initial_values, trusted=True)
         for cached in {"_root", "_value_digests"} & vars(self).keys():
@@ -321,7 +321,7 @@ class AgreedState:
         draft = target.with_name(target.name + ".part")
         try:
             with draft.open("wb") as file:
-                file.writelines(self.pieces())
+                file.writelines(self.encode_chunks())
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(target)
@@ -425,7 +425,7 @@ def _snapshot(
         parts = [live[spec.name] for spec, _ in layout.group(kind)]
         entries[name] = Entry(dtype, (layout.count(kind),), parts)
     for name in (FIXED_TENSORS[-1], *(state_file.RULE + key for key in rule_keys)):
-        entries[name] = Entry.of(zeros(layout.parameter_count))
+        entries[name] = Entry.of(lazy_zeros(layout.parameter_count))
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.writelines(state_file.encode(replace(header, layout=layout), entries))

@@ -83,7 +83,7 @@ def encode(header: Header, entries: Mapping[str, Entry]) -> Iterator[memoryview]
     metadata = _Metadata(*fields)
     if layout.version > 1:
         digests = layout.initial_digest.items()
-        initial = tuple((digest.hex(), name not in layout.places) for name, digest in digests)
+        initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
         metadata = _MetadataV2(*fields, initial)
     return tensor_file.encode(entries, {"torchbft": msgspec.json.encode(metadata).decode()})
 

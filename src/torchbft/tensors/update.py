@@ -81,7 +81,7 @@ def difference(
     return Update(out_D, float_buffers_B, layout.gather("int_buffer", live.__getitem__), layout)
 
 
-def check(update: Update, layout: StateLayout) -> str | None:
+def update_error(update: Update, layout: StateLayout) -> str | None:
     """Why this update is refused before any rule sees it, or None. Never raises."""
     layout = update.layout or layout
     reason = _form_fault(update, layout)

@@ -76,8 +76,8 @@ def buffer_rows(
     rows_NB = state.flat(kind).repeat(len(updates), 1)
     for (update, own), row_B in zip(updates, rows_NB, strict=True):
         for spec, place in state.layout.group(kind):
-            if spec.name in own.places:
-                update.read(kind, own.places[spec.name], row_B[place])
+            if spec.name in own.slices:
+                update.read(kind, own.slices[spec.name], row_B[place])
     return rows_NB
 
 
@@ -87,5 +87,5 @@ def _segments(layout: StateLayout, own: StateLayout) -> Iterator[_Segment]:
         return
     for spec, place in layout.group("parameter"):
         if spec.size:
-            source = own.places.get(spec.name)
+            source = own.slices.get(spec.name)
             yield _Segment(place.start, place.stop, source.start if source else None)

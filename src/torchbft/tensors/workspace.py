@@ -79,7 +79,7 @@ class _Lease:
             _free.pop(next(iter(list(_free))), None)
 
 
-def memory(size: int) -> NDArray[np.uint8]:
+def pooled_bytes(size: int) -> NDArray[np.uint8]:
     """Return uninitialised bytes, of a block that was used before if there is one of this size."""
     if size < LEAST_POOLED_BYTES:
         return np.empty(size, np.uint8)
@@ -89,24 +89,24 @@ def memory(size: int) -> NDArray[np.uint8]:
     return np.asarray(_Lease(np.empty(size, np.uint8)))
 
 
-def fresh(elements: int, like: Tensor) -> Tensor:
+def pooled_empty(elements: int, like: Tensor) -> Tensor:
     """Return room for a flat CPU tensor, see ``memory``."""
     if not elements:
         return torch.empty(0, dtype=like.dtype)
-    return torch.from_numpy(memory(elements * like.itemsize)).view(like.dtype)
+    return torch.from_numpy(pooled_bytes(elements * like.itemsize)).view(like.dtype)
 
 
-def zeros(elements: int) -> Tensor:
+def lazy_zeros(elements: int) -> Tensor:
     """Return float32 zeros on the CPU that take no memory until they are written to."""
     return torch.from_numpy(np.zeros(elements, np.float32))
 
 
-def concatenate(pieces: Sequence[Tensor], into_D: Tensor | None = None) -> Tensor:
+def pooled_cat(pieces: Sequence[Tensor], into_D: Tensor | None = None) -> Tensor:
     """Return the parts of a vector as one, in memory of its own or in ``into_D``."""
-    whole_D = fresh(sum(map(len, pieces)), pieces[0]) if into_D is None else into_D
+    whole_D = pooled_empty(sum(map(len, pieces)), pieces[0]) if into_D is None else into_D
     return torch.cat(list(pieces), out=whole_D)
 
 
 def stack(rows: Sequence[Tensor]) -> Tensor:
     """Return rows (B,) as a matrix (N, B)."""
-    return concatenate(rows).view(len(rows), len(rows[0]))
+    return pooled_cat(rows).view(len(rows), len(rows[0]))

@@ -11,40 +11,44 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from torchbft.cometbft.genesis import POWER_OF_A_SEAT, chain_genesis
+from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_genesis
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.cometbft.checks import (
-    Expected,
+    ExpectedHeader,
     Genesis,
-    application_fault,
+    application_error,
     expected_after,
     expected_at_start,
-    first_fault,
-    link_fault,
-    record_fault,
+    first_block_error,
+    link_error,
+    record_error,
 )
-from torchbft.protocols.cometbft.evidence import convict, evidence_fault, misbehaviour_in
+from torchbft.protocols.cometbft.evidence import (
+    duplicate_vote_error,
+    find_fork_evidence,
+    misbehaviour_in,
+)
 from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.protocols.cometbft.messages import (
+    BlockIdFlag,
     ChainRecord,
     DuplicateVote,
-    Flag,
     address_of,
     chain_id_of,
     decode_record,
 )
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.verify.findings import Findings
 from torchbft.verify.logs import LogRecord
 
 
-def seats_times_power(result: FinalizeResult) -> FinalizeResult:
+def with_cometbft_powers(result: FinalizeResult) -> FinalizeResult:
     """The result with the engine's powers in its changes of validators, as the engine hears it."""
     updates = [
-        replace(each, power=each.power * POWER_OF_A_SEAT) for each in result.validator_updates
+        replace(each, power=each.power * VOTING_POWER_SCALE) for each in result.validator_updates
     ]
     return replace(result, validator_updates=tuple(updates))
 
@@ -66,8 +70,8 @@ class CometChain:
     convicted: set[str] = field(default_factory=set)
     rivals: dict[int, list[tuple[ChainRecord, str]]] = field(default_factory=dict)
     """Other blocks of a height, and where: anybody can sign one with validators of its own."""
-    _application: Application | None = None
-    _expected: Expected | None = None
+    _application: RoundApplication | None = None
+    _expected: ExpectedHeader | None = None
     _genesis: Genesis | None = None
 
     def names(self, at: ChainRecord) -> Mapping[bytes, PeerId]:
@@ -98,7 +102,7 @@ class CometChain:
                 self.findings.problem(told.place, f"block {record.header.height}: {wrong}")
                 return
             self.findings.count("certificates")
-            voted = sum(one.flag != Flag.ABSENT for one in record.commit.signatures)
+            voted = sum(one.flag != BlockIdFlag.ABSENT for one in record.commit.signatures)
             self.findings.count("certificate signatures", voted)
             self._compare(record, told.place)
             before = record
@@ -107,10 +111,10 @@ class CometChain:
         height = record.header.height
         if before is not None and height <= before.header.height:
             return f"comes after block {before.header.height}"
-        wrong = record_fault(record, chain_id_of(self.run.run_id))
+        wrong = record_error(record, chain_id_of(self.run.run_id))
         if wrong or before is None or height > before.header.height + 1:
             return wrong
-        return link_fault(before, record)
+        return link_error(before, record)
 
     def _compare(self, record: ChainRecord, place: str) -> None:
         height = record.header.height
@@ -119,7 +123,9 @@ class CometChain:
         if header_hash(known.header) == header_hash(record.header):
             return
         self.rivals.setdefault(height, []).append((record, place))
-        guilty = sorted({one.accused for one in convict(known, record, self.names(known))})
+        guilty = sorted(
+            {one.accused for one in find_fork_evidence(known, record, self.names(known))}
+        )
         self.convicted.update(guilty)
         self.findings.problem(
             place,
@@ -127,7 +133,7 @@ class CometChain:
             f" this convicts {', '.join(guilty) or 'nobody by votes of one round'}",
         )
 
-    def begin(self, application: Application) -> None:
+    def begin(self, application: RoundApplication) -> None:
         self._application = application
         self._genesis = chain_genesis(self.run, application.info().last_app_hash)
         self._expected = expected_at_start(self._genesis)
@@ -146,10 +152,10 @@ class CometChain:
         assert self._genesis is not None, "begin comes first"
         assert self._expected is not None, "begin comes first"
         if height == 1:
-            wrong = first_fault(record, self._genesis)
+            wrong = first_block_error(record, self._genesis)
         else:
-            wrong = link_fault(self.blocks[height - 1], record)
-        return wrong or application_fault(record, self._expected)
+            wrong = link_error(self.blocks[height - 1], record)
+        return wrong or application_error(record, self._expected)
 
     def txs(self, height: int) -> Sequence[bytes]:
         return self.blocks[height].txs
@@ -162,14 +168,14 @@ class CometChain:
 
     def applied(self, height: int, result: FinalizeResult) -> None:
         assert self._expected is not None, "begin comes first"
-        self._expected = expected_after(self._expected, seats_times_power(result))
+        self._expected = expected_after(self._expected, with_cometbft_powers(result))
         for one in self.blocks[height].evidence:
             self._evidence(one, height)
 
     def _evidence(self, duplicate: DuplicateVote, height: int) -> None:
         """Two votes of one slot convict whether or not anybody put them to the application."""
         at = self.blocks.get(duplicate.first.height)
-        wrong = evidence_fault(duplicate, at) if at is not None else "is of a height to come"
+        wrong = duplicate_vote_error(duplicate, at) if at is not None else "is of a height to come"
         if wrong or at is None:
             self.findings.problem(self.places[height], f"evidence in block {height} {wrong}")
             return

@@ -13,25 +13,25 @@ from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import (
-    check_certificate,
-    check_timeouts,
+    certificate_error,
+    timeout_certificate_error,
 )
 from torchbft.protocols.pbft.messages import (
-    Kind,
-    Prepared,
+    PreparedRecord,
     Proposal,
-    SignerState,
+    SignerRecord,
     Timeout,
     TimeoutCertificate,
     Vote,
+    VoteKind,
     decode_vote_record,
     vote_is_signed,
 )
 from torchbft.protocols.round.messages import parse
-from torchbft.storage.payloads import INCOMING, PASSING, digests_of
+from torchbft.storage.payloads import INCOMING, TRANSIENT, digests_of
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, read_log
 from torchbft.verify.findings import Findings
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.validator_sets import ValidatorSets
 
 Publics = Callable[[str], Iterable[bytes]]
 """The voting keys that a member has or had."""
@@ -60,7 +60,7 @@ def log_records(path: Path, findings: Findings) -> Iterator[LogRecord]:
 
 
 def check_votes(
-    path: Path, run: RunSpec, sets: Sets, findings: Findings
+    path: Path, run: RunSpec, sets: ValidatorSets, findings: Findings
 ) -> list[TimeoutCertificate]:
     """Check the log of a validator's own votes; gives the time-outs that it holds."""
     held: list[TimeoutCertificate] = []
@@ -70,14 +70,14 @@ def check_votes(
         except DecodeError as error:
             findings.problem(record.place, f"is no record of votes: {error.what}")
             continue
-        if isinstance(said, SignerState):
+        if isinstance(said, SignerRecord):
             wrong = None if said.run_id == run.run_id else "belongs to another run"
-        elif isinstance(said, Prepared):
+        elif isinstance(said, PreparedRecord):
             validators = sets.at(said.certificate.height)
-            wrong = check_certificate(said.certificate, Kind.PREPARE, validators, run.run_id)
+            wrong = certificate_error(said.certificate, VoteKind.PREPARE, validators, run.run_id)
         elif isinstance(said, TimeoutCertificate):
             held.append(said)
-            wrong = check_timeouts(said, sets.at(said.height), run.run_id)
+            wrong = timeout_certificate_error(said, sets.at(said.height), run.run_id)
         else:
             wrong = _wrong_vote(said, sets, run.run_id, held)
         if wrong:
@@ -89,7 +89,7 @@ def check_votes(
 
 def _wrong_vote(
     said: Vote | Proposal | Timeout,
-    sets: Sets,
+    sets: ValidatorSets,
     run_id: bytes,
     held: list[TimeoutCertificate],
 ) -> str | None:
@@ -100,21 +100,21 @@ def _wrong_vote(
         return f"holds a vote that {vote.author} did not sign"
     if isinstance(said, Proposal) and said.justification is not None:
         held.append(said.justification)
-        return check_timeouts(said.justification, validators, run_id)
+        return timeout_certificate_error(said.justification, validators, run_id)
     return None
 
 
 def check_statements(path: Path, run: RunSpec, publics: Publics, findings: Findings) -> None:
     """Check the log of round statements: each signed by its author, for this run."""
     for record in log_records(path, findings):
-        wrong = wrong_transaction(record.data, run, publics)
+        wrong = transaction_error(record.data, run, publics)
         if wrong:
             findings.problem(record.place, wrong)
         else:
             findings.count("statements")
 
 
-def wrong_transaction(tx: bytes, run: RunSpec, publics: Publics) -> str | None:
+def transaction_error(tx: bytes, run: RunSpec, publics: Publics) -> str | None:
     """Why a transaction is not a statement that a member signed for this run; None if it is."""
     try:
         parsed = parse(tx)
@@ -123,7 +123,7 @@ def wrong_transaction(tx: bytes, run: RunSpec, publics: Publics) -> str | None:
     statement = parsed.statement
     if statement.run_id != run.run_id:
         return "is a statement of another run"
-    if not any(parsed.signed_by(public) for public in publics(statement.author)):
+    if not any(parsed.is_signed_by(public) for public in publics(statement.author)):
         return f"is a statement that {statement.author} did not sign"
     return None
 
@@ -133,7 +133,7 @@ def check_payloads(folder: Path, findings: Findings, most: int) -> dict[bytes, P
     their name."""
     good: dict[bytes, Path] = {}
     for path in sorted(folder.glob("*/*")):
-        if path.parent.name in (INCOMING, PASSING):
+        if path.parent.name in (INCOMING, TRANSIENT):
             continue
         try:
             status = path.stat()

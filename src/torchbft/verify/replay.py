@@ -15,13 +15,13 @@ from typing import Protocol
 from torchbft.node.model_store import START
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError, TorchbftError
-from torchbft.primitives.evidence import Evidence, Fault, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import (
-    check_timeouts,
-    convict,
-    verify_finalized,
+    finalized_block_error,
+    find_fork_evidence,
+    timeout_certificate_error,
 )
 from torchbft.protocols.pbft.messages import (
     FinalizedBlock,
@@ -30,37 +30,37 @@ from torchbft.protocols.pbft.messages import (
     decode_finalized,
 )
 from torchbft.protocols.pbft.state import GENESIS_DIGEST
-from torchbft.protocols.peer import application_of, checks_of
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.peer import create_application, evidence_checks
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.events import (
     Convicted,
     MemberOutcome,
-    OpeningsClosed,
+    RevealsClosed,
     RootSigned,
-    RoundFixed,
+    RoundDecided,
     RoundVoid,
 )
 from torchbft.protocols.round.outcomes import (
     OBSERVATIONS,
     check_bad_opening,
     check_malformed,
-    holders,
+    payload_holders,
 )
-from torchbft.protocols.round.state import Accepted, RoundState, equivocators
+from torchbft.protocols.round.state import PayloadRef, RoundState, equivocators
 from torchbft.protocols.round.validation import check_equivocation
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings, MemberResult, VerifiedRound
-from torchbft.verify.logs import LogRecord, wrong_transaction
+from torchbft.verify.logs import LogRecord, transaction_error
 from torchbft.verify.pruning import PayloadListing
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.validator_sets import ValidatorSets
 
 
-class Ordered(Protocol):
+class MergedChain(Protocol):
     """The blocks of all logs together, whatever ordered them: one per height, or a conflict."""
 
     convicted: set[str]
@@ -70,7 +70,7 @@ class Ordered(Protocol):
     def add(self, records: Sequence[LogRecord]) -> None:
         """Check one peer's log of blocks and compare it with the others'."""
 
-    def begin(self, application: Application) -> None:
+    def begin(self, application: RoundApplication) -> None:
         """What comes after is read in order of height, along with this application."""
 
     def fault(self, height: int) -> str | None:
@@ -87,11 +87,11 @@ class Ordered(Protocol):
 
 
 @dataclass(slots=True)
-class Chain:
-    """``Ordered`` of the embedded ledger."""
+class PbftChain:
+    """``MergedChain`` of the embedded ledger."""
 
     run_id: bytes
-    sets: Sets
+    sets: ValidatorSets
     findings: Findings
     blocks: dict[int, FinalizedBlock] = field(default_factory=dict)
     places: dict[int, str] = field(default_factory=dict)
@@ -119,7 +119,7 @@ class Chain:
             before = finalized
 
     def _wrong(self, finalized: FinalizedBlock, before: FinalizedBlock | None) -> str | None:
-        wrong = verify_finalized(finalized, self.sets.at(finalized.block.height), self.run_id)
+        wrong = finalized_block_error(finalized, self.sets.at(finalized.block.height), self.run_id)
         if wrong:
             return f"block {finalized.block.height}: {wrong}"
         if before is None:
@@ -147,9 +147,10 @@ class Chain:
             held = [  # liars' logs may hold time-outs that nobody signed
                 said
                 for said in timeouts
-                if said.height == height and check_timeouts(said, validators, self.run_id) is None
+                if said.height == height
+                and timeout_certificate_error(said, validators, self.run_id) is None
             ]
-            proof = convict(known, other, held, validators, self.run_id)
+            proof = find_fork_evidence(known, other, held, validators, self.run_id)
             guilty = sorted({evidence.accused for evidence in proof})
             self.convicted.update(guilty)
             self.findings.problem(
@@ -158,7 +159,7 @@ class Chain:
                 f" this convicts {', '.join(guilty) or 'nobody with the time-outs at hand'}",
             )
 
-    def begin(self, application: Application) -> None:
+    def begin(self, application: RoundApplication) -> None:
         self.app_hash = application.info().last_app_hash
 
     def fault(self, height: int) -> str | None:
@@ -171,7 +172,7 @@ class Chain:
         validators = self.sets.at(height)
         if validators.digest == self._by[height]:
             return None
-        return verify_finalized(finalized, validators, self.run_id)
+        return finalized_block_error(finalized, validators, self.run_id)
 
     def txs(self, height: int) -> Sequence[bytes]:
         return self.blocks[height].block.txs
@@ -197,11 +198,11 @@ class _Missing:
 
 
 @dataclass(slots=True)
-class Models:
+class ModelReplay:
     """The agreed states, aggregated again from the start."""
 
     run: RunSpec
-    recipe: Recipe
+    recipe: UpdatePipeline
     payloads: dict[bytes, Path]
     folders: Sequence[Path]
     """Of the members at hand, each named after its member."""
@@ -242,13 +243,13 @@ class Models:
         self.state = AgreedState.load(chosen or next(iter(roots)))
         self.layout = self.state.layout
 
-    def check_held(self, ended: RoundState, accepted: Sequence[Accepted]) -> None:
+    def check_held(self, ended: RoundState, accepted: Sequence[PayloadRef]) -> None:
         """Note the accepted payloads that a member signed to hold, or wrote, and does not have.
 
         A member that was away signed nothing and owes none. ``check_missing`` reports the rest.
         """
         for item in accepted:
-            owing = set(holders(ended, item.author)) - equivocators(ended)
+            owing = set(payload_holders(ended, item.author)) - equivocators(ended)
             at_hand = [folder for folder in self.folders if folder.name in owing]
             lacking = [f for f in at_hand if item.payload_root not in self._listings[f].roots]
             lost = bool(at_hand) and item.payload_root not in self.payloads
@@ -289,7 +290,7 @@ class Models:
         if self.findings.pruned:
             self.findings.count("pruned rounds covered by signatures", len(self.findings.pruned))
 
-    def redo(self, ended: RoundState, accepted: Sequence[Accepted], signed: bytes) -> None:
+    def redo(self, ended: RoundState, accepted: Sequence[PayloadRef], signed: bytes) -> None:
         """Aggregate a round again; its root must be the signed one. Where that cannot be done from
         the folders at hand, a saved state with the signed root is gone on from."""
         where, after = f"round {ended.number}", self._outcome(ended, accepted)
@@ -305,7 +306,7 @@ class Models:
         self.state = after
         self._check_saved(ended.number, signed, "does not have the root that a quorum signed")
 
-    def _outcome(self, ended: RoundState, accepted: Sequence[Accepted]) -> AgreedState | None:
+    def _outcome(self, ended: RoundState, accepted: Sequence[PayloadRef]) -> AgreedState | None:
         """What a round makes of the state before it; None if the folders at hand do not tell."""
         if self.state is None or any(item.payload_root not in self.payloads for item in accepted):
             return None
@@ -318,7 +319,7 @@ class Models:
                 self.findings.problem(f"round {ended.number}", what)
         return None
 
-    def finish(self, unsigned: Iterable[tuple[RoundState, Sequence[Accepted]]]) -> None:
+    def finish(self, unsigned: Iterable[tuple[RoundState, Sequence[PayloadRef]]]) -> None:
         """Check the saved states that are left: that of a round whose root is not on the ledger yet
         must be what comes out of it, and there can be no others. People take the newest one."""
         for ended, accepted in unsigned:
@@ -350,7 +351,7 @@ class Models:
         return [folder / "checkpoints" / name for folder in self.folders]
 
     def _advanced(
-        self, before: AgreedState, ended: RoundState, accepted: Sequence[Accepted]
+        self, before: AgreedState, ended: RoundState, accepted: Sequence[PayloadRef]
     ) -> AgreedState:
         updates = [(PeerId(item.author), self._payload(item, before.layout)) for item in accepted]
         after, _ = advance(
@@ -364,7 +365,7 @@ class Models:
         self.findings.count("rounds aggregated again")
         return after
 
-    def why_malformed(self, item: Accepted) -> str | None:
+    def why_malformed(self, item: PayloadRef) -> str | None:
         """What is wrong with a payload that f+1 attested as malformed; None if nothing is, and
         empty where nobody kept it."""
         path = self.payloads.get(item.payload_root)
@@ -383,7 +384,7 @@ class Models:
             return error.what
         return None
 
-    def _payload(self, item: Accepted, layout: StateLayout) -> PayloadReader:
+    def _payload(self, item: PayloadRef, layout: StateLayout) -> PayloadReader:
         path = self.payloads[item.payload_root]
         if path.stat().st_size != item.payload_length:
             raise DecodeError(f"the payload of {item.author} has another length than it opened")
@@ -417,26 +418,26 @@ def fields_after(run: RunSpec, before: AgreedState, ended: RoundState) -> Ledger
 
 
 @dataclass(slots=True)
-class Replay:
+class LedgerReplay:
     """Feeds the chain to the application and checks what comes out."""
 
     run: RunSpec
-    models: Models
+    models: ModelReplay
     findings: Findings
     rounds: dict[int, VerifiedRound] = field(default_factory=dict)
     convicted: set[str] = field(default_factory=set)
-    fixed: dict[int, tuple[RoundState, tuple[Accepted, ...]]] = field(default_factory=dict)
-    application: Application = field(init=False)
+    fixed: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
+    application: RoundApplication = field(init=False)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
-        self.application = application_of(self.run)
+        self.application = create_application(self.run)
 
     def publics(self, name: str) -> tuple[bytes, ...]:
         """The voting keys that a member has or had by the block that was read last."""
         return tuple(public for public, _, _ in self.application.state.keys_of(name))
 
-    def through(self, chain: Ordered) -> None:
+    def through(self, chain: MergedChain) -> None:
         """All blocks from the first on, as far as they go without a gap."""
         chain.begin(self.application)
         self._blocks(chain)
@@ -444,7 +445,7 @@ class Replay:
         self.models.check_missing(state.current.number, len(state.members), self._largest)
         self.models.finish(self.fixed.values())
 
-    def _blocks(self, chain: Ordered) -> None:
+    def _blocks(self, chain: MergedChain) -> None:
         application = self.application
         for height in range(1, len(chain.places) + 1):
             if height not in chain.places:
@@ -465,7 +466,7 @@ class Replay:
 
     def _transactions(self, txs: Sequence[bytes], place: str) -> None:
         for index, tx in enumerate(txs):
-            wrong = wrong_transaction(tx, self.run, self.publics)
+            wrong = transaction_error(tx, self.run, self.publics)
             if wrong:
                 self.findings.problem(place, f"transaction {index} {wrong}")
             else:
@@ -475,9 +476,9 @@ class Replay:
         self, event: object, round_of: Callable[[int], RoundState | None], place: str
     ) -> None:
         match event:
-            case OpeningsClosed():
-                self._largest = max([self._largest, *(i.payload_length for i in event.opened)])
-            case RoundFixed():
+            case RevealsClosed():
+                self._largest = max([self._largest, *(i.payload_length for i in event.revealed)])
+            case RoundDecided():
                 ended = round_of(event.round)
                 assert ended is not None, "a round that was just fixed is current or previous"
                 self._round_fixed(event, ended, place)
@@ -494,7 +495,7 @@ class Replay:
                 self.convicted.add(event.peer)
                 self._convicted(event.evidence, place)
 
-    def _round_fixed(self, event: RoundFixed, ended: RoundState, place: str) -> None:
+    def _round_fixed(self, event: RoundDecided, ended: RoundState, place: str) -> None:
         self.fixed[event.round] = (ended, event.accepted)
         accepted = tuple(item.author for item in event.accepted)
         results = self._results(event.outcomes, ended, place)
@@ -513,11 +514,11 @@ class Replay:
                     place, "settles two rounds at once, which honest members never do"
                 )
             return ()
-        opened = {item.author: item for item in ended.opened}
+        opened = {item.author: item for item in ended.revealed}
         results = []
         for told in outcomes:
             detail: str | None = ""
-            if told.outcome == Outcome.MALFORMED and told.proof == OBSERVATIONS:
+            if told.outcome == ContributionOutcome.MALFORMED and told.proof == OBSERVATIONS:
                 detail = self.models.why_malformed(opened[told.peer])
                 if detail is None:
                     self.findings.problem(place, f"the payload of {told.peer} is not malformed")
@@ -552,17 +553,17 @@ class Replay:
                 self.findings.problem(place, f"evidence against {evidence.accused} does not hold")
 
     def _convinces(self, evidence: Evidence, ended: RoundState) -> bool:
-        seat = ended.seat(evidence.accused)
+        seat = ended.member(evidence.accused)
         if seat is None:
             return False
         if evidence.fault == Fault.MALFORMED_PAYLOAD:
-            return check_malformed(evidence, ended.seats, ended.voting.f)
+            return check_malformed(evidence, ended.members, ended.voting.f)
         if evidence.fault == Fault.BAD_OPENING:
             return check_bad_opening(evidence, seat.voting)
         return check_equivocation(evidence, seat.voting)
 
     def _convicted(self, evidence: Evidence, place: str) -> None:
-        check = checks_of(self.run).get(evidence.fault)
+        check = evidence_checks(self.run).get(evidence.fault)
         keys = self.publics(evidence.accused)
         holds = check is not None and any(check(evidence, public) for public in keys)
         if holds:

@@ -33,15 +33,15 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.pbft.messages import TimeoutCertificate
-from torchbft.protocols.peer import application_of
+from torchbft.protocols.peer import create_application
 from torchbft.storage.checkpoints import checkpoint_name
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.verify.cometbft import CometChain, head_of
 from torchbft.verify.findings import Findings, MemberResult, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
-from torchbft.verify.replay import Chain, Models, Ordered, Replay
+from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
 from torchbft.verify.run_directory import check_files
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.validator_sets import ValidatorSets
 
 __all__ = ["MemberResult", "Problem", "Verdict", "VerifiedRound", "verify"]
 
@@ -53,8 +53,8 @@ def verify(run_dir: Path) -> Verdict:
         check_files(run_dir)
         run = load_run(run_dir / "run.toml")
         run.check_signed()
-        recipe = Recipe.of(run)
-        application_of(run)  # raises where no run can start from this file
+        recipe = UpdatePipeline.from_run(run)
+        create_application(run)  # raises where no run can start from this file
     except (ConfigError, PreconditionError) as error:
         findings.problem(error.where or str(run_dir / "run.toml"), error.what)
         return _verdict(findings, None, set())
@@ -63,11 +63,13 @@ def verify(run_dir: Path) -> Verdict:
     return _verdict(findings, replay, replay.convicted, head)
 
 
-def _checked(run_dir: Path, run: RunSpec, recipe: Recipe, findings: Findings) -> tuple[Replay, str]:
+def _checked(
+    run_dir: Path, run: RunSpec, recipe: UpdatePipeline, findings: Findings
+) -> tuple[LedgerReplay, str]:
     """What was read again, and the last block of CometBFT's chain."""
     folders = [path for path in sorted((run_dir / "peers").glob("*/")) if path.is_dir()]
     saved = {path for folder in folders for path in folder.glob("checkpoints/*.safetensors")}
-    chain: Ordered
+    chain: MergedChain
     if run.ledger.kind == "cometbft":
         chain = CometChain(run, findings)
         _add_logs(chain, folders, CHAIN_LOG, findings)
@@ -78,9 +80,9 @@ def _checked(run_dir: Path, run: RunSpec, recipe: Recipe, findings: Findings) ->
     payloads: dict[bytes, Path] = {}
     for folder in folders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)
-    models = Models(run, recipe, payloads, folders, findings, unchecked=saved)
+    models = ModelReplay(run, recipe, payloads, folders, findings, unchecked=saved)
     models.begin([path for folder in folders for path in _starts(folder)])
-    replay = Replay(run, models, findings)
+    replay = LedgerReplay(run, models, findings)
     replay.through(chain)
     for folder in folders:
         check_statements(folder / "statements.log", run, replay.publics, findings)
@@ -88,10 +90,10 @@ def _checked(run_dir: Path, run: RunSpec, recipe: Recipe, findings: Findings) ->
     return replay, head_of(chain) if isinstance(chain, CometChain) else ""
 
 
-def _embedded(run: RunSpec, folders: Sequence[Path], findings: Findings) -> Chain:
+def _embedded(run: RunSpec, folders: Sequence[Path], findings: Findings) -> PbftChain:
     """The embedded ledger's blocks, and the votes that its validators kept."""
-    sets = Sets(run)
-    chain = Chain(run.run_id, sets, findings)
+    sets = ValidatorSets(run)
+    chain = PbftChain(run.run_id, sets, findings)
     _add_logs(chain, folders, "blocks.log", findings)
     held: list[TimeoutCertificate] = []
     for folder in folders:
@@ -100,7 +102,7 @@ def _embedded(run: RunSpec, folders: Sequence[Path], findings: Findings) -> Chai
     return chain
 
 
-def _add_logs(chain: Ordered, folders: Sequence[Path], log: str, findings: Findings) -> None:
+def _add_logs(chain: MergedChain, folders: Sequence[Path], log: str, findings: Findings) -> None:
     for folder in folders:
         chain.add(list(log_records(folder / log, findings)))
 
@@ -112,7 +114,7 @@ def _starts(folder: Path) -> list[Path]:
 
 
 def _verdict(
-    findings: Findings, replay: Replay | None, convicted: set[str], head: str = ""
+    findings: Findings, replay: LedgerReplay | None, convicted: set[str], head: str = ""
 ) -> Verdict:
     rounds = tuple(replay.rounds[number] for number in sorted(replay.rounds)) if replay else ()
     return Verdict(

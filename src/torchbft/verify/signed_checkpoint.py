@@ -14,17 +14,17 @@ from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.protocols.peer import application_of
+from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.events import RootSigned
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.cometbft import CometChain
 from torchbft.verify.findings import Findings
 from torchbft.verify.logs import log_records
-from torchbft.verify.replay import Chain, Ordered
+from torchbft.verify.replay import MergedChain, PbftChain
 from torchbft.verify.run_directory import check_files, check_holds_run
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.validator_sets import ValidatorSets
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class SignedCheckpoint:
     skipped: tuple[str, ...]
 
 
-def member_folders(run_dir: Path) -> list[Path]:
+def member_directories(run_dir: Path) -> list[Path]:
     """Return the directories of the members that are stored under a run directory."""
     return sorted(path for path in run_dir.glob("peers/*") if path.is_dir())
 
@@ -66,7 +66,7 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
     check_files(run_dir)
     run = load_run(run_dir / "run.toml")
     run.check_signed()
-    folders = member_folders(run_dir)
+    folders = member_directories(run_dir)
     holders = [folder for folder in folders if name in ("", folder.name)]
     if name and not holders:
         raise ConfigError(
@@ -113,14 +113,14 @@ def _signed_roots(
 ) -> tuple[list[RootSigned], bool]:
     """Return the signed roots in the valid prefix of the ledger, and whether the run finished."""
     findings = Findings()
-    chain: Ordered
+    chain: MergedChain
     if run.ledger.kind == "cometbft":
         chain, log = CometChain(run, findings), CHAIN_LOG
     else:
-        chain, log = Chain(run.run_id, Sets(run), findings), "blocks.log"
+        chain, log = PbftChain(run.run_id, ValidatorSets(run), findings), "blocks.log"
     for folder in folders:
         chain.add(list(log_records(folder / log, findings)))
-    application = application_of(run)
+    application = create_application(run)
     chain.begin(application)
     roots: list[RootSigned] = []
     height = 1
@@ -132,7 +132,7 @@ def _signed_roots(
         roots += [event for event in result.events if isinstance(event, RootSigned)]
         height += 1
     if roots:
-        return roots, application.state.phase == Phase.FINISHED
+        return roots, application.state.phase == RoundPhase.FINISHED
     if findings.problems or height <= len(chain.places):
         raise StorageError(
             f"the ledger is missing or damaged at block {height}, before any signed root",

@@ -6,18 +6,18 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import ValidatorSet
 from torchbft.protocols.pbft.messages import Block
-from torchbft.protocols.peer import application_of, validators_of
+from torchbft.protocols.peer import create_application, genesis_validators
 
 
-class Sets:
+class ValidatorSets:
     """Validators by height: those of the run file, and what the blocks change, two heights later.
 
     ``follow`` takes blocks whose certificate was checked, each height once and in order.
     """
 
     def __init__(self, run: RunSpec) -> None:
-        self._application = application_of(run)
-        self._sets = [validators_of(run)] * 2
+        self._application = create_application(run)
+        self._sets = [genesis_validators(run)] * 2
 
     def at(self, height: int) -> ValidatorSet:
         """The set of a height; where the blocks before it are not known, the newest known one."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.cometbft.rpc.responses import commit_of, record_of, validators_of
+from torchbft.cometbft.rpc.responses import parse_commit, parse_record, parse_validators
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.messages import ChainRecord
 
@@ -32,7 +32,9 @@ def recorded() -> dict[str, Any]:
 def chain(recorded: dict[str, Any]) -> tuple[ChainRecord, ...]:
     """The same as records; the first is of height 1."""
     return tuple(
-        record_of(told["block"], commit_of(told["commit"]), validators_of(told["validators"]))[0]
+        parse_record(
+            told["block"], parse_commit(told["commit"]), parse_validators(told["validators"])
+        )[0]
         for told in recorded["heights"].values()
     )
 

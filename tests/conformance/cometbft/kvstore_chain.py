@@ -4,10 +4,10 @@ from typing import Any
 
 import msgspec
 
-from torchbft.cometbft.rpc.responses import time_of
+from torchbft.cometbft.rpc.responses import parse_time
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import Validator
+from torchbft.protocols.cometbft.messages import CometValidator
 
 
 def genesis_of(recorded: dict[str, Any]) -> Genesis:
@@ -16,9 +16,9 @@ def genesis_of(recorded: dict[str, Any]) -> Genesis:
     block = file["consensus_params"]["block"]
     return Genesis(
         file["chain_id"],
-        time_of(file["genesis_time"]),
+        parse_time(file["genesis_time"]),
         tuple(
-            Validator(msgspec.convert(v["pub_key"]["value"], bytes), int(v["power"]))
+            CometValidator(msgspec.convert(v["pub_key"]["value"], bytes), int(v["power"]))
             for v in file["validators"]
         ),
         consensus_hash(int(block["max_bytes"]), int(block["max_gas"])),

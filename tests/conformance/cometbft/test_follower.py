@@ -12,14 +12,30 @@ import msgspec
 import pytest
 from kvstore_chain import genesis_of
 
-from torchbft.cometbft.rpc.responses import commit_of, heights_of, record_of, time_of, validators_of
-from torchbft.cometbft.sync.block_follower import AT_ONCE, UNANSWERED, Follower, Others
+from torchbft.cometbft.rpc.responses import (
+    parse_commit,
+    parse_heights,
+    parse_record,
+    parse_time,
+    parse_validators,
+)
+from torchbft.cometbft.sync.block_follower import (
+    BLOCKS_PER_BATCH,
+    MAX_FAILED_BACKFILLS,
+    BlockFollower,
+    PeerBlockSource,
+)
 from torchbft.primitives.errors import CorruptLogError, DecodeError, TorchbftError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import Genesis
-from torchbft.protocols.cometbft.messages import ChainRecord, Timestamp, Validator, decode_record
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.protocols.cometbft.messages import (
+    ChainRecord,
+    CometValidator,
+    Timestamp,
+    decode_record,
+)
+from torchbft.sim.cometbft_chain import ChainBuilder
 from torchbft.storage.wal import AppendLog, read_log
 
 CHAIN_ID = "chain-qgplkr"
@@ -62,9 +78,9 @@ class Replies:
         return await self._told("validators", height)
 
 
-def followed_by(folder: Path, replies: Replies, **changes: Any) -> Follower:
+def followed_by(folder: Path, replies: Replies, **changes: Any) -> BlockFollower:
     """A follower of a chain with this genesis, but for ``changes``."""
-    return Follower(folder / "chain.log", replies, replace(replies.genesis, **changes))
+    return BlockFollower(folder / "chain.log", replies, replace(replies.genesis, **changes))
 
 
 def heights(path: Path) -> list[int]:
@@ -73,7 +89,9 @@ def heights(path: Path) -> list[int]:
 
 async def followed(path: Path, replies: Replies, seen: list[ChainRecord] | None = None) -> int:
     """Open, catch up, close; gives how many heights were appended."""
-    follower = Follower(path, replies, replies.genesis, (seen if seen is not None else []).append)
+    follower = BlockFollower(
+        path, replies, replies.genesis, (seen if seen is not None else []).append
+    )
     try:
         return await follower.catch_up()
     finally:
@@ -118,7 +136,7 @@ def test_an_engine_that_dies_in_between_costs_nothing(
         replies.fail_at = 10
         with pytest.raises(TorchbftError, match="does not answer"):
             await follower.catch_up()
-        assert follower.height == AT_ONCE == 8
+        assert follower.height == BLOCKS_PER_BATCH == 8
         replies.fail_at = 0
         assert await follower.catch_up() == 12
         await follower.close(5.0)
@@ -157,7 +175,7 @@ def test_an_engine_that_started_from_a_snapshot(recorded: dict[str, Any], tmp_pa
     assert heights(path) == [1, 2, 3, 4, 9, 10, 11, 12]
 
 
-def others(*logs: list[bytes]) -> Others:
+def others(*logs: list[bytes]) -> PeerBlockSource:
     """Members with these records, of which each gives two at a time."""
 
     async def have(height: int) -> AsyncGenerator[list[bytes], None]:
@@ -185,7 +203,7 @@ def test_what_the_engine_never_had_comes_from_other_members(
         (tmp_path / "whole").mkdir()
         path = tmp_path / "whole" / "chain.log"
         having = others([], changed, [b"noise"] * 28, theirs[9:], theirs)
-        follower = Follower(path, replies, replies.genesis, others=having)
+        follower = BlockFollower(path, replies, replies.genesis, others=having)
         assert await follower.catch_up() == 28
         assert min(replies.asked) >= 20
         assert list(follower.blocks(1)) == theirs
@@ -204,12 +222,14 @@ def test_a_log_waits_for_the_blocks_before_it_but_not_for_ever(
     replies = Replies(recorded, 12, first=9)
 
     async def story() -> None:
-        follower = Follower(tmp_path / "chain.log", replies, replies.genesis, others=others(log))
-        for _ in range(UNANSWERED):
+        follower = BlockFollower(
+            tmp_path / "chain.log", replies, replies.genesis, others=others(log)
+        )
+        for _ in range(MAX_FAILED_BACKFILLS):
             assert await follower.catch_up() == 0
         log.extend(encode(record) for record in chain[:4])
         assert await follower.catch_up() == 4
-        for _ in range(UNANSWERED - 1):
+        for _ in range(MAX_FAILED_BACKFILLS - 1):
             assert await follower.catch_up() == 0
         assert await follower.catch_up() == 4
         await follower.close(5.0)
@@ -296,8 +316,8 @@ def test_an_engine_that_goes_on_from_other_blocks(recorded: dict[str, Any], tmp_
     """As one whose home folder was emptied: each block holds by itself, and none follows ours."""
     key = SigningKey.derive(bytes(32), "another")
     start = Timestamp(1_700_000_000, 0)
-    genesis = Genesis(CHAIN_ID, start, (Validator(key.public, 10),), bytes(32), b"")
-    maker = ChainMaker(genesis, [key])
+    genesis = Genesis(CHAIN_ID, start, (CometValidator(key.public, 10),), bytes(32), b"")
+    maker = ChainBuilder(genesis, [key])
     log = AppendLog(tmp_path / "chain.log")
     for _ in range(4):
         log.append(encode(maker.block()))
@@ -335,7 +355,7 @@ def test_a_log_of_something_else_is_not_appended_to(
         ({"time": Timestamp(1_700_000_000, 0)}, "genesis time"),
         ({"consensus_hash": bytes(32)}, "consensus parameters"),
         ({"app_hash": bytes(32)}, "application hash"),
-        ({"validators": (Validator(bytes(32), 10),)}, "validators"),
+        ({"validators": (CometValidator(bytes(32), 10),)}, "validators"),
     ],
 )
 def test_a_chain_that_starts_from_another_genesis(
@@ -382,8 +402,8 @@ def test_reading_answers_is_total(recorded: dict[str, Any], seed: int) -> None:
         told = copy.deepcopy(recorded["heights"][str(random.choice([5, 14, 20]))])
         damaged(told[random.choice(["block", "commit", "validators"])], random)
         try:
-            record, data = record_of(
-                told["block"], commit_of(told["commit"]), validators_of(told["validators"])
+            record, data = parse_record(
+                told["block"], parse_commit(told["commit"]), parse_validators(told["validators"])
             )
         except DecodeError:
             refused += 1
@@ -403,7 +423,7 @@ def test_reading_answers_is_total(recorded: dict[str, Any], seed: int) -> None:
     ],
 )
 def test_times(text: str, seconds: int, nanos: int) -> None:
-    assert time_of(text) == Timestamp(seconds, nanos)
+    assert parse_time(text) == Timestamp(seconds, nanos)
 
 
 @pytest.mark.parametrize(
@@ -413,10 +433,10 @@ def test_times(text: str, seconds: int, nanos: int) -> None:
 )  # fmt: skip
 def test_what_is_no_time(text: str) -> None:
     with pytest.raises(DecodeError):
-        time_of(text)
+        parse_time(text)
 
 
 @pytest.mark.parametrize("status", [None, {}, {"sync_info": {"latest_block_height": 5}}, [1]])
 def test_a_status_that_says_nothing(status: object) -> None:
     with pytest.raises(DecodeError):
-        heights_of(status)
+        parse_heights(status)

@@ -8,27 +8,27 @@ from typing import Any
 import msgspec
 import pytest
 
-from torchbft.cometbft.rpc.responses import signed_header_of, time_of
+from torchbft.cometbft.rpc.responses import parse_signed_header, parse_time
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import (
-    Expected,
+    ExpectedHeader,
     Genesis,
-    application_fault,
+    application_error,
+    apply_validator_updates,
     expected_at_start,
-    first_fault,
-    genesis_header_fault,
-    link_fault,
-    record_fault,
-    updated,
+    first_block_error,
+    genesis_header_error,
+    link_error,
+    record_error,
 )
-from torchbft.protocols.cometbft.evidence import evidence_fault
+from torchbft.protocols.cometbft.evidence import duplicate_vote_error
 from torchbft.protocols.cometbft.messages import (
+    BlockIdFlag,
     ChainRecord,
     Commit,
     CommitSig,
-    Flag,
     decode_record,
 )
 
@@ -41,11 +41,11 @@ def chain_fault(records: Chain, first: Genesis | None = None) -> str | None:
     """The first thing that is wrong with these records, read in order."""
     before: ChainRecord | None = None
     for record in records:
-        wrong = record_fault(record, CHAIN_ID)
+        wrong = record_error(record, CHAIN_ID)
         if wrong is None and before is not None:
-            wrong = link_fault(before, record)
+            wrong = link_error(before, record)
         elif wrong is None and first is not None:
-            wrong = first_fault(record, first)
+            wrong = first_block_error(record, first)
         if wrong:
             return f"block {record.header.height}: {wrong}"
         before = record
@@ -66,14 +66,14 @@ def edited_commit(chain: Chain, height: int, edit: Callable[[list[CommitSig]], N
 
 def test_the_chain_holds_from_genesis_to_its_head(genesis: Genesis, chain: Chain) -> None:
     assert chain_fault(chain, genesis) is None
-    assert application_fault(chain[0], expected_at_start(genesis)) is None
+    assert application_error(chain[0], expected_at_start(genesis)) is None
 
 
 @pytest.mark.parametrize(
     ("change", "says"),
     [
         ({"chain_id": "another"}, None),
-        ({"time": time_of("2026-12-01T13:39:27.582747807Z")}, "genesis time"),
+        ({"time": parse_time("2026-12-01T13:39:27.582747807Z")}, "genesis time"),
         ({"consensus_hash": bytes(32)}, "consensus parameters"),
         ({"app_version": 0}, "application version"),
     ],
@@ -83,7 +83,7 @@ def test_another_genesis_is_another_chain(
 ) -> None:
     told = {name: getattr(genesis, name) for name in Genesis.__slots__} | change
     other = Genesis(**told)
-    wrong = first_fault(chain[0], other) if says else record_fault(chain[0], other.chain_id)
+    wrong = first_block_error(chain[0], other) if says else record_error(chain[0], other.chain_id)
     assert wrong is not None
     assert says is None or says in wrong
 
@@ -91,8 +91,8 @@ def test_another_genesis_is_another_chain(
 def test_a_genesis_with_a_member_less_is_another_chain(genesis: Genesis, chain: Chain) -> None:
     told = {name: getattr(genesis, name) for name in Genesis.__slots__}
     other = Genesis(**told | {"validators": genesis.validators[1:]})
-    assert "validators" in str(first_fault(chain[0], other))
-    wrong = application_fault(chain[0], expected_at_start(other))
+    assert "validators" in str(first_block_error(chain[0], other))
+    wrong = application_error(chain[0], expected_at_start(other))
     assert wrong == "announces other validators than the application named"
 
 
@@ -117,7 +117,7 @@ def test_any_flipped_bit_of_any_record_is_noticed(chain: Chain, seed: int) -> No
 def test_the_record_before_damage_would_pass(chain: Chain) -> None:
     """The control of the test above: the same path says yes to the same bytes unchanged."""
     for record in chain:
-        assert record_fault(decode_record(encode(record)), CHAIN_ID) is None
+        assert record_error(decode_record(encode(record)), CHAIN_ID) is None
 
 
 def test_a_signature_of_another_height(chain: Chain) -> None:
@@ -168,7 +168,7 @@ def test_a_removed_block(chain: Chain, height: int) -> None:
     if height == len(chain):
         assert chain_fault(rest) is None, "an end that was cut off cleanly cannot be seen here"
     elif height == 1:
-        assert "no first block" in str(first_fault(rest[0], Genesis("", rest[0].header.time, (),
+        assert "no first block" in str(first_block_error(rest[0], Genesis("", rest[0].header.time, (),
                                                                     bytes(32), b"")))  # fmt: skip
     else:
         says = f"block {height + 1}: block {height + 1} comes after block {height - 1}"
@@ -194,20 +194,20 @@ def test_evidence_taken_out_or_changed(chain: Chain) -> None:
 def test_the_evidence_is_exact(chain: Chain) -> None:
     (evidence,) = chain[13].evidence
     at = chain[evidence.first.height - 1]
-    assert evidence_fault(evidence, at) is None
-    assert "contradicting" in str(evidence_fault(evidence, chain[5]))
+    assert duplicate_vote_error(evidence, at) is None
+    assert "contradicting" in str(duplicate_vote_error(evidence, chain[5]))
     for field, value in (("power", 11), ("total_power", 41), ("time", chain[5].header.time)):
-        assert "false" in str(evidence_fault(replace(evidence, **{field: value}), at))
+        assert "false" in str(duplicate_vote_error(replace(evidence, **{field: value}), at))
     forged = replace(evidence, first=replace(evidence.first, time=at.header.time))
-    assert evidence_fault(forged, at) == "holds a vote with a false signature"
+    assert duplicate_vote_error(forged, at) == "holds a vote with a false signature"
     same = replace(evidence, second=evidence.first)
-    assert "contradicting" in str(evidence_fault(same, at))
+    assert "contradicting" in str(duplicate_vote_error(same, at))
 
 
 def test_a_last_commit_of_which_a_vote_was_dropped(chain: Chain) -> None:
     last = chain[9].last_commit
     assert last is not None
-    present = next(i for i, one in enumerate(last.signatures) if one.flag == Flag.COMMIT)
+    present = next(i for i, one in enumerate(last.signatures) if one.flag == BlockIdFlag.COMMIT)
     places = list(last.signatures)
     places[present] = places[2]
     shorter = replace(last, signatures=tuple(places))
@@ -232,28 +232,33 @@ def test_the_validators_follow_what_was_announced(chain: Chain) -> None:
 def test_a_powers_change_is_what_the_application_named(chain: Chain) -> None:
     raised = next(v for v in chain[19].validators if v.power == 13)
     before = chain[18].validators
-    after = updated(before, [ValidatorUpdate(raised.public, 13)])
+    after = apply_validator_updates(before, [ValidatorUpdate(raised.public, 13)])
     assert after == chain[19].validators
     gone = next(v for v in chain[23].validators if v.power == 9)
-    assert updated(chain[23].validators, [ValidatorUpdate(gone.public, 0)]) == chain[24].validators
+    assert (
+        apply_validator_updates(chain[23].validators, [ValidatorUpdate(gone.public, 0)])
+        == chain[24].validators
+    )
     announced = chain[18].header
-    told = Expected(announced.app_hash, announced.last_results_hash, after)
-    assert application_fault(chain[18], told) is None
-    held = Expected(announced.app_hash, announced.last_results_hash, before)
-    assert "other validators" in str(application_fault(chain[18], held))
+    told = ExpectedHeader(announced.app_hash, announced.last_results_hash, after)
+    assert application_error(chain[18], told) is None
+    held = ExpectedHeader(announced.app_hash, announced.last_results_hash, before)
+    assert "other validators" in str(application_error(chain[18], held))
 
 
 @pytest.mark.parametrize("field", ["app_hash", "last_results_hash"])
 def test_what_the_application_computes_is_compared(chain: Chain, field: str) -> None:
     header = chain[9].header
-    told = Expected(header.app_hash, header.last_results_hash, chain[10].validators)
-    assert application_fault(chain[9], told) is None
+    told = ExpectedHeader(header.app_hash, header.last_results_hash, chain[10].validators)
+    assert application_error(chain[9], told) is None
     other = replace(chain[9], header=replace(header, **{field: bytes(32)}))
-    assert application_fault(other, told) is not None
+    assert application_error(other, told) is not None
 
 
 def test_an_absent_vote_that_is_not_blank(chain: Chain) -> None:
-    at = next(i for i, one in enumerate(chain[7].commit.signatures) if one.flag == Flag.ABSENT)
+    at = next(
+        i for i, one in enumerate(chain[7].commit.signatures) if one.flag == BlockIdFlag.ABSENT
+    )
 
     def mark(places: list[CommitSig]) -> None:
         places[at] = replace(places[at], signature=bytes(64))
@@ -274,14 +279,14 @@ def test_an_early_header_is_proven_by_its_commit_and_the_genesis_file_alone(
     recorded: dict[str, Any], chain: Chain
 ) -> None:
     told, validators = recorded["heights"]["1"]["commit"], chain[0].validators
-    header, commit = signed_header_of(told)
+    header, commit = parse_signed_header(told)
     assert (header, commit) == (chain[0].header, chain[0].commit)
-    assert genesis_header_fault(header, commit, CHAIN_ID, validators[::-1], 1) is None
+    assert genesis_header_error(header, commit, CHAIN_ID, validators[::-1], 1) is None
 
     told = recorded["heights"]["2"]["commit"]
-    assert genesis_header_fault(*signed_header_of(told), CHAIN_ID, validators, 2) is None
+    assert genesis_header_error(*parse_signed_header(told), CHAIN_ID, validators, 2) is None
     forged = replace(commit.signatures[0], signature=bytes(64))
-    fewer = replace(commit.signatures[0], flag=Flag.NIL)
+    fewer = replace(commit.signatures[0], flag=BlockIdFlag.NIL)
     for wrong in (
         (chain[1].header, chain[1].commit, CHAIN_ID, chain[1].validators),
         (replace(header, app_hash=b"\x01"), commit, CHAIN_ID, validators),
@@ -296,7 +301,7 @@ def test_an_early_header_is_proven_by_its_commit_and_the_genesis_file_alone(
         ),
         (header, replace(commit, signatures=(fewer, *commit.signatures[1:])), CHAIN_ID, validators),
     ):
-        assert genesis_header_fault(*wrong, 1) is not None
+        assert genesis_header_error(*wrong, 1) is not None
     for nonsense in ({}, {"signed_header": {}}, {"signed_header": {"commit": None}}, 3):
         with pytest.raises(DecodeError):
-            signed_header_of(nonsense)
+            parse_signed_header(nonsense)

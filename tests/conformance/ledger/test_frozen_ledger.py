@@ -16,31 +16,31 @@ import pytest
 
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import Wire, encode
-from torchbft.protocols.pbft.certificates import double_vote
+from torchbft.protocols.pbft.certificates import double_vote_evidence
 from torchbft.protocols.pbft.messages import (
-    Blocks,
-    Body,
-    Kind,
-    Prepared,
+    BlockBatch,
+    BlockRequest,
+    BlockResponse,
+    HeightStatus,
+    PreparedRecord,
     SignedVote,
-    SignerState,
-    Status,
-    Want,
+    SignerRecord,
+    VoteKind,
     block_digest,
 )
-from torchbft.sim.pbft.harness import Ledgers
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.harness import PbftCluster
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
 FROZEN = Path(__file__).parent / "frozen.json"
-TABLE = Puppets()
+TABLE = ScriptedValidators()
 BLOCK = TABLE.block(b"first", b"second")
 DIGEST = block_digest(BLOCK)
-PREPARED = TABLE.certificate(Kind.PREPARE, DIGEST)
+PREPARED = TABLE.certificate(VoteKind.PREPARE, DIGEST)
 
 
 def wire() -> dict[str, Wire]:
     """One value of each format; generated, so that a new field cannot be forgotten."""
-    vote = TABLE.vote("p1", Kind.PREPARE, DIGEST)
+    vote = TABLE.vote("p1", VoteKind.PREPARE, DIGEST)
     return {
         "block": BLOCK,
         "certificate": PREPARED,
@@ -52,19 +52,21 @@ def wire() -> dict[str, Wire]:
         "time-out": TABLE.timeout("p2"),
         "time-out-with-lock": TABLE.timeout("p2", 3, PREPARED),
         "time-out-certificate": TABLE.timeouts(3),
-        "status": Status(Height(7)),
-        "want": Want(Height(7), DIGEST),
-        "body": Body(BLOCK),
-        "blocks": Blocks(Height(2), (encode(TABLE.finalized(BLOCK)),)),
-        "signer-state": SignerState(TABLE.run_id, TABLE.keys["p0"].public),
-        "prepared": Prepared(PREPARED),
-        "evidence": double_vote(TABLE.run_id, vote, TABLE.vote("p1", Kind.PREPARE, b"x" * 32)),
+        "status": HeightStatus(Height(7)),
+        "want": BlockRequest(Height(7), DIGEST),
+        "body": BlockResponse(BLOCK),
+        "blocks": BlockBatch(Height(2), (encode(TABLE.finalized(BLOCK)),)),
+        "signer-state": SignerRecord(TABLE.run_id, TABLE.keys["p0"].public),
+        "prepared": PreparedRecord(PREPARED),
+        "evidence": double_vote_evidence(
+            TABLE.run_id, vote, TABLE.vote("p1", VoteKind.PREPARE, b"x" * 32)
+        ),
     }
 
 
 def history() -> bytes:
     """All blocks of a run in which a leader dies and comes back."""
-    ledgers = Ledgers(7, seed=1)
+    ledgers = PbftCluster(7, seed=1)
     ledgers.cluster.start()
     for i in range(8):
         if i == 3:

@@ -14,7 +14,7 @@ import pytest
 from round_world import RUN, World
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.assignment import Slice, genesis_beacon, pass_key, positions
+from torchbft.protocols.round.assignment import Slice, genesis_beacon, pass_key, sample_indices
 
 FROZEN = Path(__file__).with_name("frozen.json")
 
@@ -37,7 +37,7 @@ def generated() -> dict[str, str]:
         "void vote": short(world.void("peer-3", 0)),
         "genesis": short(encode(world.genesis)),
         "commitment digest": m.commitment_digest(world.opening_of("peer-1", 0)).hex(),
-        "secret": m.secret_for(b"s" * 32, "salt", RUN, 7).hex(),
+        "secret": m.derive_secret(b"s" * 32, "salt", RUN, 7).hex(),
         "share": m.share_commit(m.beacon_hash(b"b" * 32), m.audit_hash(b"a" * 32)).hex(),
     }
     world.play_round(0)
@@ -48,7 +48,7 @@ def generated() -> dict[str, str]:
     found["state"] = world.state.digest().hex()
     beacon = genesis_beacon(b"g" * 32, RUN)
     part = Slice(pass_key(beacon, RUN, 0), 0, 1797, 100, 50)
-    found["positions"] = short(repr(positions(part)).encode())
+    found["positions"] = short(repr(sample_indices(part)).encode())
     return found
 
 

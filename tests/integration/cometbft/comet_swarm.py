@@ -20,17 +20,17 @@ from typing import Any
 import pytest
 
 from torchbft.cometbft.binary import find_binary
-from torchbft.cometbft.engine import CometEngine
+from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.rpc.responses import time_of
+from torchbft.cometbft.rpc.responses import parse_time
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, new_member
 from torchbft.protocols.cometbft.hashes import sign_bytes
-from torchbft.protocols.cometbft.messages import BlockId, VoteKind
+from torchbft.protocols.cometbft.messages import BlockId, SignedMsgType
 
 SECONDS = 120.0
 """Bound of any wait on a busy machine; on an idle one nothing here takes ten."""
@@ -116,11 +116,11 @@ class Swarm:
         )
         self.run.check()
         self.told: dict[PeerId, list[str]] = {name: [] for name in self.names}
-        self.engines: dict[PeerId, CometEngine] = {}
+        self.engines: dict[PeerId, CometBftEngine] = {}
 
-    def engine(self, name: PeerId, **options: Any) -> CometEngine:
+    def engine(self, name: PeerId, **options: Any) -> CometBftEngine:
         """A member's engine, not started. The last one of each member is kept."""
-        made = CometEngine(
+        made = CometBftEngine(
             self.run,
             name,
             self.folder / name,
@@ -202,8 +202,8 @@ def two_votes(key: SigningKey, block: dict[str, Any]) -> dict[str, Any]:
     def vote(letter: int) -> dict[str, Any]:
         hash_ = bytes([letter]) * 32
         text = sign_bytes(
-            header["chain_id"], VoteKind.PREVOTE, int(header["height"]), 0,
-            BlockId(hash_, 1, hash_), time_of(header["time"]),
+            header["chain_id"], SignedMsgType.PREVOTE, int(header["height"]), 0,
+            BlockId(hash_, 1, hash_), parse_time(header["time"]),
         )  # fmt: skip
         named = hash_.hex().upper()
         return {

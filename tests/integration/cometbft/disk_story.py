@@ -19,7 +19,7 @@ from typing import Any
 
 from comet_swarm import Swarm, signs_again, until
 
-from torchbft.cometbft.home import FOLDER
+from torchbft.cometbft.home import HOME_DIRNAME
 
 DISK_BYTES = 32 << 20
 FULL = "no space left on device"
@@ -44,7 +44,7 @@ def fill(disk: Path) -> Path:
 async def story(folder: Path) -> dict[str, Any]:
     swarm = Swarm(folder)
     first, *_, last = swarm.names
-    disk = folder / last / FOLDER
+    disk = folder / last / HOME_DIRNAME
     disk.mkdir(parents=True, mode=0o700)
     size = f"size={DISK_BYTES},mode=700"
     subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", str(disk)], check=True)

@@ -25,7 +25,13 @@ from comet_swarm import SECONDS, free_ports
 
 from torchbft.cometbft.binary import find_binary
 from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.protocols.cometbft.messages import BlockId, ChainRecord, Commit, Header, Timestamp
+from torchbft.protocols.cometbft.messages import (
+    BlockHeader,
+    BlockId,
+    ChainRecord,
+    Commit,
+    Timestamp,
+)
 
 WEBSOCKET_MAGIC = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 CENTURY = "876000h"
@@ -43,10 +49,10 @@ def as_id(id_: BlockId | None) -> dict[str, Any]:
     return {"hash": id_.hash.hex().upper(), "parts": parts}
 
 
-def as_header(header: Header) -> dict[str, Any]:
+def as_header(header: BlockHeader) -> dict[str, Any]:
     told: dict[str, Any] = {
         name: value.hex().upper()
-        for name in Header.__struct_fields__
+        for name in BlockHeader.__struct_fields__
         if isinstance(value := getattr(header, name), bytes)
     }
     told["proposer_address"] = told.pop("proposer")

@@ -25,7 +25,7 @@ from typing import Any
 import msgspec
 from comet_swarm import PAUSE, Swarm, until
 
-from torchbft.cometbft.engine import CometEngine
+from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.primitives.ids import PeerId
 
@@ -99,7 +99,7 @@ class Net:
         return [name for name in self.names if (name in self._cut) == (me in self._cut)]
 
 
-class Namespaced(CometEngine):
+class Namespaced(CometBftEngine):
     """An engine in its member's namespace; its unix sockets are reached from everywhere."""
 
     async def _prepare(self) -> list[str]:
@@ -118,7 +118,7 @@ class CutSwarm(Swarm):
         )
         self.run = msgspec.structs.replace(self.run, members=members)
 
-    def engine(self, name: PeerId, **options: Any) -> CometEngine:
+    def engine(self, name: PeerId, **options: Any) -> CometBftEngine:
         made = Namespaced(
             self.run,
             name,

@@ -10,14 +10,18 @@ import pytest
 from comet_swarm import Swarm, needs_cometbft, two_votes, until
 
 from torchbft.cometbft.genesis import chain_genesis, chain_id
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG, Follower
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.primitives.ids import Height, PeerId
-from torchbft.protocols.cometbft.checks import first_fault, link_fault, record_fault
-from torchbft.protocols.cometbft.evidence import check_double_vote, evidence_fault, evidence_in
+from torchbft.protocols.cometbft.checks import first_block_error, link_error, record_error
+from torchbft.protocols.cometbft.evidence import (
+    duplicate_vote_error,
+    evidence_in,
+    is_double_vote_proof,
+)
 from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.protocols.cometbft.messages import (
+    BlockIdFlag,
     ChainRecord,
-    Flag,
     address_of,
     decode_record,
 )
@@ -35,12 +39,12 @@ def records(folder: Path) -> list[ChainRecord]:
 
 def proven(swarm: Swarm, found: list[ChainRecord]) -> None:
     """From the run file's genesis to the head."""
-    assert first_fault(found[0], chain_genesis(swarm.run, KVSTORE_HASH)) is None
+    assert first_block_error(found[0], chain_genesis(swarm.run, KVSTORE_HASH)) is None
     assert found[0].header.app_hash == KVSTORE_HASH
     for record in found:
-        assert record_fault(record, chain_id(swarm.run)) is None
+        assert record_error(record, chain_id(swarm.run)) is None
     for before, record in pairwise(found):
-        assert link_fault(before, record) is None
+        assert link_error(before, record) is None
 
 
 def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Path) -> None:
@@ -50,9 +54,9 @@ def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Pa
 
     genesis = chain_genesis(swarm.run, KVSTORE_HASH)
 
-    def follower(name: PeerId, hears: list[ChainRecord]) -> Follower:
+    def follower(name: PeerId, hears: list[ChainRecord]) -> BlockFollower:
         path = tmp_path / name / CHAIN_LOG
-        return Follower(path, swarm.engines[name].rpc, genesis, hears.append)
+        return BlockFollower(path, swarm.engines[name].rpc, genesis, hears.append)
 
     async def work() -> None:
         await swarm.start()
@@ -93,10 +97,10 @@ def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Pa
     for left, right in zip(one, two, strict=False):
         assert header_hash(left.header) == header_hash(right.header)
     assert abs(len(one) - len(two)) <= 2, "both were closed at about the same height"
-    assert any(sig.flag == Flag.ABSENT for record in one for sig in record.commit.signatures)
+    assert any(sig.flag == BlockIdFlag.ABSENT for record in one for sig in record.commit.signatures)
     (record,) = [record for record in one if record.evidence]
     (duplicate,) = record.evidence
-    assert evidence_fault(duplicate, one[1]) is None
+    assert duplicate_vote_error(duplicate, one[1]) is None
     public = swarm.voting[liar].public
     (evidence,) = evidence_in(record, {address_of(public): liar})
-    assert check_double_vote(evidence, public, chain_id(swarm.run))
+    assert is_double_vote_proof(evidence, public, chain_id(swarm.run))

@@ -54,7 +54,7 @@ def story(swarm: Swarm, work: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())
     assert pids
     assert not any(map(alive, pids))
-    assert not [e for e in swarm.engines.values() if Path(e.application).parent.exists()]
+    assert not [e for e in swarm.engines.values() if Path(e.abci_socket).parent.exists()]
 
 
 def test_four_engines_order_transactions_and_one_dies_and_comes_back(tmp_path: Path) -> None:
@@ -261,7 +261,7 @@ def test_an_application_that_fails_at_each_call_costs_a_restart_and_no_transacti
 
     async def work() -> None:
         engine = swarm.engine(only, application="")
-        await server.open(engine.application)
+        await server.open(engine.abci_socket)
         await engine.start()
         await until(ordered, "not ordered", (application.failed, swarm.told[only]))
         assert application.failed == list(CALLS)
@@ -287,8 +287,8 @@ def test_an_application_that_fails_at_each_call_costs_a_restart_and_no_transacti
             await swarm.stop()
             await server.close()
             assert not alive(pid)
-            swarm.engines[only].clear()
-            assert not Path(swarm.engines[only].application).parent.exists()
+            swarm.engines[only].remove_sockets()
+            assert not Path(swarm.engines[only].abci_socket).parent.exists()
 
     asyncio.run(story_of_one())
     assert swarm.engines[only].process.restarts == 0

@@ -42,7 +42,7 @@ def test_leaders_that_are_down_are_counted_and_both_pages_are_served(tmp_path: P
     pages: list[str] = []
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = SECONDS
+        ending.LINGER_SECONDS = SECONDS
         for name in swarm.names:
             swarm.up(name, metrics_port=port if name == A else 0)
         await swarm.until(lambda: 0 in swarm.rounds(A))

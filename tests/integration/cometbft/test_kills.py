@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from comet_swarm import Swarm, needs_cometbft, until
 
-from torchbft.cometbft.privval.signer import STEPS, Signer
+from torchbft.cometbft.privval.signer import STEPS, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.primitives.ids import PeerId
 
@@ -29,16 +29,16 @@ class Watched:
         self.signed: dict[tuple[bytes, int, int, int], bytes] = {}
         self.twice: list[object] = []
         self.again = 0
-        truth = Signer.answer
+        truth = PrivvalSigner.answer
 
-        def answer(signer: Signer, request: pb.Message) -> pb.Message:
+        def answer(signer: PrivvalSigner, request: pb.Message) -> pb.Message:
             given = truth(signer, request)
             for one in (given.signed_vote_response.vote, given.signed_proposal_response.proposal):
                 if one.signature:
                     self._left(signer.state.last.public, one)
             return given
 
-        monkeypatch.setattr(Signer, "answer", answer)
+        monkeypatch.setattr(PrivvalSigner, "answer", answer)
 
     def _left(self, public: bytes, one: Any) -> None:
         slot = (public, one.height, one.round, STEPS[one.type])

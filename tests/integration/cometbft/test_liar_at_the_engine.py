@@ -15,7 +15,7 @@ from comet_swarm import needs_cometbft
 from node_swarm import LocalSwarm, honest, run_swarm
 from torchbft.cometbft import engine as cometbft
 from torchbft.cometbft.config import settings
-from torchbft.cometbft.rpc.client import Rpc, RpcError
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node import shutdown as ending
 from torchbft.primitives import telemetry as trace
@@ -61,7 +61,7 @@ class Lying:
         self._truth.check_tx(tx)
         return TxResult(CODE_OK)  # so that its engine passes everything on
 
-    def refusal(self, tx: bytes) -> str | None:
+    def validation_error(self, tx: bytes) -> str | None:
         return None
 
     def finalize_block(self, height: Height, txs: Sequence[bytes], *more: Any) -> Any:
@@ -108,7 +108,7 @@ def test_invented_and_reordered_proposals_and_a_flood_stop_no_round(
         return honest(name, round_)
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = SECONDS
+        ending.LINGER_SECONDS = SECONDS
         for name in swarm.names:
             swarm.up(name, payload=now_and_then_late)
         await swarm.until(lambda: 0 in swarm.rounds(A))
@@ -138,7 +138,7 @@ def test_invented_and_reordered_proposals_and_a_flood_stop_no_round(
     assert len({swarm.rounds(name)[last].root for name in (A, B, C)}) == 1
 
 
-async def flood(rpc: Rpc, tx: bytes) -> int:
+async def flood(rpc: RpcClient, tx: bytes) -> int:
     """Hand forged copies to an engine; how many it took to pass on."""
     count = 0
     for number in range(FLOOD):

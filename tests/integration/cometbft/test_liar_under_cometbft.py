@@ -7,7 +7,7 @@ import pytest
 from comet_swarm import needs_cometbft, two_votes
 
 from node_swarm import LocalSwarm, run_swarm
-from torchbft.cometbft.rpc.client import Rpc
+from torchbft.cometbft.rpc.client import RpcClient
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
 from torchbft.verify.run import verify
@@ -50,7 +50,7 @@ def test_two_votes_in_one_slot_convict_and_the_run_is_proven(tmp_path: Path) -> 
                 and m.application.info().last_height > SIGNED_AT
             )
         )
-        rpc: Rpc = private(swarm.hosts[A], "_orderer", "_engine", "rpc")
+        rpc: RpcClient = private(swarm.hosts[A], "_orderer", "_engine", "rpc")
         block = (await rpc.block(SIGNED_AT))["block"]
         await rpc.broadcast_evidence(two_votes(swarm.keys[LIAR].voting, block))
         await swarm.until(lambda: len(convicted()) == len(swarm.names))

@@ -10,10 +10,10 @@ from comet_swarm import needs_cometbft
 from light_client import verdict
 
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.cometbft.checks import Genesis, link_fault, record_fault
+from torchbft.protocols.cometbft.checks import Genesis, link_error, record_error
 from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import ChainRecord, CommitSig, Timestamp, Validator
-from torchbft.sim.cometbft_chain import ChainMaker, crafted_signature
+from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, CommitSig, Timestamp
+from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
 
@@ -24,12 +24,12 @@ Make = Callable[[], list[ChainRecord]]
 replace = msgspec.structs.replace
 
 
-def maker_of(members: int) -> ChainMaker:
+def maker_of(members: int) -> ChainBuilder:
     keys = [SigningKey.derive(bytes(32), f"light/{i}") for i in range(members)]
-    validators = tuple(Validator(key.public, 10) for key in keys)
+    validators = tuple(CometValidator(key.public, 10) for key in keys)
     start = Timestamp(1_700_000_000, 0)
     genesis = Genesis(CHAIN_ID, start, validators, consensus_hash(1 << 20, -1), b"start")
-    return ChainMaker(genesis, keys)
+    return ChainBuilder(genesis, keys)
 
 
 def made(members: int = 4, **at: object) -> list[ChainRecord]:
@@ -102,8 +102,8 @@ def another_header() -> list[ChainRecord]:
 
 def ours(records: list[ChainRecord]) -> str:
     """The first thing that our checks find up to the special height; empty if there is none."""
-    found = [record_fault(record, CHAIN_ID) for record in records[:AT]]
-    found += [link_fault(before, record) for before, record in pairwise(records[:AT])]
+    found = [record_error(record, CHAIN_ID) for record in records[:AT]]
+    found += [link_error(before, record) for before, record in pairwise(records[:AT])]
     return next((wrong for wrong in found if wrong), "")
 
 

@@ -15,7 +15,7 @@ from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
-from torchbft.protocols.cometbft.messages import ChainRecord, Flag, decode_record
+from torchbft.protocols.cometbft.messages import BlockIdFlag, ChainRecord, decode_record
 from torchbft.protocols.round.changes import Remove
 from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
@@ -47,7 +47,7 @@ def records(folder: Path) -> list[ChainRecord]:
 
 def signers(record: ChainRecord) -> set[bytes]:
     places = zip(record.validators, record.commit.signatures, strict=True)
-    return {v.public for v, one in places if one.flag == Flag.COMMIT}
+    return {v.public for v, one in places if one.flag == BlockIdFlag.COMMIT}
 
 
 def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
@@ -69,11 +69,11 @@ def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
         await swarm.until(lambda: len(swarm.rounds(A)) >= 1)
         rotate = rotation(swarm, B)
         all_want(swarm, rotate, admit, who=(A, B, C, D))
-        await swarm.until(lambda: [s.name for s in state_of(swarm, A).current.seats][-1] == E)
+        await swarm.until(lambda: [s.name for s in state_of(swarm, A).current.members][-1] == E)
         assert state_of(swarm, A).member(B).voting == rotate.voting
         await rounds_on(A, B, C, D, E)
         all_want(swarm, Remove(D), who=(A, B, C, E))
-        await swarm.until(lambda: D not in {s.name for s in state_of(swarm, A).current.seats})
+        await swarm.until(lambda: D not in {s.name for s in state_of(swarm, A).current.members})
         await swarm.until(lambda: swarm.tasks[D].done())
         removed = max(swarm.rounds(A))
         await rounds_on(A, B, C, E)

@@ -13,7 +13,7 @@ from comet_swarm import needs_cometbft
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.runspec import load_run
 from torchbft.protocols.cometbft.messages import decode_record
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
@@ -43,7 +43,7 @@ def test_who_does_not_vote_contributes_and_ends_with_the_model_of_the_others(
 
     run = load_run(out / "run.toml")
     assert [member.name for member in run.members if not member.validator] == ["peer-5"]
-    counted = [ended.accepted for ended in gather(out).rounds()]
+    counted = [ended.accepted for ended in load_run_view(out).rounds()]
     assert len(counted) == ROUNDS
     assert any("peer-5" in accepted for accepted in counted)
     if ledger == "cometbft":

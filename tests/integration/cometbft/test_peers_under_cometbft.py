@@ -12,7 +12,7 @@ import pytest
 from comet_swarm import needs_cometbft
 
 from node_swarm import LocalSwarm, run_swarm
-from torchbft.cometbft.engine import CometEngine
+from torchbft.cometbft.engine import CometBftEngine
 from torchbft.node import shutdown as ending
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.ids import PeerId
@@ -27,9 +27,9 @@ SECONDS = 240.0
 """Bound of a whole run on a busy machine; on an idle one it takes ten."""
 
 
-def engine_of(swarm: LocalSwarm, name: PeerId) -> CometEngine:
+def engine_of(swarm: LocalSwarm, name: PeerId) -> CometBftEngine:
     orderer: Any = swarm.hosts[name]._orderer
-    engine: CometEngine = orderer._engine
+    engine: CometBftEngine = orderer._engine
     return engine
 
 
@@ -39,7 +39,7 @@ def under_cometbft(
     swarm = LocalSwarm(folder, rounds=rounds, ledger=ledger, limit=SECONDS)
 
     async def told(swarm: LocalSwarm) -> None:
-        ending.SPAN = SECONDS  # who finished serves those that were away, to the end
+        ending.LINGER_SECONDS = SECONDS  # who finished serves those that were away, to the end
         for name in swarm.names:
             swarm.up(name)
         await story(swarm)

@@ -13,7 +13,7 @@ import pytest
 from comet_swarm import needs_cometbft
 
 from node_swarm import LocalSwarm, honest, run_swarm
-from torchbft.cometbft.abci.handlers import Calls
+from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.cometbft.sync import state_sync as joining
 from torchbft.node import shutdown as ending
@@ -76,7 +76,7 @@ def test_one_that_comes_late_or_lost_its_chain_begins_from_a_snapshot_and_all_re
         swarm.up(name, payload=trained)
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = SECONDS
+        ending.LINGER_SECONDS = SECONDS
         for name in (A, B, C):
             up(name)
         await swarm.until(lambda: last_round(swarm, A) >= 0)
@@ -125,9 +125,9 @@ def test_an_application_that_fails_at_each_call_of_a_snapshot_keeps_nobody_out(
     monkeypatch.setattr(joining, "FAR_AHEAD", 3)
     monkeypatch.setattr(joining, "ATTEMPTS", 10)
     swarm = LocalSwarm(tmp_path, rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=SECONDS)
-    left, answer = list(CALLS), Calls.answer
+    left, answer = list(CALLS), AbciHandlers.answer
 
-    async def failing(calls: Calls, request: pb.Request) -> pb.Response:
+    async def failing(calls: AbciHandlers, request: pb.Request) -> pb.Response:
         kind = str(request.WhichOneof("value"))
         if kind in left and swarm.rounds(A):
             left.remove(kind)
@@ -135,8 +135,8 @@ def test_an_application_that_fails_at_each_call_of_a_snapshot_keeps_nobody_out(
         return await answer(calls, request)
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = SECONDS
-        monkeypatch.setattr(Calls, "answer", failing)
+        ending.LINGER_SECONDS = SECONDS
+        monkeypatch.setattr(AbciHandlers, "answer", failing)
         for name in (A, B, C):
             swarm.up(name, payload=trained)
         await swarm.until(lambda: last_round(swarm, A) >= 0)

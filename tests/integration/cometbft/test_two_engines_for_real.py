@@ -15,18 +15,18 @@ from comet_swarm import SECONDS, free_ports, needs_cometbft
 
 from fake_engine import until
 from round_world import World
-from torchbft.cometbft.abci.handlers import Calls, init_chain_of
-from torchbft.cometbft.adapter import Orderer
-from torchbft.cometbft.engine import CometEngine
-from torchbft.cometbft.genesis import POWER_OF_A_SEAT, genesis_document
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
+from torchbft.cometbft.adapter import CometBftAdapter
+from torchbft.cometbft.engine import CometBftEngine
+from torchbft.cometbft.genesis import VOTING_POWER_SCALE, genesis_document
 from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_member
-from torchbft.protocols.peer import CommitBlock, application_of
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.events import RoundFixed, RoundVoid
+from torchbft.protocols.peer import CommitBlock, create_application
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.events import RoundDecided, RoundVoid
 from two_engines import Embedded, Script, Step, bearable
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
@@ -43,9 +43,9 @@ class RunWorld(World):
     def __init__(self, run: RunSpec, voting: dict[str, SigningKey]) -> None:
         super().__init__(len(run.members))
         assert self.names == tuple(member.name for member in run.members)
-        self.keys, self.genesis = voting, application_of(run).state.genesis
+        self.keys, self.genesis = voting, create_application(run).state.genesis
         self.secrets = {key.public: key for key in voting.values()}
-        self.state = application_of(run).state
+        self.state = create_application(run).state
 
     def head(self, *place: Any) -> tuple[object, ...]:
         version, _, *rest = super().head(*place)
@@ -59,22 +59,22 @@ class Member:
         self._outside, self._name = outside, name
         self.saved, self.full, self.dying = b"", 0, False
         self.notices: list[str] = []
-        self.orderer: Orderer | None = None
+        self.orderer: CometBftAdapter | None = None
 
     async def up(self) -> None:
         run, name = self._outside.run, PeerId(self._name)
-        self.application = application_of(run)
+        self.application = create_application(run)
         if self.saved:
             self.application.resume(self.saved)
-        calls = Calls(
+        calls = AbciHandlers(
             self.application,
             init_chain_of(genesis_document(run)),
             lambda: frozenset(member.ledger_id for member in run.members),
             wait=run.ledger.proposal_wait,
             tell=self._tell,
-            seat_power=POWER_OF_A_SEAT,
+            seat_power=VOTING_POWER_SCALE,
         )
-        engine = CometEngine(
+        engine = CometBftEngine(
             run,
             name,
             self._outside.folder / name,
@@ -82,7 +82,7 @@ class Member:
             voting=self._outside.voting[name],
             notice=self.notices.append,
         )
-        self.orderer = Orderer(engine, calls, lambda event: None, self.notices.append)
+        self.orderer = CometBftAdapter(engine, calls, lambda event: None, self.notices.append)
         await self.orderer.start()
 
     async def down(self) -> None:
@@ -103,7 +103,7 @@ class Member:
         assert self.orderer is not None
         if self.application.check_tx(tx).code != CODE_OK:
             return False
-        self.orderer.order()
+        self.orderer.on_tx_admitted()
         return True
 
 
@@ -192,11 +192,11 @@ def test_cometbft_and_the_embedded_engine_leave_the_same_states(tmp_path: Path) 
     asyncio.run(main())
     assert faults == set(FAULTS)
     verdicts = {str(event.reason) for event in embedded.told if isinstance(event, RoundVoid)}
-    fixed = [event for event in embedded.told if isinstance(event, RoundFixed)]
+    fixed = [event for event in embedded.told if isinstance(event, RoundDecided)]
     assert fixed, f"no round was fixed; void: {verdicts}"
 
 
-def same(application: Application, embedded: Embedded) -> None:
+def same(application: RoundApplication, embedded: Embedded) -> None:
     state = application.state
     assert state == embedded.state
     assert state.digest() == embedded.state.digest()

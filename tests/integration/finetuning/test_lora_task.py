@@ -16,7 +16,7 @@ from torchbft.cli.finetuning import (
     finetuning_summary,
     finite_loss,
 )
-from torchbft.cli.local import Plan, create
+from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks.lora import CONTEXT, DEFAULT_TEXT, LoraFineTuning
@@ -169,8 +169,10 @@ def test_sizes_default_by_task_and_flags_override_them(torchbft, monkeypatch, op
 
 
 def test_a_diverged_reference_has_a_finite_loss_that_compares_as_worse(tiny_gpt2, tmp_path):
-    plan = Plan(tmp_path, "lora", 4, rounds=2, inner_steps=1, batch_size=1, model=str(tiny_gpt2))
-    local = create(plan)
+    plan = SwarmPlan(
+        tmp_path, "lora", 4, rounds=2, inner_steps=1, batch_size=1, model=str(tiny_gpt2)
+    )
+    local = create_local_run(plan)
     found = demo.train_references(local, "sign_flip", local.names[:1], 1e38)
     assert found.undefended_loss == finite_loss(math.nan) == finite_loss(math.inf)
     assert found.reference_loss < found.undefended_loss < math.inf

@@ -112,4 +112,4 @@ def assert_not_forged(message: bytes) -> None:
     except DecodeError:
         return
     author = PeerId(parsed.statement.author)
-    assert author == PEERS[3] or not parsed.signed_by(KEYS[author].public)
+    assert author == PEERS[3] or not parsed.is_signed_by(KEYS[author].public)

@@ -8,41 +8,41 @@ from hypothesis import strategies as st
 from torchbft.primitives.effects import Broadcast, Persist, Send
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
-    Kind,
     Proposal,
     Timeout,
     Vote,
+    VoteKind,
     block_digest,
     decode_message,
 )
 from torchbft.protocols.pbft.safety import contradict
-from torchbft.sim.pbft.harness import Ledgers
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.harness import PbftCluster
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
-def script(table: Puppets):
+def script(table: ScriptedValidators):
     """Everything that happens at one height to one validator, as functions of the table."""
     block, other = table.block(b"tx"), table.block(b"other")
     digest = block_digest(block)
     again = table.block(b"again", view=1)
-    prepared = table.certificate(Kind.PREPARE, digest)
+    prepared = table.certificate(VoteKind.PREPARE, digest)
     yield lambda t: t.give_tx(b"tx")
     yield lambda t: t.give("p1", t.proposal(block))
     yield lambda t: t.give("p1", t.proposal(other))
     for name in ("p1", "p2", "p3"):
-        yield lambda t, n=name: t.give(n, t.vote(n, Kind.PREPARE, digest))
+        yield lambda t, n=name: t.give(n, t.vote(n, VoteKind.PREPARE, digest))
     yield lambda t: t.wait(2.5)
     yield lambda t: t.give("p2", t.timeout("p2"))
     yield lambda t: t.give("p3", t.timeout("p3", prepared=prepared))
     timeouts = table.timeouts(0, prepared)
     yield lambda t: t.give("p2", t.proposal(block, view=1, justification=timeouts))
     yield lambda t: t.give("p2", t.proposal(again, view=1, justification=timeouts))
-    for kind in (Kind.PREPARE, Kind.FINALIZE):
+    for kind in (VoteKind.PREPARE, VoteKind.FINALIZE):
         for name in ("p1", "p2", "p3"):
             yield lambda t, n=name, k=kind: t.give(n, t.vote(n, k, digest, view=1))
 
 
-STEPS = len(list(script(Puppets())))
+STEPS = len(list(script(ScriptedValidators())))
 
 
 def own_votes(effects, me: str) -> list[Vote]:
@@ -51,11 +51,11 @@ def own_votes(effects, me: str) -> list[Vote]:
     return [v for v in votes if isinstance(v, Vote) and v.author == me]
 
 
-def one_life(die_at: int, die_after: int, double: bool) -> tuple[list[Vote], Puppets]:
+def one_life(die_at: int, die_after: int, double: bool) -> tuple[list[Vote], ScriptedValidators]:
     """Run the script; in step ``die_at`` only the first ``die_after`` effects are carried out, then
     the validator restarts from what was durable; ``double``: it dies in its first step again."""
-    table, sent = Puppets(), []
-    for number, step in enumerate(script(Puppets())):
+    table, sent = ScriptedValidators(), []
+    for number, step in enumerate(script(ScriptedValidators())):
         before = {log: list(records) for log, records in table.records.items()}
         effects = step(table)
         if number != die_at:
@@ -73,8 +73,8 @@ def one_life(die_at: int, die_after: int, double: bool) -> tuple[list[Vote], Pup
 
 
 def effects_of(step_number: int) -> int:
-    table = Puppets()
-    for number, step in enumerate(script(Puppets())):
+    table = ScriptedValidators()
+    for number, step in enumerate(script(ScriptedValidators())):
         effects = step(table)
         if number == step_number:
             return len(effects)
@@ -86,7 +86,7 @@ CRASHES = [(step, count) for step in range(STEPS) for count in range(effects_of(
 
 def test_the_script_meets_every_kind_of_vote() -> None:
     sent, table = one_life(-1, 0, False)
-    assert {v.kind for v in sent} == {Kind.PREPARE, Kind.FINALIZE, Kind.TIME_OUT}
+    assert {v.kind for v in sent} == {VoteKind.PREPARE, VoteKind.FINALIZE, VoteKind.TIME_OUT}
     assert table.machine.height == 2
     assert len(CRASHES) > 30
 
@@ -109,7 +109,7 @@ def test_c29_no_crash_point_makes_a_validator_contradict_itself(
     st.integers(0, 1000),
 )
 def test_c29_whole_swarms_survive_any_schedule_of_crashes(crashes, seed: int) -> None:
-    ledgers = Ledgers(4, seed=seed)
+    ledgers = PbftCluster(4, seed=seed)
     cluster, names = ledgers.cluster, ledgers.names
     cluster.start()
     for i in range(6):

@@ -19,8 +19,8 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import transition as reader
 from torchbft.protocols.round.changes import Change, Remove, Rotate
-from torchbft.protocols.round.messages import Status
-from torchbft.protocols.round.state import Phase, decode_state
+from torchbft.protocols.round.messages import PayloadStatus
+from torchbft.protocols.round.state import RoundPhase, decode_state
 from torchbft.protocols.round.transition import apply_block
 
 ROUNDS = 6
@@ -44,7 +44,7 @@ def _signed(world: World, item: Item) -> bytes:
     if kind == "open":
         return world.open(author, number, content)
     if kind == "attest":
-        return world.attest(author, number, dict(content), default=Status.NONE)
+        return world.attest(author, number, dict(content), default=PayloadStatus.NONE)
     if kind.startswith("close"):
         return world.closing(author, number, kind.removeprefix("close-"), content)
     if kind == "void":
@@ -118,11 +118,11 @@ def adversary(chance: random.Random, world: World) -> Iterator[list[Item]]:
         names = tuple(sorted({*world.names, *(m.name for m in state.members)}))
         lean = chance.choice((0.15, 0.5, 0.9))
         block: list[Item] = []
-        if state.unsigned is not None and chance.random() < 0.7:
-            block.append(("rooted", chance.choice(names), state.unsigned.number, None))
-        if state.unsigned is not None and voting and chance.random() < 0.2:
+        if state.unsigned_round is not None and chance.random() < 0.7:
+            block.append(("rooted", chance.choice(names), state.unsigned_round.number, None))
+        if state.unsigned_round is not None and voting and chance.random() < 0.2:
             some = chance.sample(names, chance.randint(1, len(names)))
-            block += [("void", name, state.unsigned.number, None) for name in some]
+            block += [("void", name, state.unsigned_round.number, None) for name in some]
         for name in names:
             if chance.random() < lean and (name not in away or number > 3):
                 block.append(plausible(chance, world, name, number))
@@ -153,17 +153,17 @@ def of_seats(world: World, item: Item) -> Item:
 
 def plausible(chance: random.Random, world: World, name: str, number: int) -> Item:
     phase = world.state.phase
-    if phase == Phase.READY:
+    if phase == RoundPhase.READY:
         return ("ready", name, number, None)
-    if phase == Phase.COMMIT:
+    if phase == RoundPhase.COMMIT:
         if chance.random() < 0.3:
             return closing(chance, world, name, number, "commit")
         return ("commit", name, number, b"")
-    if phase == Phase.OPEN:
+    if phase == RoundPhase.REVEAL:
         if chance.random() < 0.3:
             return closing(chance, world, name, number, "open")
         return ("open", name, number, b"")
-    held = {author: Status.HELD for author in world.seats(number)}
+    held = {author: PayloadStatus.HELD for author in world.seats(number)}
     return ("attest", name, number, Attest(held))
 
 
@@ -197,7 +197,7 @@ def summary(world: World, ended: list[tuple[int, str, tuple[str, ...]]]) -> obje
         state.current.waited,
         [
             (s.name, (s.name, tag_of(world, s.name, s.voting)), s.power if s.validator else 0)
-            for s in state.current.seats
+            for s in state.current.members
         ],
         (state.current.f, state.current.m_min),
         [abstract(world, change) for change in state.passed],
@@ -207,7 +207,7 @@ def summary(world: World, ended: list[tuple[int, str, tuple[str, ...]]]) -> obje
 
 def note(ended: list[tuple[int, str, tuple[str, ...]]], events: tuple[ev.Event, ...]) -> None:
     for event in events:
-        if isinstance(event, ev.RoundFixed):
+        if isinstance(event, ev.RoundDecided):
             ended.append((event.round, "fixed", tuple(a.author for a in event.accepted)))
         if isinstance(event, ev.RoundVoid):
             ended[:] = [entry for entry in ended if entry[0] != event.round]
@@ -268,9 +268,9 @@ def test_the_ledgers_of_this_test_reach_what_they_should() -> None:
     assert found >= {
         "CommitmentsClosed",
         "Convicted",
-        "OpeningsClosed",
+        "RevealsClosed",
         "RootSigned",
-        "RoundFixed",
+        "RoundDecided",
         "RoundOpened",
         "RoundVoid",
         "RunFinished",
@@ -346,9 +346,9 @@ MUTANTS = {
 
 
 def reader_tally(current: object, author: str, status: int) -> tuple[bytes, ...]:
-    from torchbft.protocols.round.outcomes import tally
+    from torchbft.protocols.round.outcomes import attestations_with_status
 
-    return tally(current, author, status)
+    return attestations_with_status(current, author, status)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
@@ -363,7 +363,7 @@ def test_the_comparison_notices_a_wrong_reader(
 def test_the_comparison_notices_a_reader_that_judges_within_a_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def one_by_one(world: World, *txs: bytes) -> reader.Applied:
+    def one_by_one(world: World, *txs: bytes) -> reader.AppliedBlock:
         results, events = [], []
         for tx in txs:
             applied = apply_block(world.state, [tx])
@@ -371,7 +371,7 @@ def test_the_comparison_notices_a_reader_that_judges_within_a_block(
             results += applied.results
             events += applied.events
         world.events += events
-        return reader.Applied(world.state, tuple(results), tuple(events))
+        return reader.AppliedBlock(world.state, tuple(results), tuple(events))
 
     monkeypatch.setattr(World, "block", one_by_one)
     assert _differs((4, 1), range(60))

@@ -10,16 +10,16 @@ from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.ids import PeerId
 from torchbft.sim.round.adversaries import BuildMachine, agent
-from torchbft.sim.round.harness import Peers, run_of
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.round.harness import RoundHarness, simulated_run
+from torchbft.sim.runtime.network import NetworkConditions
 
 
-class Attacked(Peers):
+class Attacked(RoundHarness):
     """Peers of whom some attack, on a good network."""
 
     def __init__(self, names: list[str], rounds: int, liars: dict[PeerId, BuildMachine]) -> None:
-        conditions = Conditions(latency=0.005, jitter=0.002)
-        super().__init__(run_of(names, rounds=rounds), liars=liars, conditions=conditions)
+        conditions = NetworkConditions(latency=0.005, jitter=0.002)
+        super().__init__(simulated_run(names, rounds=rounds), liars=liars, conditions=conditions)
 
     @property
     def named(self) -> dict[PeerId, set[str]]:

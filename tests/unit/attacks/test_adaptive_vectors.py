@@ -14,7 +14,7 @@ from torch import Tensor
 from torchbft import attacks, robust
 from torchbft.attacks.gradient.bounded import DIRECTIONS, MinMax, orthogonal
 from torchbft.attacks.gradient.directed import beyond_extremes
-from torchbft.attacks.gradient.known import Known, by_products, by_running, searched
+from torchbft.attacks.gradient.known import StatefulRule, by_products, by_running, searched
 from torchbft.attacks.gradient.poisoning import Backdoor, stamped
 from torchbft.attacks.gradient.search import line
 from torchbft.primitives.errors import PreconditionError
@@ -240,7 +240,7 @@ def test_inner_products_tell_how_far_lies_on_a_line_move_a_rule(name: str) -> No
     rule, generator = robust.get(name), torch.Generator().manual_seed(1)
     rows_ND = torch.tensor(honest(9, size=400), dtype=torch.float32) + 3.0
     state = {key: rows_ND[0] + 1.0 for key in rule.init(400)}
-    known = Known(rule, 0 if name == "mean" else F, state)
+    known = StatefulRule(rule, 0 if name == "mean" else F, state)
     line_D = rows_ND.mean(dim=0), 0.4 * torch.randn(400, generator=generator)
     quick, slow = (make(known, rows_ND, F, *line_D) for make in (by_products, by_running))
     # up to lies that are refused by their length: where that begins must be the same
@@ -252,7 +252,7 @@ def test_inner_products_tell_how_far_lies_on_a_line_move_a_rule(name: str) -> No
 
 @pytest.mark.parametrize("rule", ["norm_scaling+min_covariance", "geometric_median", "krum"])
 def test_a_search_on_inner_products_finds_a_lie_as_bad_as_one_with_vectors(rule: str) -> None:
-    rows_ND, known = honest(4, spread=0.7, size=400), Known(robust.get(rule), F)
+    rows_ND, known = honest(4, spread=0.7, size=400), StatefulRule(robust.get(rule), F)
 
     def harm(lie: Matrix) -> float:
         updates_ND = torch.tensor(np.concatenate([rows_ND, [lie] * F]), dtype=torch.float32)
@@ -266,7 +266,7 @@ def test_a_search_on_inner_products_finds_a_lie_as_bad_as_one_with_vectors(rule:
 
 def test_a_known_history_is_cut_as_the_updates_are() -> None:
     rows_ND = torch.randn(7, 37_969, generator=torch.Generator().manual_seed(2))
-    known = Known(robust.get("centred_clipping"), 2, {"centre": rows_ND[0]})
+    known = StatefulRule(robust.get("centred_clipping"), 2, {"centre": rows_ND[0]})
     assert torch.equal(known.state(37_969)["centre"], rows_ND[0])
     rows_NS = searched(rows_ND)
     assert torch.equal(known.state(rows_NS.shape[1])["centre"], rows_NS[0])

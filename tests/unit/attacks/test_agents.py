@@ -18,12 +18,12 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import MAX_ITEM_BYTES, WIRE_VERSION, encode
-from torchbft.protocols.pbft.certificates import check_double_vote, double_vote
+from torchbft.protocols.pbft.certificates import double_vote_evidence, is_double_vote_proof
 from torchbft.protocols.pbft.messages import (
     Block,
-    Kind,
     Proposal,
     Vote,
+    VoteKind,
     block_digest,
     decode_message,
     sign_vote,
@@ -33,11 +33,11 @@ from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
 from torchbft.protocols.round.interface import OfferPayload, PayloadStored, Trained
 from torchbft.protocols.round.messages import (
     Attestation,
-    Closing,
     Commitment,
-    Opening,
     Ready,
+    Reveal,
     Statement,
+    WindowTimeout,
     commitment_digest,
     parse,
     sign,
@@ -98,9 +98,9 @@ def head(round: int, author: str = ME) -> tuple[int, bytes, int, int, str]:
     return (WIRE_VERSION, RUN, 0, round, author)
 
 
-def opening(round: int) -> Opening:
+def opening(round: int) -> Reveal:
     roots = (b"\1" * 32, 1000, b"\2" * 32, b"\3" * 32, b"\4" * 32)
-    return Opening(*head(round), *roots, b"\5" * 32, b"")
+    return Reveal(*head(round), *roots, b"\5" * 32, b"")
 
 
 def commitment(round: int) -> Commitment:
@@ -119,7 +119,7 @@ def said(statement: Statement) -> Broadcast:
     return Broadcast(TRANSACTION + tx(statement))
 
 
-def vote(kind: Kind = Kind.PREPARE, digest: bytes = b"\6" * 32) -> Vote:
+def vote(kind: VoteKind = VoteKind.PREPARE, digest: bytes = b"\6" * 32) -> Vote:
     return sign_vote(KEY, RUN, ME, kind, Height(3), View(1), digest)
 
 
@@ -197,22 +197,22 @@ def test_bad_opener_leaves_a_pair_that_convinces_offline() -> None:
     assert pair[0] == tx(commitment(1))
     evidence = Evidence(Fault.BAD_OPENING, ME, 1, pair)
     assert check_bad_opening(evidence, KEY.public)
-    assert liar.hands_in(tx(commitment(1)))
-    assert not liar.hands_in(tx(opening(1)))
+    assert liar.should_submit(tx(commitment(1)))
+    assert not liar.should_submit(tx(opening(1)))
 
 
-@pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.FINALIZE])
-def test_double_voter_sends_a_second_valid_vote_in_the_slot(kind: Kind) -> None:
+@pytest.mark.parametrize("kind", [VoteKind.PREPARE, VoteKind.FINALIZE])
+def test_double_voter_sends_a_second_valid_vote_in_the_slot(kind: VoteKind) -> None:
     own = Broadcast(LEDGER + encode(vote(kind)))
     sent = passed(agent("double_voter"), own)
     assert sent[0] == own
     second = decode_message(sent[1].message[1:])  # type: ignore[attr-defined]
     assert isinstance(second, Vote)
-    assert check_double_vote(double_vote(RUN, vote(kind), second), KEY.public, RUN)
+    assert is_double_vote_proof(double_vote_evidence(RUN, vote(kind), second), KEY.public, RUN)
 
 
 def test_double_voter_proposes_once() -> None:
-    own = Broadcast(LEDGER + encode(vote(Kind.PROPOSE)))
+    own = Broadcast(LEDGER + encode(vote(VoteKind.PROPOSE)))
     assert passed(agent("double_voter"), own) == [own]
 
 
@@ -236,11 +236,11 @@ def test_flickerer_is_absent_every_third_round() -> None:
 
 def test_silent_validator_contributes_but_neither_closes_nor_attests() -> None:
     liar = agent("silent_validator")
-    closing = Closing(*head(0), "open", b"\1")
+    closing = WindowTimeout(*head(0), "open", b"\1")
     offer = OfferPayload(Round(0), b"r" * 32, 9)
     sent = passed(liar, said(commitment(0)), said(closing), said(attestation(0)), offer)
     assert sent == [said(commitment(0)), offer]
-    assert not liar.hands_in(tx(closing))
+    assert not liar.should_submit(tx(closing))
 
 
 def test_omissions_concern_only_own_statements() -> None:
@@ -251,7 +251,7 @@ def test_omissions_concern_only_own_statements() -> None:
         assert passed(agent(name), foreign) == [foreign]
 
 
-def _tail(statement: Opening) -> tuple[Any, ...]:
+def _tail(statement: Reveal) -> tuple[Any, ...]:
     return tuple(getattr(statement, name) for name in statement.__struct_fields__[5:])
 
 
@@ -347,7 +347,7 @@ def test_forger_names_honest_peers_under_signatures_that_are_not_theirs() -> Non
         else:
             parsed = parse(effect.message[1:])
             author = parsed.statement.author
-            assert parsed.signed_by(publics[author]) == (author == ME)  # type: ignore[index]
+            assert parsed.is_signed_by(publics[author]) == (author == ME)  # type: ignore[index]
 
 
 def test_selective_sender_offers_to_one_honest_peer() -> None:
@@ -376,7 +376,7 @@ def test_censoring_leader_never_hears_its_victim_nor_proposals_that_do() -> None
     def proposal(*txs: bytes) -> bytes:
         block = Block(1, RUN, Height(3), bytes(32), bytes(32), "bert", txs)
         leader = sign_vote(
-            KEY, RUN, PEERS[1], Kind.PROPOSE, Height(3), View(1), block_digest(block)
+            KEY, RUN, PEERS[1], VoteKind.PROPOSE, Height(3), View(1), block_digest(block)
         )
         return LEDGER + encode(Proposal(leader, block, None))
 

@@ -85,7 +85,7 @@ def test_known_attacks_are_those_that_the_demo_promises() -> None:
 
 
 def test_a_member_is_named_exactly_when_something_is_left_to_show() -> None:
-    shown = {attacks.Leaves.TRANSFERABLE, attacks.Leaves.OBSERVATIONS}
+    shown = {attacks.EvidenceKind.TRANSFERABLE, attacks.EvidenceKind.OBSERVATIONS}
     for attack in attacks.known().values():
         assert attack.expected.named == (attack.leaves in shown)
 

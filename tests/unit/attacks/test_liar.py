@@ -9,13 +9,13 @@ import pytest
 
 from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
-from torchbft.attacks.protocol.byzantine_peer import LiarPeer, builder
+from torchbft.attacks.protocol.byzantine_peer import ByzantinePbftPeer, peer_builder
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.messages import decode_finalized
-from torchbft.protocols.peer import PeerMachine
+from torchbft.protocols.peer import PbftPeer
 from torchbft.protocols.round.interface import Halt
-from torchbft.protocols.round.messages import Opening, parse
+from torchbft.protocols.round.messages import Reveal, parse
 
 Make = Callable[..., Any]
 
@@ -26,7 +26,7 @@ def openings_of(swarm: Any, liar: str) -> set[str]:
     for record in swarm.cluster.nodes[swarm.honest[0]].disk.read()["blocks"]:
         block = decode_finalized(record).block
         statements = [parse(tx).statement for tx in block.txs]
-        if any(isinstance(said, Opening) and said.author == liar for said in statements):
+        if any(isinstance(said, Reveal) and said.author == liar for said in statements):
             found.add(block.proposer)
     return found
 
@@ -43,12 +43,12 @@ def test_what_is_withheld_is_not_proposed_by_the_liar_itself(swarm: Make) -> Non
     assert openings_of(run, "peer-1")
 
 
-@pytest.mark.parametrize("peer_class", [LiarPeer, PeerMachine])
+@pytest.mark.parametrize("peer_class", [ByzantinePbftPeer, PbftPeer])
 def test_an_equivocator_goes_on_where_an_honest_machine_halts(
-    swarm: Make, monkeypatch: pytest.MonkeyPatch, peer_class: type[PeerMachine]
+    swarm: Make, monkeypatch: pytest.MonkeyPatch, peer_class: type[PbftPeer]
 ) -> None:
     """Statements of its key that it did not log stop an honest peer (lost signing state)."""
-    monkeypatch.setattr("torchbft.attacks.protocol.byzantine_peer.LiarPeer", peer_class)
+    monkeypatch.setattr("torchbft.attacks.protocol.byzantine_peer.ByzantinePbftPeer", peer_class)
     run = swarm("equivocator", rounds=3, peers=4, liars=("peer-2",))
     halts: list[object] = []
 
@@ -59,7 +59,7 @@ def test_an_equivocator_goes_on_where_an_honest_machine_halts(
 
     carry_out, run.cluster._on_effect = run.cluster._on_effect, on_effect
     assert run.go()
-    assert bool(halts) == (peer_class is PeerMachine)
+    assert bool(halts) == (peer_class is PbftPeer)
     assert set(run.named) == {"peer-2"}
 
 
@@ -68,11 +68,11 @@ def test_the_builder_stands_in_for_a_peers_machine(swarm: Make, name: str) -> No
     run = swarm(peers=4).run
     kind = attacks.get(name)
     assert issubclass(kind, Agent)
-    build = builder(kind, seed=b"s", liars=[PeerId("peer-2")], strength=3.5)
+    build = peer_builder(kind, seed=b"s", liars=[PeerId("peer-2")], strength=3.5)
     key = SigningKey.derive(bytes(32), "peer-2")
     given = (run, PeerId("peer-2"), key, bytes(32), {})
-    liar, honest = build(*given), PeerMachine(*given)
-    assert isinstance(liar.machine, LiarPeer)
+    liar, honest = build(*given), PbftPeer(*given)
+    assert isinstance(liar.machine, ByzantinePbftPeer)
     assert liar.height == honest.height == 0
     assert liar.application.state == honest.application.state
     assert liar.strength == 3.5

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from torchbft import attacks
-from torchbft.attacks.oracle import PREFIX, ROUNDS_KEPT, Oracle, create_folder
+from torchbft.attacks.oracle import PREFIX, ROUNDS_KEPT, Oracle, create_directory
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
@@ -97,7 +97,7 @@ def test_a_lost_folder_never_disturbs_an_honest_trainer(oracle: Oracle) -> None:
 
 
 def test_a_created_folder_is_private_and_fresh() -> None:
-    first, second = create_folder(), create_folder()
+    first, second = create_directory(), create_directory()
     try:
         assert first != second
         assert first.stat().st_mode & 0o077 == 0
@@ -110,13 +110,13 @@ def test_a_created_folder_is_private_and_fresh() -> None:
 def test_folders_of_dead_processes_are_removed_and_those_of_living_ones_kept() -> None:
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
-    living = create_folder()
+    living = create_directory()
     parent = living.parent
     orphan, odd = (parent / f"{PREFIX}{part}-x" for part in (gone.pid, "name"))
     try:
         orphan.mkdir()
         odd.mkdir()
-        fresh = create_folder()
+        fresh = create_directory()
         assert not orphan.exists()
         assert living.exists()
         assert odd.exists()

@@ -15,7 +15,7 @@ from torchbft.bench import table as tables
 from torchbft.bench import training
 from torchbft.bench.plots import heat_maps
 from torchbft.bench.setting import Setting, settings_of
-from torchbft.bench.training import Outcome
+from torchbft.bench.training import TrainingOutcome
 from torchbft.primitives.errors import ConfigError
 
 SMALL: dict[str, Any] = {
@@ -171,9 +171,9 @@ def test_a_run_has_one_thread_and_leaves_the_others_to_its_caller(
 ) -> None:
     threads: list[int] = []
 
-    def train(_setting: Setting) -> Outcome:
+    def train(_setting: Setting) -> TrainingOutcome:
         threads.append(torch.get_num_threads())
-        return Outcome(0.5, False)
+        return TrainingOutcome(0.5, False)
 
     monkeypatch.setattr(training, "train", train)
     before = torch.get_num_threads()
@@ -187,7 +187,7 @@ def test_a_run_has_one_thread_and_leaves_the_others_to_its_caller(
 
 def test_the_table_holds_means_errors_and_the_worst_attack() -> None:
     grid = grids.parse(SMALL)
-    table = tables.cells(grid, {s.key: made_up(s) for s in grid.settings})
+    table = tables.build_cells(grid, {s.key: made_up(s) for s in grid.settings})
     assert [(cell.row, cell.gamma) for cell in table] == [("median", 0.0), ("median", 1.0)]
     assert [cell.worst["both"] for cell in table] == ["sign_flip", "best"]
     worst = table[1].worst_case("both")
@@ -196,7 +196,7 @@ def test_the_table_holds_means_errors_and_the_worst_attack() -> None:
     assert worst.accuracy == pytest.approx(statistics.fmean(seeds))
     assert worst.error == pytest.approx(statistics.stdev(seeds) / 2**0.5)
     assert worst.attack_success_rate == pytest.approx(25.0)
-    shown = tables.text(grid, table)
+    shown = tables.format_table(grid, table)
     assert "64.0 ±1.0 best" in shown
     assert "(succeeds 25.0 %)" in shown
 
@@ -204,13 +204,13 @@ def test_the_table_holds_means_errors_and_the_worst_attack() -> None:
 def test_a_worst_case_waits_for_every_attack_of_its_group() -> None:
     grid = grids.parse(SMALL)
     lines = {s.key: made_up(s) for s in grid.settings if s.label != "best"}
-    table = tables.cells(grid, lines)
+    table = tables.build_cells(grid, lines)
     assert [cell.worst_case("both") for cell in table] == [None, None]
     assert table[0].attacks["sign_flip"].seeds == 2
-    assert tables.targets(grid, table) == []
+    assert tables.check_targets(grid, table) == []
     one_seed = {s.key: made_up(s) for s in grid.settings if s.label != "best" or not s.seed}
-    assert [cell.worst_case("both") for cell in tables.cells(grid, one_seed)] == [None, None]
-    assert "–" in tables.text(grid, table)
+    assert [cell.worst_case("both") for cell in tables.build_cells(grid, one_seed)] == [None, None]
+    assert "–" in tables.format_table(grid, table)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,9 @@ def test_a_target_needs_the_worst_case_and_the_accuracy_without_attack(
 ) -> None:
     wanted = {"gamma": 1.0, "group": "both", "accuracy": accuracy, "without_attack": without}
     grid = grids.parse(SMALL | {"targets": [wanted, wanted | {"rule": "mean"}]})
-    found = tables.targets(grid, tables.cells(grid, {s.key: made_up(s) for s in grid.settings}))
+    found = tables.check_targets(
+        grid, tables.build_cells(grid, {s.key: made_up(s) for s in grid.settings})
+    )
     assert [target["reached"] for target in found] == [reached]
     assert found[0]["worst_case_accuracy"] == pytest.approx(64.0)
     assert found[0]["without_attack"] == pytest.approx(94.0)
@@ -229,15 +231,15 @@ def test_a_target_needs_the_worst_case_and_the_accuracy_without_attack(
 
 def test_rows_differ_by_the_fields_in_which_settings_differ() -> None:
     grid = grids.parse(SMALL | {"axes": {**SMALL["axes"], "momentum": [0.0, 0.9]}})
-    rows = {cell.row for cell in tables.cells(grid, {})}
+    rows = {cell.row for cell in tables.build_cells(grid, {})}
     assert rows == {"median momentum=0.0", "median momentum=0.9"}
 
 
 def test_heat_maps_show_every_group_that_is_complete(tmp_path: Path) -> None:
     grid = grids.parse(SMALL | {"groups": {"both": ["sign_flip", "best"], "one": ["best"]}})
     lines = {s.key: made_up(s) for s in grid.settings if s.label != "sign_flip"}
-    written = heat_maps(grid, tables.cells(grid, lines), tmp_path / "plots")
+    written = heat_maps(grid, tables.build_cells(grid, lines), tmp_path / "plots")
     assert [path.name for path in written] == ["worst-one.svg"]
     assert b"<svg" in written[0].read_bytes()
-    again = heat_maps(grid, tables.cells(grid, lines), tmp_path / "again")[0]
+    again = heat_maps(grid, tables.build_cells(grid, lines), tmp_path / "again")[0]
     assert written[0].stat().st_size == pytest.approx(again.stat().st_size, rel=0.05)

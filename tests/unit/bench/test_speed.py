@@ -55,7 +55,7 @@ def test_where_a_library_is_faster_is_told() -> None:
         {"key": key, "speedup_vs_best_library": fast, "deterministic_speedup": exact}
         for key, fast, exact in (("a", 0.9, 0.5), ("b", 1.1, 0.99), ("c", None, None))
     ]
-    assert speed.slower(rows) == {"fast": ["a"], "deterministic": ["a", "b"]}
+    assert speed.slower_than_libraries(rows) == {"fast": ["a"], "deterministic": ["a", "b"]}
 
 
 def test_a_library_that_writes_to_the_updates_does_not_change_those_of_the_next(

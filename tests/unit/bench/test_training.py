@@ -16,7 +16,7 @@ from torchbft.bench import grid
 from torchbft.bench.libraries import BUILDERS
 from torchbft.bench.setting import settings_of
 from torchbft.bench.training import _Training, check, train
-from torchbft.cli.user_code import told_with_line
+from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.pytorch.partition import similarity_shards
 
@@ -282,7 +282,7 @@ def test_a_rule_that_fails_is_told_with_its_line_and_prints_beside_the_results(
     )
     settings = [settings_of({"rule": f"{path}:Mine", "seed": seed}) for seed in (0, 1)]
     with pytest.raises(ConfigError, match=r"mine\.py:3: IndexError"):
-        grid.run(settings, grid.Results(tmp_path / "results"), jobs=jobs, guard=told_with_line)
+        grid.run(settings, grid.Results(tmp_path / "results"), jobs=jobs, guard=user_code_errors)
     assert not capsys.readouterr().out
 
 

@@ -23,19 +23,19 @@ from torchbft.cli import demo as module
 from torchbft.cli.demo import (
     References,
     accused,
-    arm,
-    draw_liars,
+    choose_attackers,
     final_accuracy,
     finalized_wrong,
     halted_because,
+    install_attack,
     judge,
     known_rule,
     raise_for,
     run_demo,
     summary,
-    undefended,
+    train_undefended,
 )
-from torchbft.cli.local import Local, Plan, create
+from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -44,11 +44,11 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Data, RunSpec, dump_run, new_member
 from torchbft.primitives.wire import encode
 from torchbft.report.run_view import PeerView, RunView
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.tensors import aggregation
 from torchbft.verify.findings import Findings, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import LogRecord
-from torchbft.verify.replay import Chain
+from torchbft.verify.replay import PbftChain
 
 NAMES = tuple(PeerId(f"peer-{number}") for number in range(1, 8))
 LIARS = (NAMES[1], NAMES[4])
@@ -74,9 +74,9 @@ RUN = RunSpec(
 
 
 @pytest.fixture
-def swarm(tmp_path: Path) -> Local:
+def swarm(tmp_path: Path) -> LocalRun:
     """Seven peers whose task is not needed."""
-    return Local(Plan(out=tmp_path / "run", peers=7, seed=3), RUN, None, {})  # type: ignore[arg-type]
+    return LocalRun(SwarmPlan(out=tmp_path / "run", peers=7, seed=3), RUN, None, {})  # type: ignore[arg-type]
 
 
 # --- who lies -------------------------------------------------------------------------------------
@@ -84,22 +84,22 @@ def swarm(tmp_path: Path) -> Local:
 
 @pytest.mark.parametrize("byzantine", [0, 1, 2, 7])
 def test_the_seed_draws_the_liars(byzantine: int) -> None:
-    drawn = draw_liars(NAMES, byzantine, 5)
-    assert drawn == draw_liars(NAMES, byzantine, 5)
+    drawn = choose_attackers(NAMES, byzantine, 5)
+    assert drawn == choose_attackers(NAMES, byzantine, 5)
     assert list(drawn) == sorted(set(drawn))
     assert len(drawn) == byzantine
     assert set(drawn) <= set(NAMES)
 
 
 def test_other_seeds_draw_others_and_anyone_may_be_drawn() -> None:
-    drawn = [draw_liars(NAMES, 2, seed) for seed in range(60)]
+    drawn = [choose_attackers(NAMES, 2, seed) for seed in range(60)]
     assert len(set(drawn)) > 10
     assert {name for pair in drawn for name in pair} == set(NAMES)
 
 
 def test_more_liars_than_peers_are_refused() -> None:
     with pytest.raises(ConfigError, match="8 of 7 peers cannot lie") as refused:
-        draw_liars(NAMES, 8, 0)
+        choose_attackers(NAMES, 8, 0)
     assert refused.value.where == "--byzantine"
 
 
@@ -107,12 +107,12 @@ def test_more_liars_than_peers_are_refused() -> None:
 
 
 @pytest.fixture
-def armed(swarm: Local) -> Iterator[Callable[..., tuple[Local, Any]]]:
+def armed(swarm: LocalRun) -> Iterator[Callable[..., tuple[LocalRun, Any]]]:
     """``armed("sign_flip")``: the swarm with its liars' attack, and the oracle if there is one."""
     oracles: list[Any] = []
 
-    def make(attack: str, strength: float | None = None) -> tuple[Local, Any]:
-        oracles.append(arm(swarm, attack, LIARS, strength))
+    def make(attack: str, strength: float | None = None) -> tuple[LocalRun, Any]:
+        oracles.append(install_attack(swarm, attack, LIARS, strength))
         return swarm, oracles[-1]
 
     yield make
@@ -121,7 +121,7 @@ def armed(swarm: Local) -> Iterator[Callable[..., tuple[Local, Any]]]:
             oracle.close()
 
 
-Armed = Callable[..., tuple[Local, Any]]
+Armed = Callable[..., tuple[LocalRun, Any]]
 
 
 @pytest.mark.parametrize("attack", VECTORS)
@@ -145,7 +145,7 @@ def test_some_attacks_are_omniscient_and_some_are_not(armed: Armed) -> None:
 
 
 def test_liars_differ_in_their_randomness_and_runs_in_theirs(armed: Armed) -> None:
-    def seeds(swarm: Local) -> set[bytes]:
+    def seeds(swarm: LocalRun) -> set[bytes]:
         return {swarm.hooks[name]._seed for name in LIARS}  # type: ignore[attr-defined]
 
     swarm, _ = armed("gaussian")
@@ -183,7 +183,9 @@ def test_an_agent_sits_in_the_liars_nodes(armed: Armed, attack: str) -> None:
     assert type(made) is attacks.get(attack)
 
 
-def test_an_attack_that_nobody_knows_is_refused_and_arms_nobody(armed: Armed, swarm: Local) -> None:
+def test_an_attack_that_nobody_knows_is_refused_and_arms_nobody(
+    armed: Armed, swarm: LocalRun
+) -> None:
     with pytest.raises(ConfigError, match="no attack is named 'telepathy'") as refused:
         armed("telepathy")
     assert "sign_flip" in refused.value.hint
@@ -192,14 +194,14 @@ def test_an_attack_that_nobody_knows_is_refused_and_arms_nobody(armed: Armed, sw
 
 
 def test_an_attack_of_neither_kind_is_refused(
-    swarm: Local, monkeypatch: pytest.MonkeyPatch
+    swarm: LocalRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attacks, "get", lambda name: attacks.Attack)
     with pytest.raises(ConfigError, match="neither a vector nor an agent"):
-        arm(swarm, "sign_flip", LIARS, None)
+        install_attack(swarm, "sign_flip", LIARS, None)
 
 
-def test_a_liar_knows_the_rule_of_the_swarm_and_its_f(swarm: Local) -> None:
+def test_a_liar_knows_the_rule_of_the_swarm_and_its_f(swarm: LocalRun) -> None:
     updates_ND = torch.randn(7, 5, generator=torch.Generator().manual_seed(1))
     rule = aggregation.get("nnm+trimmed_mean")
     guessed_D = known_rule(swarm)(updates_ND)
@@ -351,9 +353,9 @@ def test_an_honest_peer_without_a_folder_is_no_fork() -> None:
 
 @pytest.mark.parametrize("forked", [True, False])
 def test_two_certified_blocks_that_the_verifier_finds_are_reported(forked: bool) -> None:
-    puppets, findings = Puppets(4), Findings()
+    puppets, findings = ScriptedValidators(4), Findings()
     sets = SimpleNamespace(at=lambda height: puppets.validators, follow=lambda block: None)
-    chain = Chain(puppets.run_id, sets, findings)
+    chain = PbftChain(puppets.run_id, sets, findings)
     blocks = [puppets.block(b"a"), puppets.block(b"b" if forked else b"a")]
     for number, block in enumerate(blocks):
         chain.add([LogRecord(f"peer-{number}", encode(puppets.finalized(block)))])
@@ -397,7 +399,7 @@ def test_the_reason_of_a_halt_is_an_honest_peer_s() -> None:
 
 
 @pytest.fixture
-def left(swarm: Local) -> Callable[..., dict[str, Any]]:
+def left(swarm: LocalRun) -> Callable[..., dict[str, Any]]:
     """``left({peer: root})``: the judgement of a folder whose honest peers ended so."""
     swarm.plan.out.mkdir()
     (swarm.plan.out / "run.toml").write_text(dump_run(RUN))
@@ -553,23 +555,23 @@ def test_the_summary_does_not_hide_what_went_wrong() -> None:
 
 
 @pytest.fixture
-def staged(swarm: Local, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+def staged(swarm: LocalRun, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """``run_demo`` without processes, verifier and page; what it did in order."""
     done: list[Any] = []
     (swarm.plan.out / "peers").mkdir(parents=True)
 
-    def create(plan: Plan) -> Local:
+    def create(plan: SwarmPlan) -> LocalRun:
         done.append("create")
         return swarm
 
-    def run(local: Local, judged: list[PeerId], *, seconds: float, quiet: bool) -> Any:
+    def run(local: LocalRun, judged: list[PeerId], *, seconds: float, quiet: bool) -> Any:
         assert seconds == module.DEMO_SECONDS
         liars = tuple(name for name in local.names if name not in judged)
         done.append(("swarm", liars, json.loads((local.plan.out / "demo.json").read_bytes())))
         return "finished", 1.0
 
     def judged(
-        local: Local, facts: Any, liars: Any, status: str, known: Any, proof: Verdict
+        local: LocalRun, facts: Any, liars: Any, status: str, known: Any, proof: Verdict
     ) -> dict[str, Any]:
         done.append(("judge", status, known, proof))
         return {**facts, "status": status}
@@ -582,7 +584,7 @@ def staged(swarm: Local, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         done.append(("page", proof, view.demo["swarm_seconds"]))
         return "the page"
 
-    monkeypatch.setattr(module, "create", create)
+    monkeypatch.setattr(module, "create_local_run", create)
     monkeypatch.setattr(module, "run_swarm", run)
     monkeypatch.setattr(module, "judge", judged)
     monkeypatch.setattr("torchbft.verify.run.verify", verified)
@@ -591,11 +593,11 @@ def staged(swarm: Local, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def test_a_demo_writes_what_it_is_before_and_what_came_of_it_after(
-    swarm: Local, staged: list[Any]
+    swarm: LocalRun, staged: list[Any]
 ) -> None:
     known = References(1.0, 2.0, None)
     result = run_demo(swarm.plan, "label-flip", 2, known=known, quiet=True)
-    liars = draw_liars(NAMES, 2, swarm.plan.seed)
+    liars = choose_attackers(NAMES, 2, swarm.plan.seed)
     created, (_, lying, before), proven, judged, page = staged
     assert (created, proven) == ("create", "verify"), "and verified once, for both that use it"
     assert (judged, page) == (("judge", "finished", known, verdict()), ("page", verdict(), 1.0))
@@ -610,7 +612,7 @@ def test_a_demo_writes_what_it_is_before_and_what_came_of_it_after(
 
 @pytest.mark.parametrize(("attack", "byzantine"), [("none", 2), ("", 2), ("alie", 0)])
 def test_a_demo_without_liars_arms_nobody(
-    swarm: Local, staged: list[Any], attack: str, byzantine: int
+    swarm: LocalRun, staged: list[Any], attack: str, byzantine: int
 ) -> None:
     result = run_demo(swarm.plan, attack, byzantine, references=False)
     assert (result["attack"], result["byzantine"], result["liars"]) == ("none", 0, [])
@@ -620,7 +622,7 @@ def test_a_demo_without_liars_arms_nobody(
 
 @pytest.mark.parametrize(("attack", "byzantine"), [("telepathy", 2), ("sign_flip", 8)])
 def test_a_demo_that_cannot_be_makes_nothing(
-    swarm: Local, staged: list[Any], attack: str, byzantine: int
+    swarm: LocalRun, staged: list[Any], attack: str, byzantine: int
 ) -> None:
     with pytest.raises(ConfigError):
         run_demo(swarm.plan, attack, byzantine, references=False)
@@ -628,11 +630,11 @@ def test_a_demo_that_cannot_be_makes_nothing(
 
 
 def test_control_c_ends_the_demo_and_removes_the_oracle(
-    swarm: Local, staged: list[Any], monkeypatch: pytest.MonkeyPatch
+    swarm: LocalRun, staged: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folders: list[Path] = []
 
-    def stopped(local: Local, judged: Any, **options: Any) -> tuple[str, float]:
+    def stopped(local: LocalRun, judged: Any, **options: Any) -> tuple[str, float]:
         folders.extend(
             hook._oracle.folder for hook in local.hooks.values() if isinstance(hook, HonestWitness)
         )
@@ -652,7 +654,7 @@ def test_control_c_ends_the_demo_and_removes_the_oracle(
     [("alie", True), ("label_flip", True), ("withholder", False), ("none", False)],
 )
 def test_only_a_vector_attack_has_an_undefended_reference(
-    swarm: Local, attack: str, trains: bool
+    swarm: LocalRun, attack: str, trains: bool
 ) -> None:
     asked: list[dict[str, Any]] = []
 
@@ -661,7 +663,7 @@ def test_only_a_vector_attack_has_an_undefended_reference(
         return 12.5
 
     liars = () if attack == "none" else LIARS
-    found = undefended(swarm, attack, liars, None, percent)
+    found = train_undefended(swarm, attack, liars, None, percent)
     assert found == (12.5 if trains else None)
     assert [sorted(options["liars"]) for options in asked] == ([sorted(LIARS)] if trains else [])
     assert all(options["checks"] is False for options in asked)
@@ -694,7 +696,7 @@ def test_options_become_a_plan(torchbft: Torchbft, asked: list[Any], tmp_path: P
     )  # fmt: skip
     assert ran.code == 0
     ((plan, attack, byzantine), options) = asked[0]
-    assert plan == Plan(
+    assert plan == SwarmPlan(
         out=tmp_path / "x", task="kjv", peers=5, seed=9, rounds=3, inner_steps=4, rule="median",
         codec="int8", encrypt=False, alpha=0.5,
     )  # fmt: skip
@@ -742,16 +744,16 @@ def test_an_engine_that_is_not_installed_costs_no_folder(
 
 
 def test_force_replaces_an_old_demo_and_nothing_else(tmp_path: Path) -> None:
-    plan = Plan(out=tmp_path / "run", peers=4)
-    create(plan)
+    plan = SwarmPlan(out=tmp_path / "run", peers=4)
+    create_local_run(plan)
     (plan.out / "kept").touch()
     forced = replace(plan, replace=True)
     with pytest.raises(ConfigError, match="holds a run already"):
-        create(forced)  # it may be a member's
+        create_local_run(forced)  # it may be a member's
     (plan.out / "demo.json").touch()
     for wrong in (plan, replace(forced, task="nowhere.py:Task")):
         with pytest.raises(ConfigError):
-            create(wrong)
+            create_local_run(wrong)
     assert (plan.out / "kept").exists()
-    create(forced)
+    create_local_run(forced)
     assert not (plan.out / "kept").exists()

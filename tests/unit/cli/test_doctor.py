@@ -14,12 +14,12 @@ import torchbft.cli.doctor as doctor
 from torchbft.cli.doctor import clock, examine, reachability
 from torchbft.cometbft import binary
 from torchbft.cometbft.genesis import chain_id
-from torchbft.cometbft.home import FOLDER, Home
+from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.net import clock_skew as clocks
-from torchbft.net.clock_skew import Reading
+from torchbft.net.clock_skew import ClockReading
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
     Ledger,
@@ -29,7 +29,7 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
-from torchbft.storage.lock import FolderLock
+from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.wal import AppendLog
 
 Torchbft = Callable[..., Any]
@@ -141,7 +141,7 @@ def test_an_occupied_port_fails(run_file: Path, free_port: int) -> None:
 
 def test_a_port_held_by_ones_own_running_node_is_fine(run_file: Path, free_port: int) -> None:
     with socket.create_server(("", free_port)):
-        with FolderLock(run_file.parent / "peers" / "a"):
+        with DirectoryLock(run_file.parent / "peers" / "a"):
             assert finding(run_file, f"port {free_port}").state == "ok"
         assert finding(run_file, f"port {free_port}").state == "fail"
 
@@ -212,7 +212,7 @@ def engine_port() -> int:
 def engine_file(run_file: Path, monkeypatch: pytest.MonkeyPatch, engine_port: int) -> Path:
     """The same run, ordered by a CometBFT that is there."""
     monkeypatch.setattr(binary, "check_version", lambda path: None)
-    monkeypatch.setenv(binary.VARIABLE, "/opt/cometbft")
+    monkeypatch.setenv(binary.BINARY_ENV_VAR, "/opt/cometbft")
     member = msgspec.structs.replace(load_run(run_file).members[0], ledger_port=engine_port)
     edit(run_file, members=(member,), ledger=Ledger(kind="cometbft"))
     return run_file
@@ -229,7 +229,7 @@ def test_a_run_on_cometbft_is_looked_at_too(engine_file: Path, engine_port: int)
 def test_a_missing_cometbft_fails_with_what_to_run(
     engine_file: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.delenv(binary.VARIABLE)
+    monkeypatch.delenv(binary.BINARY_ENV_VAR)
     monkeypatch.setattr(binary, "TOOLS", tmp_path)
     monkeypatch.setenv("PATH", "")
     found = finding(engine_file, "CometBFT")
@@ -240,8 +240,8 @@ def test_a_missing_cometbft_fails_with_what_to_run(
 def test_a_lost_signing_state_and_another_genesis_fail(engine_file: Path) -> None:
     run = load_run(engine_file)
     folder = engine_file.parent / "peers" / "a"
-    keys = Keys.load(folder)
-    home = Home(folder / FOLDER)
+    keys = PeerKeys.load(folder)
+    home = CometBftHome(folder / HOME_DIRNAME)
     assert "genesis" not in states(engine_file), "nothing was started yet"
     home.prepare(run, connection_key(keys.identity), {})
     assert states(engine_file)["genesis"] == "ok"
@@ -250,7 +250,7 @@ def test_a_lost_signing_state_and_another_genesis_fail(engine_file: Path) -> Non
     state = state_path(home.folder, keys.voting.public)
     SignState.create(state, keys.voting.public, chain_id(run), height=7)
     assert finding(engine_file, "signing state").detail == "up to height 7"
-    with FolderLock(folder):
+    with DirectoryLock(folder):
         assert "signing state" not in states(engine_file), "its own node holds it"
     (home.config / "genesis.json").write_text("{}")
     assert states(engine_file)["genesis"] == "fail"
@@ -279,11 +279,11 @@ def test_a_clock_that_the_others_call_wrong_fails_where_blocks_carry_time(
     edit(run_file, ledger=Ledger(kind=kind))
     other = load_run(run_file).members[0]
 
-    async def readings(*_: object) -> list[Reading]:
-        return [Reading(other, 61.0, 0.0)]
+    async def readings(*_: object) -> list[ClockReading]:
+        return [ClockReading(other, 61.0, 0.0)]
 
     assert states(run_file)["clock of others"] == "ok"
-    monkeypatch.setattr(clocks, "readings", readings)
+    monkeypatch.setattr(clocks, "read_clocks", readings)
     found = finding(run_file, "clock of others")
     assert found.state == state
     assert "61 s behind" in found.detail

@@ -19,16 +19,16 @@ from torchbft.cli import local as module
 from torchbft.cli.local import (
     FINISH_SECONDS,
     POLL_SECONDS,
-    Local,
-    Plan,
-    create,
+    LocalRun,
+    SwarmPlan,
+    create_local_run,
     fresh_folder,
-    phase_of,
     preload,
+    read_peer_phase,
     supervisor,
     watch,
 )
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
@@ -54,19 +54,19 @@ SAMPLES = 24
 
 
 @pytest.fixture
-def plan(tmp_path: Path) -> Plan:
+def plan(tmp_path: Path) -> SwarmPlan:
     """Of four peers and a task that takes no time."""
     file = tmp_path / "task.py"
     file.write_text(TASK)
-    return Plan(out=tmp_path / "run", task=f"{file}:Tiny", peers=4, rounds=3, inner_steps=2)
+    return SwarmPlan(out=tmp_path / "run", task=f"{file}:Tiny", peers=4, rounds=3, inner_steps=2)
 
 
 # --- the folder -----------------------------------------------------------------------------------
 
 
-def test_the_run_file_is_the_plan_signed_by_all(plan: Plan) -> None:
+def test_the_run_file_is_the_plan_signed_by_all(plan: SwarmPlan) -> None:
     plan = replace(plan, batch_size=5, contribution="gradient", codec="int8", encrypt=False)
-    made = create(plan)
+    made = create_local_run(plan)
     run = load_run(plan.out / "run.toml")
     run.check_signed()
     assert run == made.run
@@ -82,11 +82,13 @@ def test_the_run_file_is_the_plan_signed_by_all(plan: Plan) -> None:
     assert run.task.start_root == start_state(made.task, run).root().hex()
 
 
-def test_each_peer_has_the_keys_of_the_roster_and_nobody_else_can_read_them(plan: Plan) -> None:
-    made = create(plan)
+def test_each_peer_has_the_keys_of_the_roster_and_nobody_else_can_read_them(
+    plan: SwarmPlan,
+) -> None:
+    made = create_local_run(plan)
     for name in made.names:
         assert made.folder(name) == plan.out / "peers" / name
-        keys = Keys.load(made.folder(name))
+        keys = PeerKeys.load(made.folder(name))
         keys.check(made.run, name)
         assert keys.secret.seed() == made.keys[name].secret.seed()
         files = sorted(made.folder(name).iterdir())
@@ -98,11 +100,11 @@ def test_each_peer_has_the_keys_of_the_roster_and_nobody_else_can_read_them(plan
     assert not any(seed.hex() in text for seed in seeds)
 
 
-def test_an_existing_run_is_refused_and_left_alone(plan: Plan) -> None:
-    create(plan)
+def test_an_existing_run_is_refused_and_left_alone(plan: SwarmPlan) -> None:
+    create_local_run(plan)
     before = {path: path.read_bytes() for path in plan.out.rglob("*") if path.is_file()}
     with pytest.raises(ConfigError, match="holds a run already") as refused:
-        create(plan)
+        create_local_run(plan)
     assert "--out" in refused.value.hint
     assert {path: path.read_bytes() for path in plan.out.rglob("*") if path.is_file()} == before
 
@@ -118,32 +120,34 @@ def test_an_existing_run_is_refused_and_left_alone(plan: Plan) -> None:
     ],
 )
 def test_what_cannot_be_run_makes_nothing_so_that_it_can_be_tried_again(
-    plan: Plan, wrong: dict[str, Any]
+    plan: SwarmPlan, wrong: dict[str, Any]
 ) -> None:
     with pytest.raises(ConfigError):
-        create(replace(plan, **wrong))
+        create_local_run(replace(plan, **wrong))
     assert not plan.out.exists()
-    create(plan)
+    create_local_run(plan)
 
 
 @pytest.mark.parametrize(
     ("peers", "rule"), [(1, "mean"), (3, "mean"), (4, "norm_scaling+min_covariance")]
 )
-def test_few_peers_tolerate_no_liar_and_take_the_mean(plan: Plan, peers: int, rule: str) -> None:
-    run = create(replace(plan, peers=peers)).run
+def test_few_peers_tolerate_no_liar_and_take_the_mean(
+    plan: SwarmPlan, peers: int, rule: str
+) -> None:
+    run = create_local_run(replace(plan, peers=peers)).run
     assert run.aggregation.rule == rule
     assert (run.contributor_faults.f == 0) == (rule == "mean")
 
 
-def test_twelve_names_stand_in_their_order(plan: Plan) -> None:
+def test_twelve_names_stand_in_their_order(plan: SwarmPlan) -> None:
     names = replace(plan, peers=12).names
     assert list(names) == sorted(names)
     assert (names[0], names[-1]) == ("peer-01", "peer-12")
 
 
-def test_the_seed_decides_the_start_model_but_no_key(plan: Plan) -> None:
+def test_the_seed_decides_the_start_model_but_no_key(plan: SwarmPlan) -> None:
     first, again, other = (
-        create(replace(plan, out=plan.out / str(index), seed=seed))
+        create_local_run(replace(plan, out=plan.out / str(index), seed=seed))
         for index, seed in enumerate((5, 5, 6))
     )
     assert first.run.seed == again.run.seed != other.run.seed
@@ -151,31 +155,31 @@ def test_the_seed_decides_the_start_model_but_no_key(plan: Plan) -> None:
     assert first.run.members[0].identity != again.run.members[0].identity
 
 
-def test_private_shards_hold_every_sample_once(plan: Plan) -> None:
-    def drawn(made: Local) -> list[list[int]]:
+def test_private_shards_hold_every_sample_once(plan: SwarmPlan) -> None:
+    def drawn(made: LocalRun) -> list[list[int]]:
         shards: Any = made.shards
         assert tuple(shards) == made.names
         return [shard.indices for shard in shards.values()]
 
-    made = create(replace(plan, alpha=0.5))
+    made = create_local_run(replace(plan, alpha=0.5))
     assert sorted(index for shard in drawn(made) for index in shard) == list(range(SAMPLES))
     assert all(drawn(made))
     assert (made.run.data.mode, made.run.data.samples, made.run.data.digest) == ("private", 0, "")
-    assert drawn(create(replace(plan, alpha=0.5, out=plan.out / "again"))) == drawn(made)
+    assert drawn(create_local_run(replace(plan, alpha=0.5, out=plan.out / "again"))) == drawn(made)
 
 
-def test_public_data_has_no_shards(plan: Plan) -> None:
-    assert create(plan).shards is None
+def test_public_data_has_no_shards(plan: SwarmPlan) -> None:
+    assert create_local_run(plan).shards is None
 
 
-def test_members_listen_on_ports_of_their_own(plan: Plan) -> None:
-    members = create(plan).run.members
+def test_members_listen_on_ports_of_their_own(plan: SwarmPlan) -> None:
+    members = create_local_run(plan).run.members
     assert len({member.port for member in members}) == 4
     assert {member.host for member in members} == {"127.0.0.1"}
 
 
-def test_under_cometbft_each_engine_has_a_port_of_its_own_as_well(plan: Plan) -> None:
-    made = create(replace(plan, kind="cometbft"))
+def test_under_cometbft_each_engine_has_a_port_of_its_own_as_well(plan: SwarmPlan) -> None:
+    made = create_local_run(replace(plan, kind="cometbft"))
     assert made.run.ledger.kind == "cometbft"
     ports = {member.port for member in made.run.members}
     ports |= {member.ledger_address[1] for member in made.run.members}
@@ -193,8 +197,8 @@ def test_a_folder_is_the_one_asked_for_or_a_new_one(tmp_path: Path) -> None:
 # --- before the peers are forked ------------------------------------------------------------------
 
 
-def test_preloading_starts_no_thread_that_a_forked_peer_would_lack(plan: Plan) -> None:
-    made = create(plan)
+def test_preloading_starts_no_thread_that_a_forked_peer_would_lack(plan: SwarmPlan) -> None:
+    made = create_local_run(plan)
     assert torch.get_num_threads() == 1
     threads = len(os.listdir("/proc/self/task"))
     preload(made)
@@ -202,8 +206,8 @@ def test_preloading_starts_no_thread_that_a_forked_peer_would_lack(plan: Plan) -
     assert len(os.listdir("/proc/self/task")) <= threads
 
 
-def test_preloading_changes_neither_the_start_model_nor_torchs_randomness(plan: Plan) -> None:
-    made = create(plan)
+def test_preloading_changes_neither_the_start_model_nor_torchs_randomness(plan: SwarmPlan) -> None:
+    made = create_local_run(plan)
     torch.manual_seed(1)
     preload(made)
     after = torch.rand(3)
@@ -214,9 +218,9 @@ def test_preloading_changes_neither_the_start_model_nor_torchs_randomness(plan: 
 
 @pytest.mark.parametrize(("status", "code"), [("finished", 0), ("halted", 1), ("stopped", 1)])
 def test_the_supervisor_is_given_what_each_peer_is_made_of(
-    plan: Plan, monkeypatch: pytest.MonkeyPatch, status: Any, code: int
+    plan: SwarmPlan, monkeypatch: pytest.MonkeyPatch, status: Any, code: int
 ) -> None:
-    made = create(replace(plan, alpha=0.5))
+    made = create_local_run(replace(plan, alpha=0.5))
     liar, honest = made.names[:2]
     made.builds[liar], made.hooks[liar] = build, hook = object(), object()  # type: ignore[assignment]
     nodes: list[Any] = []
@@ -233,7 +237,7 @@ def test_the_supervisor_is_given_what_each_peer_is_made_of(
     monkeypatch.setattr("torchbft.node.launch.run_node", run_node)
     monkeypatch.setattr("torchbft.pytorch.train.train_with", train_with)
     running = supervisor(made)
-    assert set(running.seats) == set(made.names)
+    assert set(running.peers) == set(made.names)
     assert running.running == [], "nothing is forked before start()"
     left, right = socket.socketpair()
     with left, right:
@@ -278,33 +282,33 @@ def test_the_phase_is_what_the_status_says_or_nothing(
     swarm = hollow(tmp_path, 1)
     if status is not None:
         (swarm.folder("peer-1") / "status.json").write_bytes(status)
-    assert phase_of(swarm, "peer-1") == phase
+    assert read_peer_phase(swarm, "peer-1") == phase
 
 
 def test_a_peer_without_a_folder_is_in_no_phase(tmp_path: Path) -> None:
-    assert phase_of(hollow(tmp_path, 1), "peer-9") == ""
+    assert read_peer_phase(hollow(tmp_path, 1), "peer-9") == ""
 
 
 # --- following ------------------------------------------------------------------------------------
 
 
-def hollow(folder: Path, peers: int) -> Local:
+def hollow(folder: Path, peers: int) -> LocalRun:
     """A swarm of which only names, folders and f matter."""
-    plan = Plan(out=folder, peers=peers)
+    plan = SwarmPlan(out=folder, peers=peers)
     members = tuple(SimpleNamespace(name=name) for name in plan.names)
     for name in plan.names:
         (folder / "peers" / name).mkdir(parents=True)
     run: Any = SimpleNamespace(
         members=members, validators=members, validator_faults=FaultModel(peers)
     )
-    return Local(plan, run, task=None, keys={})  # type: ignore[arg-type]
+    return LocalRun(plan, run, task=None, keys={})  # type: ignore[arg-type]
 
 
 @dataclass
 class Story:
     """A supervisor and a clock in one: at each time, what happens to the peers."""
 
-    swarm: Local
+    swarm: LocalRun
     events: dict[float, Callable[[], None]] = field(default_factory=dict)
     now: float = 1000.0
     polls: int = 0

@@ -20,7 +20,7 @@ import torchbft.cli.output as output
 from torchbft import __version__, attacks
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
-from torchbft.cli.output import ExitCode, emit, exit_code, say, say_error
+from torchbft.cli.output import ExitCode, emit, exit_code, print_error, print_status
 from torchbft.primitives.errors import (
     ConfigError,
     CorruptLogError,
@@ -238,8 +238,8 @@ def test_emit_writes_json_or_text_to_stdout(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_words_go_to_stderr_without_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
-    say("peer \x1b[2Jsays")
-    say_error(ConfigError("bad \x1b]0;x\x07"))
+    print_status("peer \x1b[2Jsays")
+    print_error(ConfigError("bad \x1b]0;x\x07"))
     captured = capsys.readouterr()
     assert captured.out == ""
     emit({}, as_json=False, text="two\nlines of peers/\x1b[2J")
@@ -257,12 +257,12 @@ def test_a_slow_command_says_what_it_is_busy_with(monkeypatch: pytest.MonkeyPatc
         words.append(told)
         said.set()
 
-    monkeypatch.setattr(output, "say", hear)
-    with output.patience("quick work"):
+    monkeypatch.setattr(output, "print_status", hear)
+    with output.report_if_slow("quick work"):
         pass
     monkeypatch.setattr(output, "SILENCE_SECONDS", 0.0)
     before = threading.active_count()
-    with output.patience("slow work"):
+    with output.report_if_slow("slow work"):
         assert said.wait(60)
     assert words == ["slow work…"]
     assert threading.active_count() == before

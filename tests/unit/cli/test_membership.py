@@ -579,7 +579,7 @@ def test_who_rotated_its_voting_key_brings_the_new_one_into_the_next_run(
 ) -> None:
     file, folder = tmp_path / "run.toml", tmp_path / "peers" / "a"
     assert torchbft("init", file, "--name", "a").code == 0
-    first, second = entries.oldest_key(folder), entries.make_rotated_key(folder)
+    first, second = entries.oldest_voting_key(folder), entries.create_rotated_key(folder)
     assert entries.erase_key(folder, first.public)
     refused = torchbft("admit", file)
     assert refused.code == 2

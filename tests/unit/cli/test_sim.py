@@ -7,13 +7,15 @@ import pytest
 
 from torchbft.cli import sim as command
 from torchbft.cli.main import main
-from torchbft.sim.round.fuzz import Parameters, SimResult
+from torchbft.sim.round.fuzz import RoundScenario, RoundSimResult
 
 
-def result(seed: int, *, safety: tuple[str, ...] = (), liveness: tuple[str, ...] = ()) -> SimResult:
-    return SimResult(
+def result(
+    seed: int, *, safety: tuple[str, ...] = (), liveness: tuple[str, ...] = ()
+) -> RoundSimResult:
+    return RoundSimResult(
         seed=seed,
-        parameters=Parameters.drawn(Random(f"swarm/{seed}"), 2),
+        parameters=RoundScenario.drawn(Random(f"swarm/{seed}"), 2),
         safety_violations=list(safety),
         liveness_failures=list(liveness),
         trace_hash=f"hash of {seed}",
@@ -35,7 +37,7 @@ def test_totals_hold_details_only_of_what_failed() -> None:
     assert (data["safety_violations"], data["liveness_failures"]) == (1, 2)
     assert (data["rounds_signed"], data["rounds_void"], data["runs_halted"]) == (12, 3, 0)
     assert data["failures"] == [
-        {"seed": r.seed, "what": what, "drawn": r.parameters.line()}
+        {"seed": r.seed, "what": what, "drawn": r.parameters.describe()}
         for r, what in ((results[1], ["a fork"]), (results[2], ["stuck", "stuck"]))
     ]
 
@@ -56,7 +58,7 @@ def test_a_seed_that_fails_is_shown_and_the_command_ends_with_one(
     assert json.loads(out)["failures"][0]["seed"] == 1
     lines = err.splitlines()
     assert lines[0] == "seed 1: a fork"
-    assert lines[1] == f"drawn: {failed.parameters.line()}"
+    assert lines[1] == f"drawn: {failed.parameters.describe()}"
     assert lines[2] == "hint: torchbft sim --seeds 1-1 --peers 7 --byzantine 2"
 
 
@@ -66,5 +68,5 @@ def test_one_seed_alone_shows_what_it_drew(
     monkeypatch.setattr(command, "run_seeds", lambda *given: [result(5)])
     assert main(["sim", "--seeds", "5-5"]) == 0
     out, err = capsys.readouterr()
-    assert err.splitlines() == [f"drawn: {result(5).parameters.line()}"]
+    assert err.splitlines() == [f"drawn: {result(5).parameters.describe()}"]
     assert "4 rounds signed, 1 void" in out

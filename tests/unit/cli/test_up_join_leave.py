@@ -20,17 +20,17 @@ from torchbft.cli import join as joining
 from torchbft.cli import local
 from torchbft.cli import up as starting
 from torchbft.cli import void as voiding
-from torchbft.cli.local import Plan
+from torchbft.cli.local import SwarmPlan
 from torchbft.net.ports import free_ports
-from torchbft.node.admin import taken
-from torchbft.node.launch import Keys
+from torchbft.node.admin import pop_void_request
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.primitives.telemetry import Evaluated, Notice, RoundEnded, TraceWriter
 from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.solo import SoloNode
 from torchbft.storage import lock as locks
-from torchbft.storage.lock import FolderLock
+from torchbft.storage.lock import DirectoryLock
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]
@@ -181,7 +181,7 @@ def named(file: Path, name: str, digest: str) -> None:
     run = load_run(file)
     run = msgspec.structs.replace(run, task=msgspec.structs.replace(run.task, name=name,
                                                                     digest=digest))  # fmt: skip
-    keys = Keys.load(file.parent / "peers" / "lab-0")
+    keys = PeerKeys.load(file.parent / "peers" / "lab-0")
     file.write_text(dump_run(run.signed("lab-0", keys.identity)))
 
 
@@ -228,7 +228,7 @@ def test_a_port_that_is_taken_is_told_before_anything_slow(
         port = taken.getsockname()[1]
         ran = torchbft("join", file, "--task", "x.py:X", "--listen", f"127.0.0.1:{port}")
         refused(ran, f"127.0.0.1:{port}: the port is in use by process", "--listen")
-    with FolderLock(file.parent / "peers" / "lab-0"):
+    with DirectoryLock(file.parent / "peers" / "lab-0"):
         ran = torchbft("join", file, "--task", "x.py:X")
     assert ran.code == 4
     assert f"in use by process {os.getpid()}" in ran.err
@@ -331,9 +331,9 @@ def test_joining_shows_rounds_and_waits_of_this_start_alone(
 
 
 @pytest.fixture
-def lock(solo: Callable[..., Path]) -> Iterator[FolderLock]:
+def lock(solo: Callable[..., Path]) -> Iterator[DirectoryLock]:
     """The lock that lab-0's running node would hold; here this process does."""
-    held = FolderLock(solo().parent / "peers" / "lab-0")
+    held = DirectoryLock(solo().parent / "peers" / "lab-0")
     yield held
     held.release()
 
@@ -384,7 +384,7 @@ def test_the_number_of_a_node_that_died_is_never_signalled(
 
 def test_leaving_asks_the_node_and_waits_until_it_is_gone(
     torchbft: Torchbft,
-    lock: FolderLock,
+    lock: DirectoryLock,
     run_file: Path,
     signals: list[tuple[int, int]],
     monkeypatch: pytest.MonkeyPatch,
@@ -401,7 +401,7 @@ def test_leaving_asks_the_node_and_waits_until_it_is_gone(
 
 def test_a_node_that_stays_is_told_and_is_a_failure(
     torchbft: Torchbft,
-    lock: FolderLock,
+    lock: DirectoryLock,
     run_file: Path,
     signals: list[tuple[int, int]],
     monkeypatch: pytest.MonkeyPatch,
@@ -415,7 +415,7 @@ def test_a_node_that_stays_is_told_and_is_a_failure(
 
 
 def test_a_node_that_goes_by_itself_just_then_is_no_error(
-    torchbft: Torchbft, lock: FolderLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
+    torchbft: Torchbft, lock: DirectoryLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def kill(pid: int, number: int) -> None:
         lock.release()
@@ -430,10 +430,12 @@ def test_a_node_that_goes_by_itself_just_then_is_no_error(
 
 
 def test_voiding_asks_the_running_node_and_says_whether_it_looked(
-    torchbft: Torchbft, lock: FolderLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
+    torchbft: Torchbft, lock: DirectoryLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, told = run_file.parent / "peers" / "lab-0", []
-    looks = SimpleNamespace(kill=lambda pid, number: told.append((pid, number, taken(folder))))
+    looks = SimpleNamespace(
+        kill=lambda pid, number: told.append((pid, number, pop_void_request(folder)))
+    )
     monkeypatch.setattr("torchbft.node.admin.os", looks)
     ran = torchbft("void", run_file, "--reason", "two versions", "--json")
     assert (ran.code, ran.data) == (0, {"name": "lab-0", "asked": True})
@@ -443,7 +445,7 @@ def test_voiding_asks_the_running_node_and_says_whether_it_looked(
     ran = torchbft("void", run_file)
     assert ran.code == 1
     assert "did not look" in ran.out
-    assert taken(folder) is None, "no wish is left for later"
+    assert pop_void_request(folder) is None, "no wish is left for later"
 
 
 def test_voiding_where_nobody_runs_is_refused(
@@ -483,7 +485,7 @@ def staged(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
     stage = SimpleNamespace(plans=[], running=Running(), ends=lambda: "finished", result=RESULT)
     stage.judged = []
 
-    def create(plan: Plan) -> Any:
+    def create(plan: SwarmPlan) -> Any:
         stage.plans.append(plan)
         return SimpleNamespace(names=plan.names, plan=plan)
 
@@ -494,7 +496,7 @@ def staged(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
         stage.judged.append((liars, status, references))
         return {**facts, **stage.result, "status": status}
 
-    monkeypatch.setattr(starting, "create", create)
+    monkeypatch.setattr(starting, "create_local_run", create)
     monkeypatch.setattr(local, "supervisor", lambda local: stage.running)
     monkeypatch.setattr(local, "watch", lambda *args, **options: stage.ends())
     monkeypatch.setattr(starting, "judge", judge)
@@ -510,7 +512,7 @@ def test_up_runs_the_plan_of_its_options_and_judges_it(
     )  # fmt: skip
     assert ran.code == 0
     assert staged.plans == [
-        Plan(out=tmp_path / "x", task="kjv", peers=5, seed=4, rounds=3, inner_steps=2,
+        SwarmPlan(out=tmp_path / "x", task="kjv", peers=5, seed=4, rounds=3, inner_steps=2,
              rule="median", codec="int8", voters=4)
     ]  # fmt: skip
     assert staged.running.did == ["start", "stop"]

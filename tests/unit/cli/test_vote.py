@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from torchbft.cli import vote as module
 from torchbft.node import admin as wish
-from torchbft.node.launch import Keys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.protocols.round.changes import Admit, Remove, Rotate, is_certified
 from torchbft.storage import keystore as kept
@@ -47,7 +47,7 @@ def test_a_newcomers_request_is_voted_for_and_the_run_file_stays(
     request = newcomer(torchbft, run_file, tmp_path)
     ran = torchbft("vote", run_file, "admit", request, "--json")
     assert (ran.code, ran.data["node"], ran.data["withdrawn"]) == (0, False, False)
-    (change,) = kept.wanted(folder(run_file, "lab-0"))
+    (change,) = kept.load_proposals(folder(run_file, "lab-0"))
     assert isinstance(change, Admit)
     assert (change.name, change.port) == ("clinic-e", 7799)
     assert is_certified(load_run(run_file).run_id, change.identity, change)
@@ -55,7 +55,7 @@ def test_a_newcomers_request_is_voted_for_and_the_run_file_stays(
     assert "it votes when it starts" in ran.err
     again = torchbft("vote", run_file, "admit", request, "--withdraw", "--json")
     assert again.data["withdrawn"]
-    assert kept.wanted(folder(run_file, "lab-0")) == ()
+    assert kept.load_proposals(folder(run_file, "lab-0")) == ()
     assert torchbft("vote", run_file, "admit", request, "--withdraw").out.startswith("this member")
 
 
@@ -73,7 +73,7 @@ def test_a_request_for_another_run_or_a_changed_one_is_refused(
     request.write_bytes(b"#" * (1 << 17))
     assert "too large" in torchbft("vote", run_files[0], "admit", request).err
     assert torchbft("vote", run_files[0], "admit", tmp_path / "nothing").code == 2
-    assert kept.wanted(folder(run_files[0], "lab-0")) == ()
+    assert kept.load_proposals(folder(run_files[0], "lab-0")) == ()
 
 
 @pytest.mark.parametrize("host", ["a\x1b[2J", "a b", "a\nb", "x" * 64, "a..b", "a." * 127])
@@ -85,7 +85,7 @@ def test_a_request_that_no_ledger_takes_or_that_paints_the_screen_is_refused(
     assert ran.code == 2
     assert "is no request that can be voted for" in ran.err
     assert host not in ran.err
-    assert kept.wanted(folder(run_files[0], "lab-0")) == ()
+    assert kept.load_proposals(folder(run_files[0], "lab-0")) == ()
 
 
 def test_a_request_from_a_run_file_that_was_not_final_is_refused(
@@ -99,7 +99,7 @@ def test_a_request_from_a_run_file_that_was_not_final_is_refused(
     ran = torchbft("vote", run_files[0], "admit", request)
     assert ran.code == 2
     assert "another version of the run file" in ran.err
-    assert kept.wanted(folder(run_files[0], "lab-0")) == ()
+    assert kept.load_proposals(folder(run_files[0], "lab-0")) == ()
     assert torchbft("admit", run_files[0], request).code == 0
 
 
@@ -113,7 +113,7 @@ def test_under_cometbft_a_newcomer_says_where_its_engine_stands(
         run_file.write_text(dump_run(outside))
     request = newcomer(torchbft, run_files[0], tmp_path)
     assert torchbft("vote", run_files[0], "admit", request).code == 0
-    (change,) = kept.wanted(folder(run_files[0], "lab-0"))
+    (change,) = kept.load_proposals(folder(run_files[0], "lab-0"))
     assert isinstance(change, Admit)
     assert len(change.ledger_id) == 40
     assert torchbft("vote", run_files[1], "rotate", "lab-1").code == 0
@@ -134,17 +134,17 @@ def test_who_was_voted_out_asks_again_with_a_new_key(
     request = mine.parent / "again.toml"
     assert torchbft("request", mine, "--new-key", "--out", request).code == 0
     assert torchbft("vote", other, "admit", request).code == 0
-    (change,) = kept.wanted(folder(other, "lab-0"))
+    (change,) = kept.load_proposals(folder(other, "lab-0"))
     (key,) = kept.rotated_keys(folder(mine, "lab-1"))
     assert isinstance(change, Admit)
     assert change.voting == key.public
     assert key.public.hex() != load_run(mine).member("lab-1").voting
-    Keys.load(folder(mine, "lab-1")).check(load_run(mine), "lab-1", folder(mine, "lab-1"))
+    PeerKeys.load(folder(mine, "lab-1")).check(load_run(mine), "lab-1", folder(mine, "lab-1"))
 
 
 def test_a_member_is_voted_out_by_name(torchbft: Callable, run_files: list[Path]) -> None:
     assert torchbft("vote", run_files[0], "remove", "lab-2").out.strip() == "for: remove lab-2"
-    assert kept.wanted(folder(run_files[0], "lab-0")) == (Remove("lab-2"),)
+    assert kept.load_proposals(folder(run_files[0], "lab-0")) == (Remove("lab-2"),)
     assert torchbft("vote", run_files[0], "remove", "No Name").code == 2
 
 
@@ -168,8 +168,8 @@ def test_an_own_key_is_made_and_the_others_vote_for_its_file(
     (key,) = kept.rotated_keys(folder(mine, "lab-1"))
     assert key.seed().hex() not in file.read_text()
     assert torchbft("vote", other, "rotate", file).code == 0
-    (wanted,) = kept.wanted(folder(mine, "lab-1"))
-    assert kept.wanted(folder(other, "lab-0")) == (wanted,)
+    (wanted,) = kept.load_proposals(folder(mine, "lab-1"))
+    assert kept.load_proposals(folder(other, "lab-0")) == (wanted,)
     assert isinstance(wanted, Rotate)
     member = load_run(mine).member("lab-1")
     assert is_certified(load_run(mine).run_id, bytes.fromhex(member.identity), wanted)
@@ -194,8 +194,8 @@ def test_a_running_node_is_told_to_look(
     torchbft: Callable, run_files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int]] = []
-    monkeypatch.setattr(module, "holder_of", lambda folder: 4711)
+    monkeypatch.setattr(module, "lock_holder", lambda folder: 4711)
     monkeypatch.setattr(module, "os", SimpleNamespace(kill=lambda *given: sent.append(given)))
     ran = torchbft("vote", run_files[0], "remove", "lab-2", "--json")
     assert ran.data["node"]
-    assert sent == [(4711, wish.LOOK)]
+    assert sent == [(4711, wish.ADMIN_SIGNAL)]

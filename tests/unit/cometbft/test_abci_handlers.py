@@ -16,7 +16,7 @@ from torchbft.cometbft.abci.handlers import DUPLICATE_VOTE
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour, TxResult, ValidatorUpdate
 from torchbft.protocols.cometbft.messages import address_of
-from torchbft.protocols.peer import CommitBlock, SnapshotTaken
+from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 
 FOREVER = 10.0 * LIMIT
 """A wait that ends no test in time."""
@@ -306,7 +306,7 @@ def test_a_snapshot_is_offered_once_two_blocks_follow_and_brings_a_joiner_up(
         link = await Connection.open(joiner.address)
         await _restore(node, link, snapshot, app_hash)
         assert joiner.application.info().last_height == snapshot.height == 4
-        assert joiner.told == [SnapshotTaken()]
+        assert joiner.told == [SnapshotRestored()]
         await joiner.down()
         await joiner.up()  # before the next block: the snapshot must have been saved
         other = Node(joiner)

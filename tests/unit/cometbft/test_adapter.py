@@ -11,21 +11,21 @@ import pytest
 from fake_engine import PAUSE, Connection, Died, genesis_call, turns, until
 from round_world import World
 from torchbft.cometbft import adapter as orderers
-from torchbft.cometbft.abci.handlers import Calls
-from torchbft.cometbft.adapter import Orderer
+from torchbft.cometbft.abci.handlers import AbciHandlers
+from torchbft.cometbft.adapter import CometBftAdapter
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError, Submitted
 from torchbft.primitives.errors import ConfigError, DecodeError, TorchbftError
 from torchbft.primitives.ids import Height
 from torchbft.protocols.peer import CommitBlock, EngineStarted
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 
 
 class StubEngine:
     """Notes what it is given; answers as it is told to."""
 
     def __init__(self, folder: Path) -> None:
-        self.application = str(folder / "abci")
+        self.abci_socket = str(folder / "abci")
         self.rpc = self.process = self
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.submitted: list[bytes] = []
@@ -35,7 +35,7 @@ class StubEngine:
         self.up = True
 
     async def start(self) -> None:
-        assert Path(self.application).exists(), "the application is served first"
+        assert Path(self.abci_socket).exists(), "the application is served first"
         self.life.append("start")
 
     async def ready(self) -> None:
@@ -43,11 +43,11 @@ class StubEngine:
             raise RpcError("the engine does not answer", where="status")
 
     async def stop(self) -> None:
-        assert Path(self.application).exists(), "and to the end"
+        assert Path(self.abci_socket).exists(), "and to the end"
         self.life.append("stop")
 
-    def clear(self) -> None:
-        assert not Path(self.application).exists()
+    def remove_sockets(self) -> None:
+        assert not Path(self.abci_socket).exists()
         self.life.append("clear")
 
     async def submit(self, tx: bytes) -> Submitted:
@@ -81,11 +81,11 @@ class Bench:
 
     def __init__(self, folder: Path) -> None:
         self.world = World(4)
-        self.application = Application(self.world.genesis)
+        self.abci_socket = RoundApplication(self.world.genesis)
         self.engine, self.follower = StubEngine(folder), StubFollower()
         self.fed: list[object] = []
         self.notices: list[str] = []
-        self.calls = Calls(
+        self.calls = AbciHandlers(
             self.application,
             genesis_call(self.world.genesis),
             frozenset,
@@ -93,7 +93,7 @@ class Bench:
             tell=self._tell,
             seat_power=10,
         )
-        self.orderer = Orderer(
+        self.orderer = CometBftAdapter(
             self.engine,
             self.calls,
             self.fed.append,
@@ -110,7 +110,7 @@ class Bench:
     def order(self, *txs: bytes) -> None:
         for tx in txs:
             self.application.check_tx(tx)
-            self.orderer.order()
+            self.orderer.on_tx_admitted()
 
     async def ask(self, kind: str, message: object = None) -> None:
         await self.calls.answer(pb.Request(**{kind: message or pb.Empty()}))  # type: ignore[arg-type]
@@ -263,7 +263,8 @@ def test_an_engine_that_is_down_is_not_asked_without_a_pause(
 
 
 @pytest.mark.parametrize(
-    "answer", [RpcError("too large", where="submit", code=-32603), Submitted(1, "a false witness")]
+    "answer",
+    [RpcError("too large", where="submit", rpc_code=-32603), Submitted(1, "a false witness")],
 )
 def test_another_one_is_tried_where_the_engine_refuses(
     bench: Run, answer: TorchbftError | Submitted

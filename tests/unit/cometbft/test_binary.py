@@ -35,7 +35,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "cometbft"
     path.write_bytes(go_program())
     path.chmod(0o755)
-    monkeypatch.setenv(binary.VARIABLE, str(path))
+    monkeypatch.setenv(binary.BINARY_ENV_VAR, str(path))
     return path
 
 
@@ -79,7 +79,7 @@ def test_another_program_is_refused_with_what_to_run(
 def test_a_missing_binary_is_one_line_with_what_to_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv(binary.VARIABLE, raising=False)
+    monkeypatch.delenv(binary.BINARY_ENV_VAR, raising=False)
     monkeypatch.setattr(binary, "TOOLS", tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match="not installed") as caught:
@@ -99,7 +99,7 @@ def test_where_it_is_looked_for(
     monkeypatch.setattr(binary, "TOOLS", tools)
     monkeypatch.setenv("PATH", str(path))
     assert find_binary() == program
-    monkeypatch.delenv(binary.VARIABLE)
+    monkeypatch.delenv(binary.BINARY_ENV_VAR)
     assert find_binary() == tools / "cometbft"
     (tools / "cometbft").unlink()
     assert find_binary() == path / "cometbft"

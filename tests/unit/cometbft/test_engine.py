@@ -17,18 +17,18 @@ import pytest
 from comet_run import IDENTITY, NAMES, RUN, VOTING
 from torchbft.cometbft import engine as cometbft
 from torchbft.cometbft.adapter import has_no_chain
-from torchbft.cometbft.address_book import Roster, Site, site_of
-from torchbft.cometbft.engine import CometEngine, round_trip
+from torchbft.cometbft.address_book import AddressBook, PeerAddress, site_of
+from torchbft.cometbft.engine import CometBftEngine, round_trip
 from torchbft.cometbft.genesis import peer_address
-from torchbft.cometbft.home import FOLDER, STORE, Home
+from torchbft.cometbft.home import HOME_DIRNAME, STORE, CometBftHome
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.net.clock_skew import Reading
+from torchbft.net.clock_skew import ClockReading
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import HaltError, StorageError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Ledger, RunSpec
-from torchbft.protocols.round.state import GenesisConfig, changed, genesis_state, seats_of
+from torchbft.protocols.round.state import GenesisConfig, changed, genesis_state, next_round_members
 from torchbft.storage.wal import AppendLog
 
 ME = NAMES[0]
@@ -45,7 +45,7 @@ class Watched:
         self.listening: Collection[str] = NAMES
         self.answers = True
         self.falls_silent_at = LOOKS
-        self.roster = Roster.of(RUN)
+        self.roster = AddressBook.of(RUN)
         self.dialled: list[tuple[str, bool]] = []
         self.restarts: list[tuple[int, str]] = []
         self.looks = 0
@@ -62,7 +62,7 @@ class Watched:
     async def _dial(self, addresses: list[str], *, expected: bool) -> None:
         self.dialled += [(address, expected) for address in addresses]
 
-    async def _listening(self, members: Collection[Site]) -> list[Site]:
+    async def _listening(self, members: Collection[PeerAddress]) -> list[PeerAddress]:
         return [member for member in members if member.name in self.listening]
 
     def run(
@@ -75,7 +75,7 @@ class Watched:
         """Look ``LOOKS`` times; returns why the engine was started again, each time."""
 
         async def main() -> None:
-            engine = CometEngine(
+            engine = CometBftEngine(
                 run,
                 ME,
                 self._folder,
@@ -83,7 +83,7 @@ class Watched:
                 voting=VOTING[ME],
                 notice=lambda _: None,
                 reachable=lambda: self.reachable,
-                roster=lambda: self.roster if run is RUN else Roster.of(run),
+                roster=lambda: self.roster if run is RUN else AddressBook.of(run),
             )
             self._patch.setattr(engine.rpc, "dial", self._dial)
             self._patch.setattr(engine.rpc, "connected", self._ids)
@@ -187,7 +187,7 @@ def measured(seconds: dict[str, float | None], monkeypatch: pytest.MonkeyPatch) 
         return seconds["peer-" + host.removeprefix("host-")]
 
     monkeypatch.setattr(cometbft, "_handshake", handshake)
-    return asyncio.run(round_trip(Roster.of(RUN), ME))
+    return asyncio.run(round_trip(AddressBook.of(RUN), ME))
 
 
 def test_the_round_trip_is_that_to_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,7 +221,7 @@ def test_who_listens_is_found_out() -> None:
         places = {"peer-b": port, "peer-c": 1}
         members = [
             dataclasses.replace(site, host="127.0.0.1", ledger_port=places[site.name])
-            for site in Roster.of(RUN).sites
+            for site in AddressBook.of(RUN).sites
             if site.name in places
         ]
         found = await cometbft._listening(members)
@@ -237,25 +237,27 @@ def test_who_listens_is_found_out() -> None:
 def test_the_roster_follows_the_ledger() -> None:
     """Who left, or is a convict, keeps its connections as long as it may have to sign."""
     state = genesis_state(GenesisConfig.from_run(RUN))
-    assert Roster.at(state) == Roster.of(RUN)
+    assert AddressBook.at(state) == AddressBook.of(RUN)
     d = state.member("peer-d")
     assert d is not None
     e = changed(d, name="peer-e", ledger_id="5" * 40, host="fe80::1", port=9, ledger_port=0)
     gone = changed(state, members=(*state.members[:3], changed(d, left=True), e))
-    assert Roster.at(gone).ids == {*IDS.values(), e.ledger_id}
-    assert Roster.at(gone).faults.n == 4, "those of the round"
-    seats = seats_of(gone.members)
-    current = changed(state.current, seats=seats)
-    assert Roster.at(changed(gone, current=current)).ids == {*IDS.values(), e.ledger_id} - {
+    assert AddressBook.at(gone).ids == {*IDS.values(), e.ledger_id}
+    assert AddressBook.at(gone).faults.n == 4, "those of the round"
+    seats = next_round_members(gone.members)
+    current = changed(state.current, members=seats)
+    assert AddressBook.at(changed(gone, current=current)).ids == {*IDS.values(), e.ledger_id} - {
         d.ledger_id
     }
     before = changed(gone, current=current, previous=state.current)
-    assert Roster.at(before).ids == {*IDS.values(), e.ledger_id}
+    assert AddressBook.at(before).ids == {*IDS.values(), e.ledger_id}
     banned = changed(state, members=(*state.members[:3], changed(d, convicted=True)))
-    assert "peer-d" in [site.name for site in Roster.at(banned).sites]
-    after = changed(banned, current=changed(state.current, seats=seats_of(banned.members)))
-    assert "peer-d" not in [site.name for site in Roster.at(after).sites]
-    site = Roster.at(gone).site("peer-e")
+    assert "peer-d" in [site.name for site in AddressBook.at(banned).sites]
+    after = changed(
+        banned, current=changed(state.current, members=next_round_members(banned.members))
+    )
+    assert "peer-d" not in [site.name for site in AddressBook.at(after).sites]
+    site = AddressBook.at(gone).site("peer-e")
     assert site is not None
     assert peer_address(site) == "5" * 40 + "@[fe80::1]:10"
 
@@ -264,10 +266,10 @@ def test_members_that_are_missing_are_dialled_and_former_ones_let_go_of(watched:
     """Each member starts its engine again in its own turn: here the first of four."""
     watched.connected = NAMES[1:3]
     assert watched.run() == []
-    address = peer_address(Roster.of(RUN).sites[3])
+    address = peer_address(AddressBook.of(RUN).sites[3])
     assert watched.dialled[:2] == [(address, True), (address, False)]
     assert set(watched.dialled[2:]) == {(address, False)}, "let in is said once"
-    watched.roster = Roster(Roster.of(RUN).sites[:2])
+    watched.roster = AddressBook(AddressBook.of(RUN).sites[:2])
     watched.connected, watched.looks = NAMES[1:3], 0
     assert watched.run(leave=0.0)
     assert set(watched.run(leave=0.0)) == {"it is still connected with who is no member any more"}
@@ -289,14 +291,14 @@ def test_a_state_is_made_for_a_new_member_only_and_a_key_that_waits_replaces_a_l
     told: list[str] = []
 
     async def main() -> None:
-        engine = CometEngine(
+        engine = CometBftEngine(
             RUN, ME, tmp_path, identity=IDENTITY[ME], voting=VOTING[ME], notice=told.append,
             rotated=lambda: keys,
         )  # fmt: skip
         engine._binary = Path("cometbft")
         engine._open_terms().close()
         await engine._prepare()
-        assert not engine.home.fresh
+        assert not engine.home.is_fresh
         engine._open_terms().close()
         assert not told
         for path in engine.home.folder.glob("signed-*.state"):
@@ -314,8 +316,8 @@ def test_a_state_is_made_for_a_new_member_only_and_a_key_that_waits_replaces_a_l
     asyncio.run(main())
 
 
-def engine_in(folder: Path) -> CometEngine:
-    return CometEngine(
+def engine_in(folder: Path) -> CometBftEngine:
+    return CometBftEngine(
         RUN, ME, folder, identity=IDENTITY[ME], voting=VOTING[ME], notice=lambda _: None
     )
 
@@ -327,7 +329,7 @@ def test_a_member_whose_engine_had_blocks_gets_no_new_signing_state(tmp_path: Pa
     async def story() -> None:
         log = AppendLog(tmp_path / CHAIN_LOG)
         engine_in(tmp_path)._open_terms().close()
-        shutil.rmtree(tmp_path / FOLDER)
+        shutil.rmtree(tmp_path / HOME_DIRNAME)
         log.append(b"a block")
         log.close()
         with pytest.raises(StorageError, match="lost"):
@@ -345,7 +347,7 @@ def test_only_an_engine_without_its_data_begins_anew(tmp_path: Path) -> None:
     assert has_no_chain(RUN, me, tmp_path)
     assert not has_no_chain(embedded, me, tmp_path)
     assert not has_no_chain(without, me, tmp_path), "it has no engine"
-    home = Home(tmp_path / FOLDER)
+    home = CometBftHome(tmp_path / HOME_DIRNAME)
     home.make()
     assert has_no_chain(RUN, me, tmp_path)
     (home.data / STORE).mkdir()
@@ -396,23 +398,23 @@ HOUR = 3600.0
 
 def engine_with_clock(
     folder: Path, patch: pytest.MonkeyPatch, offsets: list[float]
-) -> tuple[CometEngine, list[str]]:
+) -> tuple[CometBftEngine, list[str]]:
     """An engine whose members' clocks differ from ours by ``offsets``, one for each look, and a
     list that gets a word if it starts a process."""
     started: list[str] = []
 
-    async def readings(*_: object) -> list[Reading]:
+    async def readings(*_: object) -> list[ClockReading]:
         offset = offsets.pop(0) if len(offsets) > 1 else offsets[0]
-        return [Reading(member, offset, 0.01) for member in RUN.members if member.name != ME]
+        return [ClockReading(member, offset, 0.01) for member in RUN.members if member.name != ME]
 
     async def start() -> None:
         started.append("started")
 
-    engine = CometEngine(
+    engine = CometBftEngine(
         RUN, ME, folder, identity=IDENTITY[ME], voting=VOTING[ME], notice=started.append,
         listen=("127.0.0.1", 0),
     )  # fmt: skip
-    patch.setattr(cometbft.clock, "readings", readings)
+    patch.setattr(cometbft.clock, "read_clocks", readings)
     patch.setattr(cometbft, "find_binary", lambda: Path("/bin/true"))
     patch.setattr(cometbft, "CLOCK_SECONDS", 0.0)
     patch.setattr(engine.process, "start", start)
@@ -439,14 +441,14 @@ def test_the_clocks_of_those_who_vote_now_are_asked(
     members = [member for member in RUN.members if member.name != ME]
     asked: list[str] = []
 
-    async def readings(others: Iterable[Site], *_: object) -> list[Reading]:
+    async def readings(others: Iterable[PeerAddress], *_: object) -> list[ClockReading]:
         asked.extend(site.name for site in others)
-        return [Reading(site, HOUR, 0.01) for site in others]
+        return [ClockReading(site, HOUR, 0.01) for site in others]
 
     async def main() -> None:
         engine, _ = engine_with_clock(tmp_path, monkeypatch, [0.0])
-        monkeypatch.setattr(cometbft.clock, "readings", readings)
-        stays = Roster((site_of(members[0], votes=True), site_of(members[1], votes=False)))
+        monkeypatch.setattr(cometbft.clock, "read_clocks", readings)
+        stays = AddressBook((site_of(members[0], votes=True), site_of(members[1], votes=False)))
         engine._roster = lambda: stays
         with pytest.raises(HaltError, match="3600 s behind"):
             await engine._check_clock()

@@ -16,14 +16,14 @@ from comet_run import IDENTITY, NAMES, RUN, VOTING, comet_run
 from torchbft.cometbft import genesis
 from torchbft.cometbft import home as homes
 from torchbft.cometbft.config import Sockets, settings, time_outs
-from torchbft.cometbft.home import UNUSED_KEY, UNUSED_STATE, Home
+from torchbft.cometbft.home import UNUSED_KEY, UNUSED_STATE, CometBftHome
 from torchbft.net.ports import bind_host
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Ledger, connection_key, parse_run
 from torchbft.primitives.runspec import dump_run as dump
 from torchbft.primitives.wire import decode
-from torchbft.protocols.peer import application_of
+from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.state import MAX_GENESIS_BYTES, GenesisConfig
 
 SOCKETS = Sockets("/s/abci", "/s/signer", "/s/rpc")
@@ -66,7 +66,7 @@ def test_genesis_names_the_run_and_its_validators() -> None:
     held = decode(
         bytes.fromhex(document["app_state"]["genesis"]), GenesisConfig, limit=MAX_GENESIS_BYTES
     )
-    assert held == application_of(run).state.genesis
+    assert held == create_application(run).state.genesis
     assert genesis.app_state_bytes(run) in genesis.genesis_bytes(run)
 
 
@@ -173,16 +173,16 @@ def test_where_it_listens() -> None:
 # --- the folder -----------------------------------------------------------------------------------
 
 
-def prepared(folder: Path) -> Home:
-    home = Home(folder)
+def prepared(folder: Path) -> CometBftHome:
+    home = CometBftHome(folder)
     home.prepare(RUN, connection_key(IDENTITY[ME]), settings(RUN, ME, home.sockets()))
     return home
 
 
 def test_the_folder_holds_what_the_engine_reads_and_nobody_else_may(tmp_path: Path) -> None:
-    assert Home(tmp_path / "home").fresh
+    assert CometBftHome(tmp_path / "home").is_fresh
     home = prepared(tmp_path / "home")
-    assert not home.fresh
+    assert not home.is_fresh
     assert tomllib.loads((home.config / "config.toml").read_text())["moniker"] == ME
     assert (home.config / "genesis.json").read_bytes() == genesis.genesis_bytes(RUN)
     open_ones = [path for path in home.folder.rglob("*") if path.stat().st_mode & 0o077]
@@ -219,8 +219,8 @@ def test_lost_data_is_no_obstacle(tmp_path: Path) -> None:
 
 
 def test_sockets_lie_in_a_private_folder_with_a_path_that_fits(tmp_path: Path) -> None:
-    near = Home(tmp_path / "h").sockets()
-    far_home = Home(tmp_path / ("x" * 120))
+    near = CometBftHome(tmp_path / "h").sockets()
+    far_home = CometBftHome(tmp_path / ("x" * 120))
     far = far_home.sockets()
     assert near.rpc.startswith(str(tmp_path))
     assert not far.rpc.startswith(str(tmp_path))
@@ -233,7 +233,7 @@ def test_sockets_lie_in_a_private_folder_with_a_path_that_fits(tmp_path: Path) -
 
 @pytest.mark.parametrize("name", ["h", "x" * 120])
 def test_no_socket_is_left_behind(tmp_path: Path, name: str) -> None:
-    home = Home(tmp_path / name)
+    home = CometBftHome(tmp_path / name)
     sockets = home.sockets()
     folder = Path(sockets.rpc).parent
     for path in (sockets.application, sockets.signer, sockets.rpc):
@@ -267,4 +267,4 @@ def test_a_folder_is_named_so_that_the_engine_finds_it_from_within(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert Home(Path("runs/peer")).folder == tmp_path / "runs" / "peer"
+    assert CometBftHome(Path("runs/peer")).folder == tmp_path / "runs" / "peer"

@@ -12,7 +12,7 @@ from fake_engine import LiveChain, LiveEngine, Node
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm
 from torchbft.node import driver
 from torchbft.node import shutdown as ending
-from torchbft.node.driver import APPLICATION, PeerHost
+from torchbft.node.driver import APPLICATION_FILE, PeerHost
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_HALTED
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.errors import HaltError, StorageError
@@ -63,7 +63,7 @@ def under_an_engine(
     swarm = LocalSwarm(folder, rounds=rounds, ledger=ledger, timing=timing)
 
     async def told(swarm: LocalSwarm) -> None:
-        ending.SPAN = swarm.limit  # who finished serves those that were away, to the end
+        ending.LINGER_SECONDS = swarm.limit  # who finished serves those that were away, to the end
         outside = Outside(swarm)
         try:
             await story(outside)
@@ -98,7 +98,7 @@ def test_a_run_under_an_engine_outside(tmp_path: Path) -> None:
         blocks = swarm.records(name, trace.BlockFinalized)
         assert [block.height for block in blocks] == list(range(1, len(blocks) + 1))
         assert {r.engine for r in swarm.records(name, trace.RunStarted)} == {"cometbft"}
-    saved = {load_value(tmp_path / name / APPLICATION, "") for name in swarm.names}
+    saved = {load_value(tmp_path / name / APPLICATION_FILE, "") for name in swarm.names}
     assert len(saved) == 1, "all stand at the same state"
     assert None not in saved
 
@@ -190,7 +190,7 @@ def test_a_peer_without_its_saved_state_is_handed_all_blocks_again(tmp_path: Pat
         outside.up()
         await outside.swarm.until(lambda: min(outside.heights().values()) >= 6)
         await outside.swarm.down(A)
-        (outside.swarm.folder / A / APPLICATION).unlink()
+        (outside.swarm.folder / A / APPLICATION_FILE).unlink()
         outside.up(A)
         await outside.swarm.finished()
 
@@ -203,7 +203,7 @@ def test_a_damaged_saved_state_stops_the_peer_with_what_to_do(tmp_path: Path) ->
         outside.up()
         await outside.swarm.finished()
         await outside.swarm.down(A)
-        path = outside.swarm.folder / A / APPLICATION
+        path = outside.swarm.folder / A / APPLICATION_FILE
         content = bytearray(path.read_bytes())
         content[len(content) // 2] ^= 1
         path.write_bytes(content)
@@ -232,7 +232,7 @@ def test_a_full_disk_stops_the_peer_before_its_block_counts_and_the_others_go_on
         await outside.swarm.until(lambda: min(outside.heights().values()) >= 4)
         victims.append(outside.swarm.folder / D)
         assert await outside.swarm.tasks.pop(D) == EXIT_FAILED
-        before = load_value(outside.swarm.folder / D / APPLICATION, "")
+        before = load_value(outside.swarm.folder / D / APPLICATION_FILE, "")
         assert before is not None
         await outside.swarm.until(lambda: len(outside.chain.blocks) > 6)
         victims.clear()

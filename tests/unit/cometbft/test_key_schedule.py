@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from comet_run import CHAIN, NAMES, VOTING, proposal, vote
-from torchbft.cometbft.privval.key_schedule import TERMS, Terms
+from torchbft.cometbft.privval.key_schedule import TERMS, KeySchedule
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE
 from torchbft.cometbft.proto import privval_pb2 as pb
@@ -36,11 +36,11 @@ class Member:
         SignState.create(state_path(self.folder, FIRST.public), FIRST.public, CHAIN)
         self.terms = self.open()
 
-    def open(self) -> Terms:
-        self.terms = Terms(self.folder, CHAIN, FIRST, lambda: self.keys, lambda: self.height)
+    def open(self) -> KeySchedule:
+        self.terms = KeySchedule(self.folder, CHAIN, FIRST, lambda: self.keys, lambda: self.height)
         return self.terms
 
-    def restarted(self) -> Terms:
+    def restarted(self) -> KeySchedule:
         self.terms.close()
         return self.open()
 
@@ -186,8 +186,10 @@ def test_the_term_is_durable_before_the_block_is_committed(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
-    sync = durable.sync_folder
-    monkeypatch.setattr(durable, "sync_folder", lambda folder: steps.append("sync") or sync(folder))
+    sync = durable.sync_directory
+    monkeypatch.setattr(
+        durable, "sync_directory", lambda folder: steps.append("sync") or sync(folder)
+    )
     member.terms.follow(BLOCK, CHANGE)
     assert steps == ["sync", "sync"]
 
@@ -239,7 +241,7 @@ def test_a_damaged_file_is_said(member: Member, content: bytes) -> None:
 def test_a_file_of_another_run_is_refused(member: Member) -> None:
     member.terms.follow(BLOCK, CHANGE)
     with pytest.raises(StorageError, match="another run's"):
-        Terms(member.folder, "0" * 40, FIRST)
+        KeySchedule(member.folder, "0" * 40, FIRST)
 
 
 def test_other_requests_are_answered_whatever_is_lost(member: Member) -> None:

@@ -13,15 +13,15 @@ from comet_run import NAMES, RUN, VOTING
 from fake_engine import until
 from torchbft.cometbft.genesis import chain_genesis
 from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG, Follower
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.cometbft.sync.light_client import LightClient, NoEngine
 from torchbft.cometbft.sync.rpc_relay import Forwarder
 from torchbft.cometbft.sync.state_sync import Members
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
-from torchbft.protocols.peer import CommitBlock, application_of
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.protocols.peer import CommitBlock, create_application
+from torchbft.sim.cometbft_chain import ChainBuilder
 
 A, B, C, D = NAMES
 
@@ -30,16 +30,18 @@ class Net:
     """Four members' forwarders: three have the chain's log, the last one is the light client's."""
 
     def __init__(self, folder: Path) -> None:
-        self.application = application_of(RUN)
+        self.application = create_application(RUN)
         genesis = chain_genesis(RUN, self.application.info().last_app_hash)
-        self.maker = ChainMaker(genesis, VOTING.values())
+        self.maker = ChainBuilder(genesis, VOTING.values())
         self.logs: dict[PeerId, list[bytes]] = {name: [] for name in (A, B, C)}
         self.nodes = {
             name: Forwarder(NoEngine(), self._from(name), self._log(name)) for name in NAMES
         }
         members = Members(self.nodes[D], lambda: (A, B, C), lambda: NAMES)
         self.commits = True
-        self.follower = Follower(folder / CHAIN_LOG, NoEngine(), genesis, others=members.blocks)
+        self.follower = BlockFollower(
+            folder / CHAIN_LOG, NoEngine(), genesis, others=members.blocks
+        )
         self.client = LightClient(self.application, self._feed, self.follower, self.nodes[D])
 
     def _log(self, name: PeerId) -> Callable[[int], list[bytes]]:
@@ -81,7 +83,7 @@ def run(folder: Path, story: Callable[[Net], Awaitable[None]]) -> None:
 
 
 def test_it_follows_block_by_block_and_goes_on_from_its_log(tmp_path: Path) -> None:
-    made: list[ChainMaker] = []
+    made: list[ChainBuilder] = []
 
     async def story(net: Net) -> None:
         for _ in range(3):

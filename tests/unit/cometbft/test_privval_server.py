@@ -16,7 +16,7 @@ from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.privval import server as signers
 from torchbft.cometbft.privval.server import SignerServer, StaleState, look_back
 from torchbft.cometbft.privval.sign_state import LastSigned, SignState
-from torchbft.cometbft.privval.signer import Signer
+from torchbft.cometbft.privval.signer import PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.primitives.ids import Height
@@ -40,7 +40,7 @@ class Chain:
         if self.down:
             raise RpcError("the engine does not answer", where="commit")
         if height < self.first:
-            raise RpcError("refused (height is not available)", where="commit", code=-32603)
+            raise RpcError("refused (height is not available)", where="commit", rpc_code=-32603)
         round_, signature = self.signed.get(height, (0, b""))
         absent = {"block_id_flag": 1, "validator_address": "", "signature": None}
         mine = {
@@ -147,7 +147,7 @@ class FakeEngine:
 def served(
     path: Path,
     chain: Chain,
-    work: Callable[[FakeEngine, Signer], Awaitable[None]],
+    work: Callable[[FakeEngine, PrivvalSigner], Awaitable[None]],
     *,
     commit: Callable[[Height], Awaitable[Any]] | None = None,
 ) -> list[str]:
@@ -156,7 +156,7 @@ def served(
 
     async def main() -> None:
         SignState.create(path / "state", KEY.public, CHAIN)
-        signer = Signer(CHAIN, KEY, SignState(path / "state", KEY.public, CHAIN))
+        signer = PrivvalSigner(CHAIN, KEY, SignState(path / "state", KEY.public, CHAIN))
         async with asyncio.timeout(LIMIT), FakeEngine(path) as engine:
             server = SignerServer(engine.path, signer, commit or chain.commit, told.append)
             task = asyncio.create_task(server.run())
@@ -172,7 +172,7 @@ def served(
 
 
 def test_it_dials_and_answers_in_order(tmp_path: Path) -> None:
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         ask, _, _ = await engine.dialled()
         asked = pb.Message(pub_key_request=pb.PubKeyRequest(chain_id=CHAIN))
         assert (await ask(asked)).pub_key_response.pub_key.ed25519 == KEY.public
@@ -189,7 +189,7 @@ def test_it_dials_and_answers_in_order(tmp_path: Path) -> None:
 
 
 def test_it_dials_again_when_the_engine_comes_back(tmp_path: Path) -> None:
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         for _ in range(3):
             ask, _, writer = await engine.dialled()
             assert (await ask(pb.Message(ping_request=pb.Ping()))).HasField("ping_response")
@@ -200,7 +200,7 @@ def test_it_dials_again_when_the_engine_comes_back(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("junk", [b"\xff" * 9, b"\x03abc", framed(pb.Message()), b"\x81\x80\x7f"])
 def test_junk_drops_the_connection_and_nothing_else(tmp_path: Path, junk: bytes) -> None:
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         _, reader, writer = await engine.dialled()
         writer.write(junk)
         assert await reader.read() == b""
@@ -216,7 +216,7 @@ def test_a_stale_state_signs_nothing_and_says_so_once(tmp_path: Path) -> None:
     chain = Chain()
     chain.signed = {4: (0, b"s" * 64)}
 
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         ask, _, _ = await engine.dialled()
         for request in (vote(1, 5), vote(2, 5), vote(1, 500)):
             answer = (await ask(request)).signed_vote_response
@@ -231,7 +231,7 @@ def test_a_stale_state_signs_nothing_and_says_so_once(tmp_path: Path) -> None:
 def test_a_clean_chain_is_looked_at_once(tmp_path: Path) -> None:
     chain = Chain()
 
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         ask, _, _ = await engine.dialled()
         for height in (3, 4, 9):
             assert (await ask(vote(1, height))).signed_vote_response.vote.signature
@@ -244,7 +244,7 @@ def test_an_engine_that_could_not_be_asked_is_asked_again(tmp_path: Path) -> Non
     chain = Chain()
     chain.down = True
 
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         ask, _, _ = await engine.dialled()
         answer = (await ask(vote(1, 3))).signed_vote_response
         assert "could not look" in answer.error.description
@@ -264,7 +264,7 @@ def test_a_long_look_does_not_keep_the_engine_waiting(
         await opened.wait()
         return await chain.commit(height)
 
-    async def work(engine: FakeEngine, signer: Signer) -> None:
+    async def work(engine: FakeEngine, signer: PrivvalSigner) -> None:
         ask, _, _ = await engine.dialled()
         answer = (await ask(vote(1, 3))).signed_vote_response
         assert "still looking" in answer.error.description

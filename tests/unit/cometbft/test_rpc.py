@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchbft.cometbft.rpc import client as calls
-from torchbft.cometbft.rpc.client import Rpc, RpcError, Submitted, result_of
+from torchbft.cometbft.rpc.client import RpcClient, RpcError, Submitted, result_of
 from torchbft.primitives.ids import Height
 
 ENDLESS = b'{"error": {"code": Infinity, "message": "x"}}'
@@ -32,7 +32,9 @@ def failure(data: str, code: int = -32603) -> bytes:
     return HEAD + json.dumps({"jsonrpc": "2.0", "id": 1, "error": error}).encode()
 
 
-def asked(path: Path, reply: Reply, work: Callable[[Rpc], Awaitable[Any]], **options: Any) -> Any:
+def asked(
+    path: Path, reply: Reply, work: Callable[[RpcClient], Awaitable[Any]], **options: Any
+) -> Any:
     """What ``work`` gets from a server that gives these replies."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -44,7 +46,7 @@ def asked(path: Path, reply: Reply, work: Callable[[Rpc], Awaitable[Any]], **opt
     async def main() -> Any:
         server = await asyncio.start_unix_server(serve, path / "rpc")
         try:
-            return await work(Rpc(str(path / "rpc"), **options))
+            return await work(RpcClient(str(path / "rpc"), **options))
         finally:
             server.close()
 
@@ -58,7 +60,7 @@ def test_a_call_carries_its_parameters_and_gives_the_result(tmp_path: Path) -> N
         seen.append(request)
         return result({"a": 1})
 
-    async def work(rpc: Rpc) -> Any:
+    async def work(rpc: RpcClient) -> Any:
         await rpc.validators(Height(7))
         await rpc.block_results(Height(7))
         await rpc.broadcast_evidence({"type": "x"})
@@ -116,7 +118,7 @@ def test_a_transaction_that_is_known_is_no_error(tmp_path: Path) -> None:
 def test_what_is_worth_to_hand_in_again_has_no_code(tmp_path: Path, said: str, code: int) -> None:
     with pytest.raises(RpcError, match=said[:10]) as caught:
         asked(tmp_path, lambda _: failure(said), lambda rpc: rpc.submit(b"x"))
-    assert caught.value.code == code
+    assert caught.value.rpc_code == code
 
 
 def test_height_and_connections(tmp_path: Path) -> None:
@@ -125,7 +127,7 @@ def test_height_and_connections(tmp_path: Path) -> None:
             return result({"peers": [{"node_info": {"id": "ab"}}, {"node_info": {"id": "cd"}}]})
         return result({"sync_info": {"latest_block_height": "12", "catching_up": True}})
 
-    async def work(rpc: Rpc) -> Any:
+    async def work(rpc: RpcClient) -> Any:
         return await rpc.height(), await rpc.connected(), await rpc.catching_up()
 
     assert asked(tmp_path, reply, work) == (12, {"ab", "cd"}, True)
@@ -133,7 +135,9 @@ def test_height_and_connections(tmp_path: Path) -> None:
     assert nobody == frozenset()
 
 
-@pytest.mark.parametrize("work", [Rpc.height, Rpc.connected, Rpc.catching_up, Rpc.status])
+@pytest.mark.parametrize(
+    "work", [RpcClient.height, RpcClient.connected, RpcClient.catching_up, RpcClient.status]
+)
 @pytest.mark.parametrize(
     "answer",
     [
@@ -146,7 +150,7 @@ def test_height_and_connections(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_no_answer_is_an_rpc_error(
-    tmp_path: Path, answer: bytes, work: Callable[[Rpc], Awaitable[Any]]
+    tmp_path: Path, answer: bytes, work: Callable[[RpcClient], Awaitable[Any]]
 ) -> None:
     with pytest.raises(RpcError, match="no answer"):
         asked(tmp_path, lambda _: answer, work)
@@ -155,17 +159,17 @@ def test_what_is_no_answer_is_an_rpc_error(
 @pytest.mark.parametrize(
     ("work", "value"),
     [
-        (Rpc.height, {"sync_info": {}}),
-        (Rpc.height, [1]),
-        (Rpc.catching_up, None),
-        (Rpc.connected, {"peers": [{}]}),
-        (Rpc.connected, 3),
+        (RpcClient.height, {"sync_info": {}}),
+        (RpcClient.height, [1]),
+        (RpcClient.catching_up, None),
+        (RpcClient.connected, {"peers": [{}]}),
+        (RpcClient.connected, 3),
         (lambda rpc: rpc.submit(b"x"), {"log": "no code"}),
         (lambda rpc: rpc.submit(b"x"), None),
     ],
 )
 def test_an_answer_without_what_was_asked_for_is_an_rpc_error(
-    tmp_path: Path, work: Callable[[Rpc], Awaitable[Any]], value: object
+    tmp_path: Path, work: Callable[[RpcClient], Awaitable[Any]], value: object
 ) -> None:
     with pytest.raises(RpcError, match="is no answer"):
         asked(tmp_path, lambda _: result(value), work)
@@ -174,23 +178,23 @@ def test_an_answer_without_what_was_asked_for_is_an_rpc_error(
 def test_an_answer_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "MAX_ANSWER_BYTES", 1 << 16)
     with pytest.raises(RpcError, match="more than 65536 bytes"):
-        asked(tmp_path, lambda _: result("x" * (1 << 20)), Rpc.status)
+        asked(tmp_path, lambda _: result("x" * (1 << 20)), RpcClient.status)
     endless = b"HTTP/1.0 200 OK\r\nX: " + b"x" * (1 << 20)
     with pytest.raises(RpcError, match="no head"):
-        asked(tmp_path, lambda _: endless, Rpc.status)
+        asked(tmp_path, lambda _: endless, RpcClient.status)
 
 
 def test_an_engine_that_is_not_there_or_says_nothing(tmp_path: Path) -> None:
     with pytest.raises(RpcError, match="does not answer") as caught:
-        asyncio.run(Rpc(str(tmp_path / "nobody")).status())
-    assert caught.value.code == 0
+        asyncio.run(RpcClient(str(tmp_path / "nobody")).status())
+    assert caught.value.rpc_code == 0
     with pytest.raises(RpcError, match="does not answer"):
-        asked(tmp_path, lambda _: b"", Rpc.status)
+        asked(tmp_path, lambda _: b"", RpcClient.status)
 
     async def silent() -> None:
         server = await asyncio.start_unix_server(lambda *_: None, tmp_path / "silent")
         try:
-            await Rpc(str(tmp_path / "silent"), seconds=0.01).status()
+            await RpcClient(str(tmp_path / "silent"), seconds=0.01).status()
         finally:
             server.close()
 

@@ -98,7 +98,7 @@ def test_what_an_engine_refuses_is_told_in_its_words(monkeypatch: pytest.MonkeyP
 
     async def story(net: Net) -> None:
         words = "height 9 must be less than or equal to the current blockchain height 8"
-        net.engines[B].error = RpcError(f"refused (Internal error: {words})", where="", code=1)
+        net.engines[B].error = RpcError(f"refused (Internal error: {words})", where="", rpc_code=1)
         with pytest.raises(RpcError, match=words):
             await net.nodes[A].ask(B, "commit", 9)
         net.engines[B].error, net.engines[B].result = None, "x" * MAX_ANSWER_BYTES
@@ -270,7 +270,7 @@ def test_the_light_client_is_served_by_one_member_and_with_its_own_number() -> N
             "commit", "validators", "consensus_params", "commit",
         ]  # fmt: skip
         assert net.engines[B].asked[-1][1] == {}, "the newest"
-        net.engines[B].error = RpcError("refused (no such height)", where="", code=1)
+        net.engines[B].error = RpcError("refused (no such height)", where="", rpc_code=1)
         _, answer = await post(address, call("commit", height="4"))
         assert answer["error"]["data"] == "refused (no such height)"
 

@@ -16,7 +16,7 @@ from comet_run import CHAIN, NAMES, VOTING, proposal, vote
 from torchbft.cometbft.framing import framed
 from torchbft.cometbft.privval import signer as signing
 from torchbft.cometbft.privval.sign_state import FILE_BYTES, SLOT_BYTES, SLOTS, SignState
-from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE, Signer
+from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
 
@@ -30,13 +30,13 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def signer(path: Path) -> Iterator[Signer]:
-    made = Signer(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
+def signer(path: Path) -> Iterator[PrivvalSigner]:
+    made = PrivvalSigner(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
     yield made
     made.state.close()
 
 
-def signed(signer: Signer, request: pb.Message) -> pb.Vote | pb.Proposal | str:
+def signed(signer: PrivvalSigner, request: pb.Message) -> pb.Vote | pb.Proposal | str:
     """The signed vote or proposal, or why it was refused."""
     answer = signer.answer(request)
     vote_, proposal_ = answer.signed_vote_response, answer.signed_proposal_response
@@ -47,10 +47,10 @@ def signed(signer: Signer, request: pb.Message) -> pb.Vote | pb.Proposal | str:
     return vote_.vote if answer.HasField("signed_vote_response") else proposal_.proposal
 
 
-def reopened(signer: Signer) -> Signer:
+def reopened(signer: PrivvalSigner) -> PrivvalSigner:
     """The same after a restart."""
     signer.state.close()
-    return Signer(CHAIN, KEY, SignState(signer.state.path, KEY.public, CHAIN))
+    return PrivvalSigner(CHAIN, KEY, SignState(signer.state.path, KEY.public, CHAIN))
 
 
 # --- the bytes under a signature ------------------------------------------------------------------
@@ -66,7 +66,7 @@ def behind_length(body: str) -> bytes:
     return bytes.fromhex(f"{len(body) // 2 & 0x7F | 0x80:02x}{len(body) // 2 >> 7:02x}" + body)
 
 
-def test_the_canonical_bytes_are_those_of_the_specification(signer: Signer) -> None:
+def test_the_canonical_bytes_are_those_of_the_specification(signer: PrivvalSigner) -> None:
     asked = signing.canonical_vote(vote(PREVOTE, 5, 2).sign_vote_request.vote, CHAIN)
     assert framed(asked) == behind_length(_PREVOTE + "2a0408091005" + "32" + _CHAIN)
     other = signing.canonical_proposal(proposal(5).sign_proposal_request.proposal, CHAIN)
@@ -81,14 +81,14 @@ def test_a_vote_for_no_block_has_no_block_id_and_a_time_even_if_it_is_zero() -> 
     assert framed(asked) == bytes.fromhex(f"{len(body) // 2:02x}" + body)
 
 
-def test_the_signature_is_plain_ed25519_over_those_bytes(signer: Signer) -> None:
+def test_the_signature_is_plain_ed25519_over_those_bytes(signer: PrivvalSigner) -> None:
     answer = signed(signer, vote(PREVOTE, 5))
     assert isinstance(answer, pb.Vote)
     public = Ed25519PublicKey.from_public_bytes(KEY.public)
     public.verify(answer.signature, framed(signing.canonical_vote(answer, CHAIN)))
 
 
-def test_fields_that_are_unknown_to_us_are_not_signed(signer: Signer) -> None:
+def test_fields_that_are_unknown_to_us_are_not_signed(signer: PrivvalSigner) -> None:
     request = vote(PREVOTE, 5).sign_vote_request.vote
     extra = pb.Vote.FromString(request.SerializeToString() + bytes.fromhex("fa7f0161"))
     nested = request.block_id.SerializeToString() + bytes.fromhex("fa7f0161")
@@ -106,7 +106,7 @@ def test_bytes_under_our_own_domain_are_never_signed_for_another_protocol() -> N
 # --- the rules ------------------------------------------------------------------------------------
 
 
-def test_the_key_is_told_to_the_chain_that_it_is_for(signer: Signer) -> None:
+def test_the_key_is_told_to_the_chain_that_it_is_for(signer: PrivvalSigner) -> None:
     request = pb.Message(pub_key_request=pb.PubKeyRequest(chain_id=CHAIN))
     assert signer.answer(request).pub_key_response.pub_key.ed25519 == KEY.public
     request.pub_key_request.chain_id = "other"
@@ -115,7 +115,7 @@ def test_the_key_is_told_to_the_chain_that_it_is_for(signer: Signer) -> None:
     assert ping.WhichOneof("sum") == "ping_response"
 
 
-def test_a_height_is_signed_step_by_step(signer: Signer) -> None:
+def test_a_height_is_signed_step_by_step(signer: PrivvalSigner) -> None:
     for request in (proposal(1), vote(PREVOTE, 1), vote(PRECOMMIT, 1), vote(PREVOTE, 2, of=None)):
         assert not isinstance(signed(signer, request), str)
     assert signer.state.last.slot == (2, 0, 2)
@@ -133,7 +133,9 @@ def test_a_height_is_signed_step_by_step(signer: Signer) -> None:
     ],
     ids=["height", "round", "step", "other-block", "no-block", "other-block-and-time"],
 )
-def test_nothing_earlier_and_nothing_else_is_signed(signer: Signer, later: pb.Message) -> None:
+def test_nothing_earlier_and_nothing_else_is_signed(
+    signer: PrivvalSigner, later: pb.Message
+) -> None:
     first = signed(signer, vote(PREVOTE, 5, 3))
     assert isinstance(first, pb.Vote)
     assert isinstance(signed(signer, later), str)
@@ -153,7 +155,7 @@ def test_nothing_earlier_and_nothing_else_is_signed(signer: Signer, later: pb.Me
     ],
 )
 def test_the_same_again_gets_the_signature_that_it_has(
-    signer: Signer, ask: Callable[[int], pb.Message]
+    signer: PrivvalSigner, ask: Callable[[int], pb.Message]
 ) -> None:
     first = signed(signer, ask(9))
     assert not isinstance(first, str)
@@ -165,7 +167,7 @@ def test_the_same_again_gets_the_signature_that_it_has(
     again.state.close()
 
 
-def test_a_proposal_for_another_lock_is_another_proposal(signer: Signer) -> None:
+def test_a_proposal_for_another_lock_is_another_proposal(signer: PrivvalSigner) -> None:
     assert not isinstance(signed(signer, proposal(5, 3, pol_round=1)), str)
     assert "another one is signed" in str(signed(signer, proposal(5, 3, pol_round=2)))
 
@@ -203,13 +205,13 @@ def without_parts(request: pb.Message) -> pb.Message:
     ],
 )
 def test_what_no_engine_of_ours_asks_for_is_refused_and_leaves_no_trace(
-    signer: Signer, request_: pb.Message, why: str
+    signer: PrivvalSigner, request_: pb.Message, why: str
 ) -> None:
     assert why in str(signed(signer, request_))
     assert signer.state.last.sequence == 0
 
 
-def test_odd_block_ids_and_times_are_refused(signer: Signer) -> None:
+def test_odd_block_ids_and_times_are_refused(signer: PrivvalSigner) -> None:
     short = vote(PREVOTE, 1)
     short.sign_vote_request.vote.block_id.hash = b"short"
     assert "no block's" in str(signed(signer, short))
@@ -221,14 +223,14 @@ def test_odd_block_ids_and_times_are_refused(signer: Signer) -> None:
     assert "no proposal" in str(signed(signer, none))
 
 
-def test_another_chain_is_refused(signer: Signer) -> None:
+def test_another_chain_is_refused(signer: PrivvalSigner) -> None:
     request = vote(PREVOTE, 1)
     request.sign_vote_request.chain_id = "f" * 40
     assert "another chain" in str(signed(signer, request))
 
 
 @pytest.mark.parametrize("request_", [pb.Message(), pb.Message(ping_response=pb.Ping())])
-def test_what_is_no_request_is_an_error(signer: Signer, request_: pb.Message) -> None:
+def test_what_is_no_request_is_an_error(signer: PrivvalSigner, request_: pb.Message) -> None:
     with pytest.raises(DecodeError):
         signer.answer(request_)
 
@@ -248,7 +250,7 @@ def test_a_state_is_made_once(path: Path) -> None:
         SignState.create(path, KEY.public, CHAIN)
 
 
-def test_a_second_process_is_refused(signer: Signer) -> None:
+def test_a_second_process_is_refused(signer: PrivvalSigner) -> None:
     with pytest.raises(StorageError, match="another process"):
         SignState(signer.state.path, KEY.public, CHAIN)
 
@@ -260,7 +262,7 @@ def test_a_state_of_another_key_or_chain_is_refused(path: Path, public: bytes, c
 
 
 def test_a_key_that_never_signed_here_passes_over_heights_and_one_with_a_past_does_not(
-    signer: Signer,
+    signer: PrivvalSigner,
 ) -> None:
     signer.state.pass_over(7)
     signer.state.pass_over(5)
@@ -272,7 +274,9 @@ def test_a_key_that_never_signed_here_passes_over_heights_and_one_with_a_past_do
     again.state.close()
 
 
-def test_damage_of_all_slots_is_an_error_and_of_the_older_ones_is_not(signer: Signer) -> None:
+def test_damage_of_all_slots_is_an_error_and_of_the_older_ones_is_not(
+    signer: PrivvalSigner,
+) -> None:
     for height in (1, 2, 3):
         signed(signer, vote(PREVOTE, height))
     data = bytearray(signer.state.path.read_bytes())
@@ -290,7 +294,7 @@ def test_damage_of_all_slots_is_an_error_and_of_the_older_ones_is_not(signer: Si
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_no_damaged_byte_brings_an_older_signature_back(signer: Signer, count: int) -> None:
+def test_no_damaged_byte_brings_an_older_signature_back(signer: PrivvalSigner, count: int) -> None:
     """Whichever it is: the slot of the newest signature stays signed."""
     for height in range(1, count + 1):
         signed(signer, vote(PREVOTE, height, of=1))
@@ -307,12 +311,12 @@ def test_no_damaged_byte_brings_an_older_signature_back(signer: Signer, count: i
             state.close()
             os.pwrite(file.fileno(), whole[at : at + 1], at)
         os.pwrite(file.fileno(), b"~", count % SLOTS * SLOT_BYTES + 50)
-    again = Signer(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
+    again = PrivvalSigner(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
     assert "another one is signed" in str(signed(again, vote(PREVOTE, count, of=2)))
     again.state.close()
 
 
-def test_a_file_of_before_there_were_copies_gets_them(signer: Signer) -> None:
+def test_a_file_of_before_there_were_copies_gets_them(signer: PrivvalSigner) -> None:
     for height in (1, 2):
         signed(signer, vote(PREVOTE, height))
     path = signer.state.path
@@ -374,7 +378,7 @@ class DyingDisk:
 @pytest.mark.parametrize("effect", EFFECTS)
 @pytest.mark.parametrize("before", [0, 1, 2])
 def test_whatever_survives_a_crash_no_slot_gets_two_signatures(
-    signer: Signer, monkeypatch: pytest.MonkeyPatch, effect: str, kept: bool, before: int
+    signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch, effect: str, kept: bool, before: int
 ) -> None:
     for height in range(1, before + 1):
         assert not isinstance(signed(signer, vote(PREVOTE, height)), str)
@@ -393,7 +397,7 @@ def test_whatever_survives_a_crash_no_slot_gets_two_signatures(
 
 
 def test_a_signature_does_not_leave_before_it_is_durable(
-    signer: Signer, monkeypatch: pytest.MonkeyPatch
+    signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
     write, sync = os.pwrite, os.fdatasync
@@ -413,7 +417,7 @@ def test_a_signature_does_not_leave_before_it_is_durable(
 
 
 def test_a_disk_that_refuses_stops_the_signer(
-    signer: Signer, monkeypatch: pytest.MonkeyPatch
+    signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
         raise OSError(28, "No space left on device")
@@ -448,7 +452,7 @@ def test_any_sequence_with_restarts_signs_one_thing_a_slot(
 ) -> None:
     path = tmp_path_factory.mktemp("signer") / "state"
     SignState.create(path, KEY.public, CHAIN)
-    signer = Signer(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
+    signer = PrivvalSigner(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
     seen: dict[tuple[int, int, int], bytes] = {}
     newest = (0, 0, 0)
     for request, restart in steps:

@@ -13,26 +13,26 @@ import pytest
 
 from comet_run import NAMES, RUN
 from torchbft.cometbft.config import StateSync, settings
-from torchbft.cometbft.home import STORE, Home
+from torchbft.cometbft.home import STORE, CometBftHome
 from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.rpc.responses import signed_header_of
+from torchbft.cometbft.rpc.responses import parse_signed_header
 from torchbft.cometbft.sync import state_sync as joining
 from torchbft.cometbft.sync.state_sync import (
     ATTEMPTS,
     FAR_AHEAD,
-    Head,
     Joining,
     Members,
+    TrustedHead,
     parse_head,
 )
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.sim.round.harness import run_of
+from torchbft.sim.round.harness import simulated_run
 
 ME, B, C, D = NAMES
 DATA = Path(__file__).resolve().parents[2] / "data" / "kvstore_chain.json.xz"
-HEAD = Head(40, bytes(range(32)))
+HEAD = TrustedHead(40, bytes(range(32)))
 
 
 class Others:
@@ -59,9 +59,13 @@ def far(*names: PeerId, first: int = 1) -> dict[PeerId, tuple[int, int]]:
 
 class Bench:
     def __init__(
-        self, folder: Path, others: Others, head: Head | None = HEAD, up: Iterable[PeerId] = NAMES
+        self,
+        folder: Path,
+        others: Others,
+        head: TrustedHead | None = HEAD,
+        up: Iterable[PeerId] = NAMES,
     ) -> None:
-        self.home, self.told = Home(folder), list[str]()
+        self.home, self.told = CometBftHome(folder), list[str]()
         self.home.make()
         members = Members(cast(Any, others), lambda: tuple(up))
         self.passed_over: list[int] = []
@@ -139,10 +143,10 @@ def test_the_second_block_of_this_run_is_trusted(
 ) -> None:
     recorded = json.loads(lzma.decompress(DATA.read_bytes()))
     commit = recorded["heights"]["2"]["commit"]
-    monkeypatch.setattr(joining, "genesis_header_fault", lambda *_: None)
+    monkeypatch.setattr(joining, "genesis_header_error", lambda *_: None)
     plan = Bench(tmp_path, Others(far(B, C), commit), head=None).plan()
     assert plan is not None
-    assert (plan.height, plan.hash) == (2, header_hash(signed_header_of(commit)[0]))
+    assert (plan.height, plan.hash) == (2, header_hash(parse_signed_header(commit)[0]))
 
 
 def test_an_engine_with_a_chain_goes_on_from_it(tmp_path: Path) -> None:
@@ -196,7 +200,7 @@ def test_liars_that_answer_alone_do_not_silence_a_key(tmp_path: Path) -> None:
     for others, passed in (("bc", []), ("bcd", [5000])):
         heights = {PeerId(name): (1, 5000 if name == "d" else 10**9) for name in others}
         bench = Bench(tmp_path, Others(heights), up=names)
-        bench.joining._run = run_of(names, rounds=1)
+        bench.joining._run = simulated_run(names, rounds=1)
         bench.joining._others = names[1:]
         bench.plan()
         assert bench.passed_over == passed

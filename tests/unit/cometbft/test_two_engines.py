@@ -13,9 +13,9 @@ import pytest
 from fake_engine import Chain, Node, Site
 from round_world import World
 from torchbft.cometbft.abci import handlers as calls
-from torchbft.cometbft.abci.handlers import Calls
+from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.protocols.round.state import LedgerState, Phase
+from torchbft.protocols.round.state import LedgerState, RoundPhase
 from two_engines import MAX_STEPS, Embedded, Script, Step
 
 ROUNDS = 3
@@ -72,7 +72,7 @@ def compare(folder: Path, seed: int) -> Embedded:
         outside = Faked(world, folder)
         await outside.chain.start()
         for _ in range(MAX_STEPS):
-            if embedded.state.phase == Phase.FINISHED:
+            if embedded.state.phase == RoundPhase.FINISHED:
                 break
             step = script.step(embedded.state)
             embedded.play(step)
@@ -107,7 +107,7 @@ def test_the_scripts_reach_what_they_are_meant_to(tmp_path: Path) -> None:
         world = World(4, rounds=ROUNDS)
         embedded, script = Embedded(world), Script(World(4, rounds=ROUNDS), seed)
         for _ in range(MAX_STEPS):
-            if embedded.state.phase == Phase.FINISHED:
+            if embedded.state.phase == RoundPhase.FINISHED:
                 break
             embedded.play(script.step(embedded.state))
             if embedded.state.previous is not None:
@@ -123,9 +123,9 @@ def test_an_application_that_takes_a_block_otherwise_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The negative control: one transaction of a block gets lost on its way to the application."""
-    finalize = Calls._finalize_block
+    finalize = AbciHandlers._finalize_block
 
-    def lossy(self: Calls, asked: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
+    def lossy(self: AbciHandlers, asked: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
         del asked.txs[3:4]
         return finalize(self, asked)
 

@@ -14,25 +14,25 @@ from torch import Tensor
 
 from torchbft import robust
 from torchbft.distributed import host as collective
-from torchbft.distributed.host import CollectiveNode, Outcome
+from torchbft.distributed.host import CallResult, CollectiveHost
 from torchbft.net import tensor_plane as parts
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
-from torchbft.net.tensor_plane import PartsPlane
+from torchbft.net.tensor_plane import TensorPlane
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.allreduce import messages, reduction, state
 from torchbft.protocols.allreduce.machine import AllReduceMachine
-from torchbft.protocols.allreduce.messages import Spec
+from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.allreduce.state import Group
-from torchbft.protocols.collective_peer import Pace
+from torchbft.protocols.collective_peer import CollectiveTimeouts
 
 NAMES = [PeerId(name) for name in "abcd"]
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
 D = 1000
-PACE = Pace(timeout=20.0)
+PACE = CollectiveTimeouts(timeout=20.0)
 CALL = b"c" * 32
 
 
@@ -50,37 +50,40 @@ async def endpoints(stack: AsyncExitStack) -> dict[PeerId, Endpoint]:
     return found
 
 
-def spec(mode: str, rule: str = "", op: str = "sum", collective: str = "all_reduce") -> Spec:
+def spec(mode: str, rule: str = "", op: str = "sum", collective: str = "all_reduce") -> CallSpec:
     checks = 1000 if mode == "robust" else 0
-    return Spec(collective, mode, op, "float32", (D,), rule, "", checks)  # type: ignore[arg-type]
+    return CallSpec(collective, mode, op, "float32", (D,), rule, "", checks)  # type: ignore[arg-type]
 
 
 async def meet(
     stack: AsyncExitStack, lies: dict[PeerId, Any] | None = None, **options: Any
-) -> dict[PeerId, CollectiveNode]:
+) -> dict[PeerId, CollectiveHost]:
     group = Group(sha256("test/group"), {name: key.public for name, key in KEYS.items()})
     nodes = {}
     for name, endpoint in (await endpoints(stack)).items():
-        secret, reduce = sha256("test", name.encode()), (lies or {}).get(name, reduction.work)
-        nodes[name] = CollectiveNode(
+        secret, reduce = (
+            sha256("test", name.encode()),
+            (lies or {}).get(name, reduction.compute_slice),
+        )
+        nodes[name] = CollectiveHost(
             group, name, KEYS[name], secret, endpoint, pace=PACE, reduce=reduce, **options
         )
     return nodes
 
 
-async def leave(nodes: dict[PeerId, CollectiveNode]) -> None:
+async def leave(nodes: dict[PeerId, CollectiveHost]) -> None:
     await asyncio.gather(*(node.close() for node in nodes.values()))
 
 
 def called(
-    specs: Sequence[Spec], lies: dict[PeerId, Any] | None = None, **options: Any
-) -> tuple[dict[PeerId, Tensor], list[dict[PeerId, Outcome]]]:
+    specs: Sequence[CallSpec], lies: dict[PeerId, Any] | None = None, **options: Any
+) -> tuple[dict[PeerId, Tensor], list[dict[PeerId, CallResult]]]:
     """What all gave, and what each got of one call after the other."""
     given = {
         name: torch.randn(D, generator=torch.Generator().manual_seed(ord(name))) for name in NAMES
     }
 
-    async def run() -> list[dict[PeerId, Outcome]]:
+    async def run() -> list[dict[PeerId, CallResult]]:
         async with AsyncExitStack() as stack:
             nodes = await meet(stack, lies, **options)
             outcomes = []
@@ -107,7 +110,7 @@ def test_a_gather_gives_every_contribution_and_a_barrier_nothing() -> None:
     given, (gathered, met) = called(
         [
             spec("commitment", op="gather", collective="all_gather"),
-            Spec("barrier", "commitment", "gather", "uint8", ()),
+            CallSpec("barrier", "commitment", "gather", "uint8", ()),
         ]
     )
     for outcome in gathered.values():
@@ -117,7 +120,7 @@ def test_a_gather_gives_every_contribution_and_a_barrier_nothing() -> None:
 
 def test_a_lying_reducer_is_found_over_sockets() -> None:
     def lie(*arguments: Any) -> bytes | Tensor:
-        found = reduction.work(*arguments)
+        found = reduction.compute_slice(*arguments)
         return found if isinstance(found, bytes) else found * -10
 
     rule = "nnm+trimmed_mean"
@@ -160,7 +163,7 @@ class NeverDone(AllReduceMachine):
             digest = messages.commitment(
                 self._group.id, call.number, self._me, own.salt, own.begin.leaves
             )
-            self._say(own, call, 0, encode(messages.Commit(own.begin.spec, digest, 0, 0)))
+            self._say(own, call, 0, encode(messages.CallCommitment(own.begin.spec, digest, 0, 0)))
 
 
 @pytest.mark.parametrize("at_once", [1, 3])
@@ -222,19 +225,19 @@ class Trickling(parts._Link):
             asyncio.get_running_loop().call_later(0.02, self._trickle)
 
 
-def trickle(plane: PartsPlane, to: PeerId, piece: int = 1) -> None:
+def trickle(plane: TensorPlane, to: PeerId, piece: int = 1) -> None:
     """Let a plane serve one member so many bytes at a time, 50 times a second."""
     link = type("Link", (Trickling,), {"victim": to, "piece": piece})
     plane.endpoint.serve(plane._service, partial(link, plane, asks=False))
 
 
 def planes(
-    story: Callable[[dict[PeerId, PartsPlane]], Awaitable[None]], encrypt: bool = True
+    story: Callable[[dict[PeerId, TensorPlane]], Awaitable[None]], encrypt: bool = True
 ) -> None:
     async def run() -> None:
         async with AsyncExitStack() as stack:
             met = await endpoints(stack)
-            found = {name: PartsPlane(one, encrypt) for name, one in met.items()}
+            found = {name: TensorPlane(one, encrypt) for name, one in met.items()}
             await story(found)
             for plane in found.values():
                 await plane.close()
@@ -242,7 +245,7 @@ def planes(
     asyncio.run(run())
 
 
-async def got(plane: PartsPlane, length: int, holders: str, right: bytes, call: int = 1) -> bytes:
+async def got(plane: TensorPlane, length: int, holders: str, right: bytes, call: int = 1) -> bytes:
     future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     names = tuple(PeerId(name) for name in holders)
     plane.fetch(
@@ -260,7 +263,7 @@ async def got(plane: PartsPlane, length: int, holders: str, right: bytes, call: 
 def test_parts_arrive_whole(size: int) -> None:
     data = bytes(range(256)) * (size // 256 + 1)
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         found[NAMES[0]].hold(1, CALL, memoryview(data[:size]))
         assert await got(found[NAMES[1]], size, "a", data[:size]) == data[:size]
         assert await got(found[NAMES[2]], size, "b", data[:size]) == data[:size]  # from who has it
@@ -274,7 +277,7 @@ def test_a_part_whose_bytes_no_32_bits_count_arrives() -> None:
     size, held = 2**31 + 5, torch.zeros(2**31 + 5, dtype=torch.uint8).numpy()
     held[-1] = 7
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         arrived: asyncio.Future[memoryview] = asyncio.get_running_loop().create_future()
         found[NAMES[0]].hold(1, CALL, held.data)
         found[NAMES[1]].fetch((1, CALL), size, (NAMES[0],), lambda data: True, arrived.set_result)
@@ -285,7 +288,7 @@ def test_a_part_whose_bytes_no_32_bits_count_arrives() -> None:
 
 @pytest.mark.parametrize("wrong", [b"wrong", b"longer than it is", b"", None])
 def test_who_sends_something_else_or_nothing_is_left_for_the_next(wrong: bytes | None) -> None:
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         if wrong is not None:
             found[NAMES[0]].hold(1, CALL, memoryview(wrong))
         found[NAMES[1]].hold(1, CALL, memoryview(b"right"))
@@ -297,7 +300,7 @@ def test_who_sends_something_else_or_nothing_is_left_for_the_next(wrong: bytes |
 def test_who_stalls_is_left_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "SPELL_SECONDS", 0.2)
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         found[NAMES[1]].hold(1, CALL, memoryview(b"right"))
         monkeypatch.setattr(found[NAMES[0]], "served", lambda peer, key: memoryview(b"right"))
         link = await found[NAMES[2]]._link(NAMES[0])
@@ -313,7 +316,7 @@ def test_beside_who_trickles_another_is_asked_and_first_the_next_time(
     monkeypatch.setattr(parts, "SPELL_SECONDS", 0.2)
     data = bytes(5000)
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         liar, honest, asker = (found[name] for name in (NAMES[0], NAMES[1], NAMES[3]))
         trickle(liar, NAMES[3])
         await asker._link(NAMES[1])  # on a busy machine that alone may take a spell
@@ -335,7 +338,7 @@ def test_who_is_slow_and_will_be_done_in_time_is_waited_for(
     monkeypatch.setattr(parts, "SPELL_SECONDS", 0.5)
     data = bytes(5000)
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         trickle(found[NAMES[0]], NAMES[3], piece=70)
         for holder in NAMES[:2]:
             found[holder].hold(1, CALL, memoryview(data))
@@ -348,7 +351,7 @@ def test_who_is_slow_and_will_be_done_in_time_is_waited_for(
 def test_what_is_no_longer_wanted_stops_nothing_that_is() -> None:
     data = bytes(5000)
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         holder, asker = found[NAMES[0]], found[NAMES[3]]
         trickle(holder, NAMES[3], piece=200)
         for call in (1, 2, 3):
@@ -371,7 +374,7 @@ def test_who_lets_handshakes_hang_holds_up_no_part(monkeypatch: pytest.MonkeyPat
     async def hang(sock: object) -> None:
         await asyncio.Event().wait()
 
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         monkeypatch.setattr(found[NAMES[0]].endpoint, "_admit_sealed", hang)
         calls = range(1, 17)
         for call in calls:
@@ -383,7 +386,7 @@ def test_who_lets_handshakes_hang_holds_up_no_part(monkeypatch: pytest.MonkeyPat
 
 
 def test_nobody_gets_the_same_bytes_again_and_again() -> None:
-    async def story(found: dict[PeerId, PartsPlane]) -> None:
+    async def story(found: dict[PeerId, TensorPlane]) -> None:
         plane = found[NAMES[0]]
         plane.hold(1, CALL, memoryview(b"right"))
         served = [plane.served(NAMES[1], (1, CALL)) for _ in range(parts.SERVES_PER_PART + 1)]
@@ -400,8 +403,8 @@ def test_connections_of_one_member_are_bounded() -> None:
     async def story() -> None:
         async with AsyncExitStack() as stack:
             found = await endpoints(stack)
-            holder = PartsPlane(found[NAMES[0]])
-            askers = [PartsPlane(found[NAMES[1]]) for _ in range(parts.LINKS_PER_PEER + 3)]
+            holder = TensorPlane(found[NAMES[0]])
+            askers = [TensorPlane(found[NAMES[1]]) for _ in range(parts.LINKS_PER_PEER + 3)]
             links = [await plane._link(NAMES[0]) for plane in askers]
             while any(link.is_open for link in links[:3]):
                 await asyncio.sleep(0.01)

@@ -13,23 +13,23 @@ from torch import Tensor
 
 import torchbft
 from torchbft.distributed import process_group as backend
-from torchbft.distributed.process_group import GroupOptions, StrangersGroup, replicated_sum
+from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT, replicated_sum
 from torchbft.inference.redundant import vote_among_ranks
 from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce.availability import WITHHELD
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.protocols.collective_peer import Pace
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.protocols.collective_peer import CollectiveTimeouts
 
 RANKS = 4
-Each = Callable[[Callable[[StrangersGroup], Any]], list[Any]]
+Each = Callable[[Callable[[ProcessGroupBFT], Any]], list[Any]]
 
 
-def made(options: list[GroupOptions], seconds: float = 20.0) -> list[StrangersGroup]:
-    store, pace = dist.HashStore(), Pace(timeout=seconds)
+def made(options: list[GroupOptions], seconds: float = 20.0) -> list[ProcessGroupBFT]:
+    store, pace = dist.HashStore(), CollectiveTimeouts(timeout=seconds)
     with ThreadPoolExecutor(RANKS) as pool:
         jobs = [
-            pool.submit(StrangersGroup, store, rank, RANKS, pace, option)
+            pool.submit(ProcessGroupBFT, store, rank, RANKS, pace, option)
             for rank, option in enumerate(options)
         ]
         return [job.result() for job in jobs]
@@ -41,10 +41,10 @@ def each() -> Iterator[Each]:
     groups = made([GroupOptions()] * RANKS)
     with ThreadPoolExecutor(RANKS) as pool:
         yield lambda act: list(pool.map(act, groups))
-        list(pool.map(StrangersGroup.shutdown, groups))
+        list(pool.map(ProcessGroupBFT.shutdown, groups))
 
 
-def own(group: StrangersGroup, *shape: int) -> Tensor:
+def own(group: ProcessGroupBFT, *shape: int) -> Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(group.rank()))
 
 
@@ -65,7 +65,7 @@ def everybody(*shape: int) -> list[Tensor]:
     ],
 )
 def test_all_reduce_of_any_shape_in_place(each: Each, op: Any, want: Any) -> None:
-    def act(group: StrangersGroup) -> Tensor:
+    def act(group: ProcessGroupBFT) -> Tensor:
         tensor, options = own(group, 3, 5).t(), dist.AllreduceOptions()
         options.reduceOp = op
         group.allreduce([tensor], options).wait()
@@ -76,7 +76,7 @@ def test_all_reduce_of_any_shape_in_place(each: Each, op: Any, want: Any) -> Non
 
 
 def test_integers_are_summed_exactly(each: Each) -> None:
-    def act(group: StrangersGroup) -> int:
+    def act(group: ProcessGroupBFT) -> int:
         tensor = torch.tensor(2**40 + group.rank())
         group.allreduce([tensor]).wait()
         return int(tensor)
@@ -85,7 +85,7 @@ def test_integers_are_summed_exactly(each: Each) -> None:
 
 
 def test_gather_broadcast_and_barrier(each: Each) -> None:
-    def act(group: StrangersGroup) -> tuple[Tensor, Tensor]:
+    def act(group: ProcessGroupBFT) -> tuple[Tensor, Tensor]:
         gathered, sent = torch.zeros(RANKS, 3), own(group, 2)
         group.all_gather_single(gathered, own(group, 3)).wait()
         options = dist.BroadcastOptions()
@@ -101,7 +101,7 @@ def test_gather_broadcast_and_barrier(each: Each) -> None:
 
 @pytest.mark.parametrize("integers", [True, False])
 def test_reduce_scatter(each: Each, integers: bool) -> None:
-    def act(group: StrangersGroup) -> Tensor:
+    def act(group: ProcessGroupBFT) -> Tensor:
         tensors = [torch.full((2,), float(part)) for part in range(RANKS)]
         tensors = [tensor.long() for tensor in tensors] if integers else tensors
         output = torch.zeros_like(tensors[0])
@@ -113,7 +113,7 @@ def test_reduce_scatter(each: Each, integers: bool) -> None:
 
 
 def test_all_reduce_says_who_does_not_count_and_why(each: Each) -> None:
-    def act(group: StrangersGroup) -> tuple[Tensor, backend.Result]:
+    def act(group: ProcessGroupBFT) -> tuple[Tensor, backend.Result]:
         tensor = torch.tensor([1.0, float("nan") if group.rank() == 2 else 1.0])
         return tensor, torchbft.all_reduce(tensor, group=group, mode="commitment")
 
@@ -127,7 +127,7 @@ def test_all_reduce_says_who_does_not_count_and_why(each: Each) -> None:
 
 
 def test_more_calls_than_fit_at_once_wait_their_turn(each: Each) -> None:
-    def act(group: StrangersGroup) -> list[int]:
+    def act(group: ProcessGroupBFT) -> list[int]:
         tensors = [torch.tensor(number) for number in range(2 * backend.CALLS_AT_ONCE + 5)]
         works = [group.allreduce([tensor]) for tensor in tensors]
         for work in works:
@@ -146,7 +146,7 @@ def test_a_robust_result_says_its_risk(each: Each) -> None:
 
 @pytest.mark.parametrize("mode", ["strict", "commitment"])
 def test_a_rank_with_another_shape_is_told_and_the_others_go_on(each: Each, mode: Any) -> None:
-    def act(group: StrangersGroup) -> str:
+    def act(group: ProcessGroupBFT) -> str:
         tensor = torch.ones(3 + (group.rank() == 1))
         try:
             return str(torchbft.all_reduce(tensor, group=group, mode=mode))
@@ -160,7 +160,7 @@ def test_a_rank_with_another_shape_is_told_and_the_others_go_on(each: Each, mode
 
 
 def test_a_call_without_a_result_fails_for_whoever_waits(each: Each) -> None:
-    def act(group: StrangersGroup) -> None:
+    def act(group: ProcessGroupBFT) -> None:
         tensor = torch.ones(3 + group.rank())
         with pytest.raises(HaltError, match="no 3 members called the same"):
             group.allreduce([tensor]).wait()
@@ -171,7 +171,7 @@ def test_a_call_without_a_result_fails_for_whoever_waits(each: Each) -> None:
 def test_torch_s_own_code_hears_of_a_failure_too(each: Each) -> None:
     """DDP reads the future's value in C++, where an exception set from Python is an empty one."""
 
-    def act(group: StrangersGroup) -> None:
+    def act(group: ProcessGroupBFT) -> None:
         future = group.allreduce([torch.ones(3 + group.rank())]).get_future()
         with pytest.raises(RuntimeError, match="no 3 members called the same"):
             torch.futures.collect_all([future]).wait()[0].value()
@@ -182,7 +182,7 @@ def test_torch_s_own_code_hears_of_a_failure_too(each: Each) -> None:
 
 
 def test_whoever_asks_again_and_again_hears_of_the_end(each: Each) -> None:
-    def act(group: StrangersGroup) -> Tensor:
+    def act(group: ProcessGroupBFT) -> Tensor:
         tensor = torch.ones(2)
         work = group.allreduce([tensor])
         while not work.is_completed():
@@ -193,7 +193,7 @@ def test_whoever_asks_again_and_again_hears_of_the_end(each: Each) -> None:
 
 
 def test_tensors_of_the_inference_mode_are_written_to(each: Each) -> None:
-    def act(group: StrangersGroup) -> list[Tensor]:
+    def act(group: ProcessGroupBFT) -> list[Tensor]:
         with torch.inference_mode():
             summed, rows = torch.ones(2), [torch.zeros(2) for _ in range(RANKS)]
             group.allreduce([summed]).wait()
@@ -205,7 +205,7 @@ def test_tensors_of_the_inference_mode_are_written_to(each: Each) -> None:
 
 
 def test_who_was_too_late_hears_of_the_timeout() -> None:
-    spec = Spec("all_reduce", "strict", "sum", "float32", (2**30,))
+    spec = CallSpec("all_reduce", "strict", "sum", "float32", (2**30,))
     assert "timeout" in backend._halt(spec, f"0 contributions (rank-000: {WITHHELD})").hint
     assert not backend._halt(spec, "no 3 members called the same").hint
 
@@ -222,7 +222,7 @@ def test_a_call_ends_though_more_than_f_ranks_are_gone() -> None:
 
 
 def test_replicated_parts_survive_a_liar_and_name_it(each: Each) -> None:
-    def act(group: StrangersGroup) -> tuple[Tensor, backend.Result]:
+    def act(group: ProcessGroupBFT) -> tuple[Tensor, backend.Result]:
         lie = int(group.rank() == 3)
         return replicated_sum(lambda part: torch.tensor([10**part + lie]), 3, group)
 
@@ -232,7 +232,7 @@ def test_replicated_parts_survive_a_liar_and_name_it(each: Each) -> None:
 
 
 def test_what_has_no_meaning_is_refused(each: Each) -> None:
-    def act(group: StrangersGroup) -> None:
+    def act(group: ProcessGroupBFT) -> None:
         with pytest.raises(PreconditionError, match="PRODUCT"):
             torchbft.all_reduce(torch.ones(2), dist.ReduceOp.PRODUCT, group)
         with pytest.raises(PreconditionError, match="int64"):
@@ -262,7 +262,7 @@ def test_ranks_vote_on_an_answer(each: Each, deterministic: bool) -> None:
     """One rank computes something else; who asked another question is told so."""
     x = torch.arange(6.0).reshape(2, 3)
 
-    def act(group: StrangersGroup) -> Any:
+    def act(group: ProcessGroupBFT) -> Any:
         lies = group.rank() == 2
         answer = ("lie" if lies else "four", x)
         return vote_among_ranks(lambda: answer, b"2 + 2?", group, deterministic=deterministic)
@@ -278,7 +278,7 @@ def test_ranks_vote_on_an_answer(each: Each, deterministic: bool) -> None:
         assert first.outliers == (("rank-002",) if "rank-002" in first.asked else ())
         assert {*first.evidence} == ({*first.outliers} if deterministic else set())
 
-    def misled(group: StrangersGroup) -> str:
+    def misled(group: ProcessGroupBFT) -> str:
         request = b"3 + 3?" if group.rank() == 1 else b"2 + 2?"
         try:
             return str(vote_among_ranks(lambda: "four", request, group).answer)

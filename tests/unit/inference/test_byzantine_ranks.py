@@ -9,7 +9,7 @@ import torchbft
 from torchbft.attacks.parts import one_ulp
 from torchbft.attacks.protocol import collective as agents
 from torchbft.pytorch.tasks.kjv import GPT, HEADS
-from torchbft.sim.collective.thread_group import Gathering
+from torchbft.sim.collective.thread_group import SimulatedGroup
 
 LIAR = 2
 
@@ -18,16 +18,16 @@ LIAR = 2
     ("liar", "why"),
     [
         (agents.Copier, "bad opening"),
-        (agents.Equivocator, "bad opening"),
-        (agents.Withholder, "withheld"),
-        (agents.BadOpener, "bad opening"),
-        (agents.Silent, "absent"),
+        (agents.CommitEquivocator, "bad opening"),
+        (agents.RevealWithholder, "withheld"),
+        (agents.MismatchedReveal, "bad opening"),
+        (agents.SilentMember, "absent"),
     ],
 )
 def test_who_breaks_the_protocol_loses_its_place(liar: type, why: str) -> None:
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
-    parallel = torchbft.parallelize(model, Gathering(4, liars={LIAR: liar}), heads=HEADS)
+    parallel = torchbft.parallelize(model, SimulatedGroup(4, liars={LIAR: liar}), heads=HEADS)
     with torch.no_grad():
         want = model(text)
         for _ in range(2):
@@ -39,7 +39,7 @@ def test_who_breaks_the_protocol_loses_its_place(liar: type, why: str) -> None:
 def test_honest_ranks_keep_their_places() -> None:
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
-    parallel = torchbft.parallelize(model, Gathering(4), heads=HEADS)
+    parallel = torchbft.parallelize(model, SimulatedGroup(4), heads=HEADS)
     assert torch.allclose(parallel(text), model(text), atol=1e-6)
     assert parallel.excluded == {}
 

@@ -17,12 +17,12 @@ import pytest
 import torch
 
 from torchbft.inference import http as fronts
-from torchbft.inference.http import COMPLETIONS, EMBEDDINGS, Answer, Front, Job
+from torchbft.inference.http import COMPLETIONS, EMBEDDINGS, Answer, InferenceServer, Job
 from torchbft.inference.serving import (
     LONGEST,
     MOST_TOKENS,
-    Encoder,
-    Writer,
+    TextEncoder,
+    TextGenerator,
     bounded,
     embed,
     embed_in_parts,
@@ -33,7 +33,7 @@ from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
 Post = Callable[..., tuple[int, Any]]
 
 
-def answering(front: Front) -> None:
+def answering(front: InferenceServer) -> None:
     """In the place of the ranks: the length of a text is its embedding, and letters follow it."""
     while job := front.asked.get():
         letters = "abcdef"[: job.length]
@@ -47,8 +47,8 @@ def answering(front: Front) -> None:
 
 
 @pytest.fixture
-def front(request: pytest.FixtureRequest) -> Iterator[Front]:
-    found = Front("127.0.0.1", 0, "tiny", getattr(request, "param", EMBEDDINGS))
+def front(request: pytest.FixtureRequest) -> Iterator[InferenceServer]:
+    found = InferenceServer("127.0.0.1", 0, "tiny", getattr(request, "param", EMBEDDINGS))
     ranks = threading.Thread(target=answering, args=(found,))
     ranks.start()
     yield found
@@ -59,7 +59,7 @@ def front(request: pytest.FixtureRequest) -> Iterator[Front]:
 
 
 @pytest.fixture
-def post(front: Front) -> Post:
+def post(front: InferenceServer) -> Post:
     def send(body: bytes, path: str = front.serves, **headers: str) -> tuple[int, Any]:
         connection = http.client.HTTPConnection("127.0.0.1", front.server_port, timeout=60)
         connection.request("POST", path, body, headers)
@@ -114,7 +114,7 @@ def test_a_text_that_cannot_be_finished_ends_with_an_error(post: Post) -> None:
 
 def test_a_writer_goes_on_with_the_likeliest_letters() -> None:
     torch.manual_seed(0)
-    writer = Writer(GPT(5).eval(), "abcde", HEADS, CONTEXT)
+    writer = TextGenerator(GPT(5).eval(), "abcde", HEADS, CONTEXT)
     ids, mask = writer.tokens(["ab?" + "e" * CONTEXT])
     assert ids.shape == mask.shape == (1, CONTEXT)
     with torch.no_grad():
@@ -173,7 +173,10 @@ def test_who_takes_too_long_is_left(post: Post, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_connections_are_bounded(
-    front: Front, post: Post, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    front: InferenceServer,
+    post: Post,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(fronts, "MAX_CONNECTIONS", 2)
     place = ("127.0.0.1", front.server_port)
@@ -206,12 +209,12 @@ def test_a_text_ends_where_the_model_s_positions_do() -> None:
     for positions, limit in [(128, 10**30), (LONGEST, 128), (10**6, 10**30)]:
         model: Any = SimpleNamespace(config=SimpleNamespace(max_position_embeddings=positions))
         tokenizer.model_max_length = limit  # type: ignore[attr-defined]
-        assert Encoder(model, tokenizer).tokens(["a"]).shape == (2, 1, 1)
+        assert TextEncoder(model, tokenizer).tokens(["a"]).shape == (2, 1, 1)
     assert asked == [128, 128, LONGEST]
 
 
 def test_too_many_requests_are_refused() -> None:
-    front = Front("127.0.0.1", 0, "tiny")  # nobody takes its requests
+    front = InferenceServer("127.0.0.1", 0, "tiny")  # nobody takes its requests
     for _ in range(fronts.WAITING):
         front.asked.put_nowait(Job([]))
     with pytest.raises(fronts.Refusal, match="too many"):
@@ -225,10 +228,10 @@ def test_a_folder_without_a_model_is_one_clear_line(
 ) -> None:
     monkeypatch.setitem(__import__("sys").modules, "transformers", None)
     with pytest.raises(ConfigError, match="transformers is not installed"):
-        Encoder.load(tmp_path)
+        TextEncoder.load(tmp_path)
     monkeypatch.setitem(__import__("sys").modules, "transformers", object())
     with pytest.raises(ConfigError, match=r"no config.json"):
-        Encoder.load(tmp_path)
+        TextEncoder.load(tmp_path)
 
 
 def test_no_front_makes_a_rank_take_more_than_the_bound() -> None:

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 import torchbft
 from torchbft.attacks.parts import PARTS
-from torchbft.inference.tensor_parallel.sharding import Column, Division, Row
-from torchbft.inference.tensor_parallel.thread_group import Seat
+from torchbft.inference.tensor_parallel.sharding import Column, Row, Sharding
+from torchbft.inference.tensor_parallel.thread_group import ThreadRank
 from torchbft.primitives.errors import HaltError, PreconditionError
 from torchbft.pytorch.tasks.kjv import EMBEDDING, GPT, HEADS
 
@@ -83,10 +83,10 @@ def test_a_divided_model_leaves_memory_at_once(model: GPT, text: Tensor) -> None
 def test_an_error_before_the_pass_is_the_one_that_is_told(
     model: GPT, text: Tensor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def hide(_: Seat) -> None:
+    def hide(_: ThreadRank) -> None:
         raise RuntimeError("the group is gone")
 
-    monkeypatch.setattr(Seat, "hide", hide)
+    monkeypatch.setattr(ThreadRank, "hide", hide)
     with pytest.raises(RuntimeError, match="the group is gone"):
         torchbft.parallelize(model, 4, heads=HEADS)(text)
 
@@ -270,7 +270,7 @@ def test_heads_must_be_known_and_share_the_columns(model: GPT) -> None:
 
 @pytest.mark.parametrize(("live", "f"), [((0, 1, 2, 3), 1), ((0, 2, 3, 5, 6), 2), ((1, 4, 5), 2)])
 def test_each_part_is_checked_by_f_others(live: tuple[int, ...], f: int) -> None:
-    division = Division(live, 12, f)
+    division = Sharding(live, 12, f)
     heads = [head for rank in division.workers for head in division.heads_of(rank)]
     assert heads == list(range(12))
     for author in division.workers:
@@ -347,4 +347,4 @@ def test_a_tape_that_checkers_do_not_get_is_shown_to_all(model: GPT, text: Tenso
 
 def test_who_is_in_dispute_is_checked_by_others() -> None:
     pairs = frozenset({frozenset({0, 1}), frozenset({0, 3})})
-    assert Division((0, 1, 2, 3, 4), 12, 2, pairs).checkers(0) == (2, 4)
+    assert Sharding((0, 1, 2, 3, 4), 12, 2, pairs).checkers(0) == (2, 4)

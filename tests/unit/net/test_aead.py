@@ -11,11 +11,11 @@ import pytest
 
 from torchbft.net import aead as sealing
 from torchbft.net.aead import (
-    SEALED_CHUNK,
-    Direction,
+    ENCRYPTED_CHUNK_BYTES,
     Handshake,
-    Keys,
+    SessionKeys,
     TamperedError,
+    TrafficKey,
     sealed_size,
 )
 from torchbft.net.tls import client_context, server_context
@@ -30,15 +30,15 @@ PLAIN = bytes(range(251)) * 800
 A, B, C = (PeerId(name) for name in "abc")
 
 
-def opened(receiving: Direction, wire: bytes, size: int) -> bytes:
-    seal, room = receiving.take(size), memoryview(bytearray(size))
-    return bytes(seal.open(memoryview(wire), room))
+def opened(receiving: TrafficKey, wire: bytes, size: int) -> bytes:
+    seal, room = receiving.reserve(size), memoryview(bytearray(size))
+    return bytes(seal.decrypt(memoryview(wire), room))
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, len(PLAIN)])
 def test_what_is_sealed_opens_once_and_in_its_place(size: int) -> None:
-    sending, receiving = Direction(KEY), Direction(KEY)
-    first, second = (b"".join(sending.seal(PLAIN[:size])) for _ in range(2))
+    sending, receiving = TrafficKey(KEY), TrafficKey(KEY)
+    first, second = (b"".join(sending.encrypt(PLAIN[:size])) for _ in range(2))
     assert len(first) == sealed_size(size)
     assert opened(receiving, first, size) == PLAIN[:size]
     if size:
@@ -55,24 +55,26 @@ def changed(wire: bytes, at: int) -> bytes:
     "meddle",
     [
         lambda wire: changed(wire, 0),
-        lambda wire: changed(wire, SEALED_CHUNK - 1),
+        lambda wire: changed(wire, ENCRYPTED_CHUNK_BYTES - 1),
         lambda wire: changed(wire, len(wire) - 1),
-        lambda wire: wire[SEALED_CHUNK:],
-        lambda wire: wire[SEALED_CHUNK : 2 * SEALED_CHUNK] + wire[:SEALED_CHUNK],
+        lambda wire: wire[ENCRYPTED_CHUNK_BYTES:],
+        lambda wire: (
+            wire[ENCRYPTED_CHUNK_BYTES : 2 * ENCRYPTED_CHUNK_BYTES] + wire[:ENCRYPTED_CHUNK_BYTES]
+        ),
     ],
     ids=["first byte", "a tag", "last byte", "a chunk left out", "chunks exchanged"],
 )
 def test_what_was_changed_on_the_way_does_not_open(meddle: Callable[[bytes], bytes]) -> None:
-    wire = b"".join(Direction(KEY).seal(PLAIN))
-    assert opened(Direction(KEY), wire, len(PLAIN)) == PLAIN
+    wire = b"".join(TrafficKey(KEY).encrypt(PLAIN))
+    assert opened(TrafficKey(KEY), wire, len(PLAIN)) == PLAIN
     with pytest.raises(TamperedError):
-        opened(Direction(KEY), meddle(wire), len(PLAIN))
+        opened(TrafficKey(KEY), meddle(wire), len(PLAIN))
 
 
 def test_both_ends_change_the_key_before_it_is_worn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sealing, "CHUNKS_PER_KEY", 6)
-    sending, receiving = Direction(KEY), Direction(KEY)
-    wires = [b"".join(sending.seal(PLAIN)) for _ in range(5)]
+    sending, receiving = TrafficKey(KEY), TrafficKey(KEY)
+    wires = [b"".join(sending.encrypt(PLAIN)) for _ in range(5)]
     assert [opened(receiving, wire, len(PLAIN)) for wire in wires] == [PLAIN] * 5
     assert len(set(wires)) == 5
     assert sending._key != KEY
@@ -90,7 +92,7 @@ def contexts(listener_knows: str) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return listening, client_context(A, key_of(A), {B: key_of(B).public}, "service")
 
 
-async def shake(sock: socket.socket, context: ssl.SSLContext, *, listens: bool) -> Keys:
+async def shake(sock: socket.socket, context: ssl.SSLContext, *, listens: bool) -> SessionKeys:
     handshake = Handshake(sock, context, listens=listens)
     try:
         await handshake.prove()
@@ -100,7 +102,7 @@ async def shake(sock: socket.socket, context: ssl.SSLContext, *, listens: bool) 
             sock.shutdown(socket.SHUT_WR)
 
 
-async def meet(listener_knows: str) -> list[Keys | BaseException]:
+async def meet(listener_knows: str) -> list[SessionKeys | BaseException]:
     near, far = socket.socketpair()
     with near, far:
         near.setblocking(False)
@@ -118,10 +120,10 @@ def test_a_handshake_gives_both_ends_the_same_two_fresh_keys() -> None:
     seen = set()
     for _ in range(2):
         b, a = asyncio.run(meet("ab"))
-        assert isinstance(a, Keys)
-        assert isinstance(b, Keys)
+        assert isinstance(a, SessionKeys)
+        assert isinstance(b, SessionKeys)
         for sending, receiving in ((a.sending, b.receiving), (b.sending, a.receiving)):
-            assert opened(receiving, b"".join(sending.seal(PLAIN)), len(PLAIN)) == PLAIN
+            assert opened(receiving, b"".join(sending.encrypt(PLAIN)), len(PLAIN)) == PLAIN
             seen.add(sending._key)
     assert len(seen) == 4
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from torchbft.net import clock_skew as clock
-from torchbft.net.clock_skew import Reading, ask, off_by, readings, words
+from torchbft.net.clock_skew import ClockReading, ask, describe_skew, estimate_skew, read_clocks
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
 from torchbft.net.preamble import introduction
@@ -33,11 +33,11 @@ RUN = RunSpec(
 def said(*offsets: float | None, run: RunSpec = RUN, round_trip: float = 0.0) -> float | None:
     """How far off we are if the others say this of their clocks."""
     found = [
-        Reading(member, offset, round_trip)
+        ClockReading(member, offset, round_trip)
         for member, offset in zip(run.members[1:], offsets, strict=False)
         if offset is not None
     ]
-    return off_by(found, run.validator_faults.f)
+    return estimate_skew(found, run.validator_faults.f)
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_a_long_way_is_no_wrong_clock() -> None:
 
 
 def test_it_is_said_in_words() -> None:
-    assert words(-3600.2) == "3600 s behind the other members'"
-    assert words(11.0) == "11 s ahead of the other members'"
+    assert describe_skew(-3600.2) == "3600 s behind the other members'"
+    assert describe_skew(11.0) == "11 s ahead of the other members'"
 
 
 async def listening(name: PeerId, key: SigningKey, run_id: bytes) -> tuple[Endpoint, int]:
@@ -91,10 +91,10 @@ async def listening(name: PeerId, key: SigningKey, run_id: bytes) -> tuple[Endpo
 
 def asked(
     run_id: bytes = RUN.run_id, key: SigningKey = KEYS[NAMES[1]], name: PeerId = NAMES[1]
-) -> Reading | None:
+) -> ClockReading | None:
     """What we learn of ``NAMES[1]`` from an endpoint that is this."""
 
-    async def main() -> Reading | None:
+    async def main() -> ClockReading | None:
         endpoint, port = await listening(name, key, run_id)
         member = msgspec.structs.replace(RUN.members[1], port=port)
         try:
@@ -137,7 +137,7 @@ def test_an_answer_of_another_run_key_or_member_is_none(other: dict[str, object]
 
 
 def test_who_is_not_there_or_says_something_else_is_passed_over() -> None:
-    async def main() -> list[Reading]:
+    async def main() -> list[ClockReading]:
         def junk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(bytes(clock.TIME_BYTES + 64))
             writer.close()
@@ -151,7 +151,7 @@ def test_who_is_not_there_or_says_something_else_is_passed_over() -> None:
             msgspec.structs.replace(member, port=port)
             for member, port in zip(RUN.members, (1, *ports, 1), strict=True)
         ]
-        found = await readings(members[1:], RUN.run_id, KEYS[NAMES[0]])
+        found = await read_clocks(members[1:], RUN.run_id, KEYS[NAMES[0]])
         for server in servers:
             server.close()
         return found

@@ -60,13 +60,13 @@ def test_where_the_kernel_does_not_tell_bytes_handed_over_count(
 
 def test_congestion_control_is_told_and_set() -> None:
     client, accepted = pair()
-    assert metering.set_congestion(client, "reno")
-    assert metering.congestion_of(client) == "reno"
-    assert not metering.set_congestion(client, "no-such-control")
+    assert metering.set_congestion_control(client, "reno")
+    assert metering.get_congestion_control(client) == "reno"
+    assert not metering.set_congestion_control(client, "no-such-control")
     client.close()
     accepted.close()
-    assert metering.congestion_of(client) == "unknown"
-    assert not metering.set_congestion(client, "reno")
+    assert metering.get_congestion_control(client) == "unknown"
+    assert not metering.set_congestion_control(client, "reno")
 
 
 def test_an_allowance_saves_up_to_its_burst_and_names_the_wait() -> None:

@@ -11,14 +11,14 @@ import pytest
 import torch
 from torch import nn
 
-from torchbft.node.model_store import ModelKeeper
+from torchbft.node.model_store import ModelStore
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, Task, Training, new_member
-from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -50,12 +50,12 @@ class Kept:
     """A keeper with what it stands on; ``again()`` is the same peer after a restart."""
 
     run: RunSpec
-    recipe: Recipe
+    recipe: UpdatePipeline
     folder: Path
     initial: AgreedState
     store: PayloadStore
-    checkpoints: Checkpoints
-    keeper: ModelKeeper
+    checkpoints: CheckpointStore
+    keeper: ModelStore
 
     def again(self) -> Kept:
         return kept(self.run, self.folder, self.initial)
@@ -89,16 +89,16 @@ class Kept:
 
 def kept(run: RunSpec, folder: Path, initial: AgreedState) -> Kept:
     folder.mkdir(exist_ok=True)
-    recipe = Recipe.of(run)
+    recipe = UpdatePipeline.from_run(run)
     store = PayloadStore(folder / "payloads")
-    checkpoints = Checkpoints(folder / "checkpoints")
-    keeper = ModelKeeper(run, recipe, folder, checkpoints, store)
+    checkpoints = CheckpointStore(folder / "checkpoints")
+    keeper = ModelStore(run, recipe, folder, checkpoints, store)
     return Kept(run, recipe, folder, initial, store, checkpoints, keeper)
 
 
 @pytest.fixture
 def initial() -> AgreedState:
-    return AgreedState.initial(model(), rule=Recipe.of(run_of()).rule)
+    return AgreedState.initial(model(), rule=UpdatePipeline.from_run(run_of()).rule)
 
 
 @pytest.fixture

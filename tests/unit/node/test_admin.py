@@ -13,7 +13,7 @@ import pytest
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin as wish
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.interface import PreferVoid
+from torchbft.protocols.round.interface import VoidRequested
 
 A = PeerId("peer-a")
 
@@ -23,25 +23,25 @@ def test_a_wish_is_signalled_and_taken_once(
 ) -> None:
     sent: list[tuple[int, int]] = []
     monkeypatch.setattr(wish, "os", SimpleNamespace(kill=lambda *given: sent.append(given)))
-    assert wish.taken(tmp_path) is None
-    wish.ask_to_void(tmp_path, 77, "x" * 500)
+    assert wish.pop_void_request(tmp_path) is None
+    wish.request_void(tmp_path, 77, "x" * 500)
     assert sent == [(77, signal.SIGURG)]
-    assert wish.is_waiting(tmp_path)
-    assert wish.taken(tmp_path) == "x" * wish.MAX_REASON
-    assert wish.taken(tmp_path) is None
-    assert not wish.is_waiting(tmp_path)
+    assert wish.has_void_request(tmp_path)
+    assert wish.pop_void_request(tmp_path) == "x" * wish.MAX_REASON
+    assert wish.pop_void_request(tmp_path) is None
+    assert not wish.has_void_request(tmp_path)
 
 
 def test_bytes_that_are_no_text_are_no_fault(tmp_path: Path) -> None:
-    wish.take_back(tmp_path)
+    wish.cancel_void_request(tmp_path)
     (tmp_path / "prefer-void").write_bytes(b"\xff\xfe")
-    assert wish.taken(tmp_path) == "\ufffd\ufffd"
+    assert wish.pop_void_request(tmp_path) == "\ufffd\ufffd"
 
 
 def test_the_signal_alone_ends_no_process() -> None:
     """A node that has not begun to listen for it must live on."""
-    assert signal.getsignal(wish.LOOK) in (signal.SIG_DFL, None)
-    os.kill(os.getpid(), wish.LOOK)
+    assert signal.getsignal(wish.ADMIN_SIGNAL) in (signal.SIG_DFL, None)
+    os.kill(os.getpid(), wish.ADMIN_SIGNAL)
 
 
 def test_a_node_votes_to_void_the_round_whose_root_is_due_and_no_other(tmp_path: Path) -> None:
@@ -50,20 +50,20 @@ def test_a_node_votes_to_void_the_round_whose_root_is_due_and_no_other(tmp_path:
     async def story(swarm: LocalSwarm) -> None:
         host = swarm.up(A)
         await swarm.until(lambda: swarm.phase(A) != "")
-        wish.ask_to_void(tmp_path / A, os.getpid(), "too early")
-        await swarm.until(lambda: not wish.is_waiting(tmp_path / A))
+        wish.request_void(tmp_path / A, os.getpid(), "too early")
+        await swarm.until(lambda: not wish.has_void_request(tmp_path / A))
         await swarm.until(lambda: host._machine._round._applied is not None)  # nothing is under way
         due = SimpleNamespace(unsigned=SimpleNamespace(number=4))
         honest = host._machine
         host._machine = SimpleNamespace(application=SimpleNamespace(state=due))  # type: ignore[assignment]
         host.feed = fed.append  # type: ignore[method-assign]
-        wish.ask_to_void(tmp_path / A, os.getpid(), "two versions")
-        await swarm.until(lambda: not wish.is_waiting(tmp_path / A))
+        wish.request_void(tmp_path / A, os.getpid(), "two versions")
+        await swarm.until(lambda: not wish.has_void_request(tmp_path / A))
         host._machine = honest
         host._look_for_wish()
 
     swarm = LocalSwarm(tmp_path)
     run_swarm(swarm, story)
-    assert fed == [PreferVoid(4, "two versions")]
+    assert fed == [VoidRequested(4, "two versions")]
     assert "none waits for its root" in swarm.notices(A)
     assert "round 4: this peer votes to void it: two versions" in swarm.notices(A)

@@ -24,7 +24,7 @@ import torch
 
 import node_swarm
 from node_swarm import LIMIT, PATIENT, LocalSwarm, honest, initial_state, run_swarm, update
-from torchbft.attacks.protocol.byzantine_peer import builder
+from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.attacks.protocol.ordering import DoubleVoter
 from torchbft.net.payloads import plane as data
 from torchbft.node import driver, payload_service
@@ -39,9 +39,9 @@ from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Ti
 from torchbft.primitives.errors import ConfigError, CorruptLogError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.pbft import catchup
-from torchbft.protocols.peer import ROUND, Order, PeerMachine
-from torchbft.protocols.round.roots import read_vote
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.peer import ROUND, PbftPeer, SubmitToEngine
+from torchbft.protocols.round.roots import try_parse
+from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
 
@@ -90,7 +90,7 @@ def test_what_a_message_costs_is_charged_to_its_sender() -> None:
 def test_what_the_first_effects_bring_about_waits_for_the_last_of_them() -> None:
     """An order is answered at once; what the machine makes of it rests on what it persists last."""
     done: list[bytes] = []
-    first = [Order(b""), Persist("statements", b"statement"), Broadcast(b"statement sent")]
+    first = [SubmitToEngine(b""), Persist("statements", b"statement"), Broadcast(b"statement sent")]
     host: Any = PeerHost.__new__(PeerHost)
     host._inbox, host._outgoing, host._dirty, host._timer = deque(), [], set(), None
     host._handling, host._done = False, SimpleNamespace(done=lambda: False)
@@ -229,7 +229,7 @@ class VotesOneRoot:
     """A peer's machine that after round 0 neither sends nor hears root votes, as a silent liar."""
 
     def __init__(self, *arguments: Any) -> None:
-        self._machine = PeerMachine(*arguments)
+        self._machine = PbftPeer(*arguments)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
@@ -246,7 +246,7 @@ class VotesOneRoot:
 def _is_late_vote(what: object) -> bool:
     if not isinstance(what, Broadcast | Received) or what.message[:1] != ROUND:
         return False
-    vote = read_vote(what.message[1:])
+    vote = try_parse(what.message[1:])
     return vote is not None and vote.statement.round > 0
 
 
@@ -260,7 +260,7 @@ def test_a_peer_that_is_needed_and_behind_asks_until_it_gets_the_state(
 
     async def story(swarm: LocalSwarm) -> None:
         for name in (A, B, D):
-            swarm.up(name, build=VotesOneRoot if name == D else PeerMachine)
+            swarm.up(name, build=VotesOneRoot if name == D else PbftPeer)
         await swarm.until(lambda: 0 in swarm.rounds(A) and swarm.hosts[A]._current_round() == 2)
         host = swarm.up(C)
         await swarm.until(lambda: hasattr(host, "_control"))
@@ -287,7 +287,7 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = LIMIT
+        ending.LINGER_SECONDS = LIMIT
         monkeypatch.setattr(copying, "RETRY_SECONDS", 0.2)
         for name in (A, B, D):
             swarm.up(name)
@@ -305,7 +305,7 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
         released = False
         monkeypatch.setattr(host._control, "send", holding)
         await swarm.until(lambda: len(held) > 3)
-        assert host._machine.application.state.phase == Phase.FINISHED
+        assert host._machine.application.state.phase == RoundPhase.FINISHED
         host._chronicle.show(force=True)
         assert swarm.phase(C) != "finished"
         released = True
@@ -332,15 +332,15 @@ def test_who_comes_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
     it, nor did who was still copying it."""
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = 1.0
+        ending.LINGER_SECONDS = 1.0
         for name in (A, B, D):
             swarm.up(name)
         await swarm.finished(A, B, D)
-        ends = asyncio.get_running_loop().time() + 2 * ending.SPAN
+        ends = asyncio.get_running_loop().time() + 2 * ending.LINGER_SECONDS
         await swarm.until(lambda: asyncio.get_running_loop().time() > ends)
         assert [swarm.status(name)["late"] for name in (A, B, D)] == [[C]] * 3
         for name in (A, B, D):
-            slow_down(swarm.hosts[name], 3 * ending.SPAN)
+            slow_down(swarm.hosts[name], 3 * ending.LINGER_SECONDS)
         swarm.up(C)
         await swarm.finished()
         await swarm.until(lambda: all(task.done() for task in swarm.tasks.values()))
@@ -355,8 +355,8 @@ def test_who_is_behind_when_the_run_halts_still_reads_why(tmp_path: Path) -> Non
     for ever for members that had halted and gone."""
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = LIMIT
-        build = builder(DoubleVoter, seed=b"two", liars=(A, B))
+        ending.LINGER_SECONDS = LIMIT
+        build = peer_builder(DoubleVoter, seed=b"two", liars=(A, B))
         for name in (A, B, D):
             swarm.up(name, **({} if name == D else {"build": build}))
         await swarm.until(lambda: all(swarm.phase(name) == "halted" for name in (A, B, D)))
@@ -376,7 +376,7 @@ def test_blocks_that_left_the_memory_are_served_from_the_log(
     monkeypatch.setattr(catchup, "HISTORY_BYTES", 1)
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.SPAN = LIMIT
+        ending.LINGER_SECONDS = LIMIT
         for name in (A, B, D):
             swarm.up(name)
         await swarm.finished(A, B, D)
@@ -755,7 +755,7 @@ def test_effects_are_carried_out_in_order_and_durable_before_they_are_sent(
     async def story(swarm: LocalSwarm) -> None:
         monkeypatch.setattr(AppendLog, "append", appended)
         monkeypatch.setattr(AppendLog, "sync", synced)
-        host = swarm.up(A, build=PeerMachine)
+        host = swarm.up(A, build=PbftPeer)
         await swarm.until(lambda: hasattr(host, "_control"))
         for call in ("send", "broadcast"):
             monkeypatch.setattr(host._control, call, lambda *_: order.append("send"))

@@ -46,7 +46,7 @@ class Members:
         self.samples = dict.fromkeys(self.swarm.names, SAMPLES)
         self.sessions, self.done = {}, set()
         monkeypatch.setattr(node_swarm, "Trainee", self._trainer)
-        monkeypatch.setattr(ending, "SPAN", 60.0)
+        monkeypatch.setattr(ending, "LINGER_SECONDS", 60.0)
 
     def _trainer(self, name, endpoint, *_):
         return threading.Thread(target=self._train, args=(name, endpoint), daemon=True)

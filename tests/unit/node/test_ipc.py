@@ -15,18 +15,18 @@ import pytest
 from torchbft.node import ipc as link
 from torchbft.node.ipc import (
     MAX_HEADER_BYTES,
-    Begin,
-    Close,
-    Endpoint,
+    BeginRun,
+    CloseRound,
+    EndRun,
     Evaluation,
-    Hello,
+    IpcEndpoint,
+    IpcMessage,
     Leave,
-    Message,
-    Open,
-    Over,
-    Submit,
-    endpoints,
-    refusal,
+    OpenRound,
+    SubmitUpdate,
+    TrainerHello,
+    endpoint_pair,
+    startup_failure,
 )
 from torchbft.primitives.errors import (
     ConfigError,
@@ -40,14 +40,14 @@ from torchbft.primitives.wire import encode
 LIMIT = 20.0
 ROOT = bytes(range(32))
 MESSAGES = (
-    (Hello(ROOT), (b"state",)),
-    (Submit(3, ROOT, ROOT, 0.5), (b"payload",)),
+    (TrainerHello(ROOT), (b"state",)),
+    (SubmitUpdate(3, ROOT, ROOT, 0.5), (b"payload",)),
     (Evaluation(3, 0.5, None, 0.25, 0.1), ()),
     (Leave(), ()),
-    (Begin(0), (b"state",)),
-    (Open(1, True, ("peer-a", "peer-b")), (b"state", b"positions")),
-    (Close(1, False, True, "too few"), (b"state",)),
-    (Over("finished", "", ""), (b"state",)),
+    (BeginRun(0), (b"state",)),
+    (OpenRound(1, True, ("peer-a", "peer-b")), (b"state", b"positions")),
+    (CloseRound(1, False, True, "too few"), (b"state",)),
+    (EndRun("finished", "", ""), (b"state",)),
 )
 
 
@@ -62,8 +62,8 @@ def descriptors() -> int:
 
 
 @pytest.fixture
-def pair() -> Iterator[tuple[Endpoint, Endpoint]]:
-    left, right = endpoints()
+def pair() -> Iterator[tuple[IpcEndpoint, IpcEndpoint]]:
+    left, right = endpoint_pair()
     left.socket.settimeout(LIMIT)
     right.socket.settimeout(LIMIT)
     yield left, right
@@ -73,7 +73,7 @@ def pair() -> Iterator[tuple[Endpoint, Endpoint]]:
 
 @pytest.mark.parametrize(("message", "blobs"), MESSAGES, ids=lambda value: type(value).__name__)
 def test_every_message_arrives_whole_with_its_memory_and_leaves_nothing_open(
-    pair: tuple[Endpoint, Endpoint], message: Message, blobs: tuple[bytes, ...]
+    pair: tuple[IpcEndpoint, IpcEndpoint], message: IpcMessage, blobs: tuple[bytes, ...]
 ) -> None:
     left, right = pair
     before = descriptors()
@@ -85,10 +85,14 @@ def test_every_message_arrives_whole_with_its_memory_and_leaves_nothing_open(
     assert descriptors() == before
 
 
-def test_large_and_empty_memory_is_shared_and_not_sent(pair: tuple[Endpoint, Endpoint]) -> None:
+def test_large_and_empty_memory_is_shared_and_not_sent(
+    pair: tuple[IpcEndpoint, IpcEndpoint],
+) -> None:
     left, right = pair
     large = os.urandom(1 << 20) * 8
-    left.send(Open(0, True, ()), large, b"")  # far beyond the socket's buffer: nobody reads yet
+    left.send(
+        OpenRound(0, True, ()), large, b""
+    )  # far beyond the socket's buffer: nobody reads yet
     delivery = right.receive()
     assert delivery is not None
     assert delivery.blobs[0].view == large
@@ -97,33 +101,33 @@ def test_large_and_empty_memory_is_shared_and_not_sent(pair: tuple[Endpoint, End
 
 
 def test_taking_a_blob_that_did_not_come_is_a_decode_error(
-    pair: tuple[Endpoint, Endpoint],
+    pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
-    left.send(Submit(0, ROOT, ROOT, 0.5))
+    left.send(SubmitUpdate(0, ROOT, ROOT, 0.5))
     delivery = right.receive()
     assert delivery is not None
     with pytest.raises(DecodeError, match="lacks its shared memory"):
         delivery.take()
 
 
-def test_messages_keep_their_order_and_borders(pair: tuple[Endpoint, Endpoint]) -> None:
+def test_messages_keep_their_order_and_borders(pair: tuple[IpcEndpoint, IpcEndpoint]) -> None:
     left, right = pair
     for number in range(50):
-        left.send(Begin(number), number.to_bytes(4, "big"))
+        left.send(BeginRun(number), number.to_bytes(4, "big"))
     for number in range(50):
         delivery = right.receive()
         assert delivery is not None
-        assert (delivery.message, delivery.take()) == (Begin(number), number.to_bytes(4, "big"))
+        assert (delivery.message, delivery.take()) == (BeginRun(number), number.to_bytes(4, "big"))
 
 
 def test_a_header_larger_than_the_buffer_is_sent_in_pieces(
-    pair: tuple[Endpoint, Endpoint],
+    pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
     left.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2048)
     names = tuple(f"peer-{number:027d}" for number in range(1900))
-    message = Open(0, False, names)
+    message = OpenRound(0, False, names)
     assert 50_000 < len(encode(message)) < MAX_HEADER_BYTES
     sender = threading.Thread(target=left.send, args=(message, b"state", b""))
     sender.start()
@@ -134,7 +138,7 @@ def test_a_header_larger_than_the_buffer_is_sent_in_pieces(
     assert delivery.take() == b"state"
 
 
-def test_the_end_of_the_other_side_is_none(pair: tuple[Endpoint, Endpoint]) -> None:
+def test_the_end_of_the_other_side_is_none(pair: tuple[IpcEndpoint, IpcEndpoint]) -> None:
     left, right = pair
     left.close()
     assert right.receive() is None
@@ -143,11 +147,11 @@ def test_the_end_of_the_other_side_is_none(pair: tuple[Endpoint, Endpoint]) -> N
 
 @pytest.mark.parametrize("cut", [1, 7, 8, 9, 20])
 def test_a_message_that_is_cut_off_is_the_end_and_closes_what_came_with_it(
-    pair: tuple[Endpoint, Endpoint], cut: int, tmp_path: Path
+    pair: tuple[IpcEndpoint, IpcEndpoint], cut: int, tmp_path: Path
 ) -> None:
     left, right = pair
     before = descriptors()
-    body = encode(Hello(ROOT))
+    body = encode(TrainerHello(ROOT))
     framed = struct.pack("!II", len(body), 1) + body
     with (tmp_path / "memory").open("wb+") as file:
         file.write(b"state")
@@ -162,7 +166,7 @@ def test_a_message_that_is_cut_off_is_the_end_and_closes_what_came_with_it(
     ("length", "count"), [(MAX_HEADER_BYTES + 1, 0), (2**32 - 1, 0), (4, 1), (4, 2**31)]
 )
 def test_a_header_beyond_its_bounds_is_refused_before_anything_is_read(
-    pair: tuple[Endpoint, Endpoint], length: int, count: int
+    pair: tuple[IpcEndpoint, IpcEndpoint], length: int, count: int
 ) -> None:
     left, right = pair
     left.socket.sendall(struct.pack("!II", length, count) + b"body")
@@ -171,11 +175,11 @@ def test_a_header_beyond_its_bounds_is_refused_before_anything_is_read(
 
 
 def test_more_memory_than_a_message_may_have_is_refused_and_closed(
-    pair: tuple[Endpoint, Endpoint], tmp_path: Path
+    pair: tuple[IpcEndpoint, IpcEndpoint], tmp_path: Path
 ) -> None:
     left, right = pair
     before = descriptors()
-    body = encode(Hello(ROOT))
+    body = encode(TrainerHello(ROOT))
     with (tmp_path / "memory").open("wb+") as file:
         file.write(b"x")
         file.flush()
@@ -187,12 +191,12 @@ def test_more_memory_than_a_message_may_have_is_refused_and_closed(
 
 
 def test_a_descriptor_that_is_no_memory_is_refused_and_closed(
-    pair: tuple[Endpoint, Endpoint], tmp_path: Path
+    pair: tuple[IpcEndpoint, IpcEndpoint], tmp_path: Path
 ) -> None:
     left, right = pair
     before = descriptors()
     folder = os.open(tmp_path, os.O_RDONLY)
-    body = encode(Hello(ROOT))
+    body = encode(TrainerHello(ROOT))
     socket.send_fds(left.socket, [struct.pack("!II", len(body), 2) + body], [folder, folder])
     os.close(folder)
     with pytest.raises(DecodeError, match="no memory"):
@@ -202,7 +206,7 @@ def test_a_descriptor_that_is_no_memory_is_refused_and_closed(
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x92\xa5hello", b"\x92\xa3bad\x00", b"x" * 100])
 def test_a_body_that_is_no_message_is_a_decode_error(
-    pair: tuple[Endpoint, Endpoint], body: bytes
+    pair: tuple[IpcEndpoint, IpcEndpoint], body: bytes
 ) -> None:
     left, right = pair
     left.socket.sendall(struct.pack("!II", len(body), 0) + body)
@@ -211,19 +215,19 @@ def test_a_body_that_is_no_message_is_a_decode_error(
 
 
 def test_sending_to_a_process_that_is_gone_says_so_and_closes_the_memory(
-    pair: tuple[Endpoint, Endpoint],
+    pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
     right.close()
     before = descriptors()
     with pytest.raises(HaltError, match="other process of this peer is gone") as gone:
-        left.send(Hello(ROOT), b"state", b"more")
+        left.send(TrainerHello(ROOT), b"state", b"more")
     assert "node.log" in gone.value.hint
     assert descriptors() == before
 
 
 def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
-    pair: tuple[Endpoint, Endpoint], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[IpcEndpoint, IpcEndpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left, _ = pair
     before = descriptors()
@@ -236,7 +240,7 @@ def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
 
     monkeypatch.setattr(link, "_shared", second_fails)
     with pytest.raises(HaltError, match="No space left"):
-        left.send(Hello(ROOT), b"state", b"more")
+        left.send(TrainerHello(ROOT), b"state", b"more")
     assert descriptors() == before
 
 
@@ -253,8 +257,8 @@ def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
 def test_what_keeps_a_node_from_starting_fits_into_one_message(
     error: Exception, status: str
 ) -> None:
-    over = refusal(error)
+    over = startup_failure(error)
     assert (over.status, over.reason) == (status, str(error))
     assert over.hint == getattr(error, "hint", "")
-    long = refusal(ConfigError("x" * 10_000, hint="y" * 10_000))
+    long = startup_failure(ConfigError("x" * 10_000, hint="y" * 10_000))
     assert len(encode(long)) < MAX_HEADER_BYTES

@@ -12,14 +12,20 @@ from membership import all_want, newcomer, returning, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin as wish
 from torchbft.node import membership as members
-from torchbft.node.launch import Keys, peer_name
+from torchbft.node.launch import PeerKeys, peer_name
 from torchbft.primitives import telemetry as trace
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import Member, dump_run
 from torchbft.protocols.round.changes import Remove
-from torchbft.protocols.round.state import GenesisConfig, Phase, changed, genesis_state, seats_of
+from torchbft.protocols.round.state import (
+    GenesisConfig,
+    RoundPhase,
+    changed,
+    genesis_state,
+    next_round_members,
+)
 from torchbft.storage import fsync as durable
 from torchbft.storage import keystore as entries
 from torchbft.storage.fsync import storage_error
@@ -38,7 +44,7 @@ def has_begun(swarm: LocalSwarm) -> bool:
 
 
 def seats(swarm: LocalSwarm, name: PeerId = A) -> list[str]:
-    return [seat.name for seat in state_of(swarm, name).current.seats]
+    return [seat.name for seat in state_of(swarm, name).current.members]
 
 
 def test_c15_over_real_connections(tmp_path: Path) -> None:
@@ -66,7 +72,7 @@ def test_c15_over_real_connections(tmp_path: Path) -> None:
         last = max(number for number, ended in swarm.rounds(A).items() if ended.root)
         assert E in {author.author for author in state_of(swarm, A).round_of(last).accepted}
         for name in (A, B, C, D):
-            assert entries.wanted(peers / name) == (), "put away once they are in force"
+            assert entries.load_proposals(peers / name) == (), "put away once they are in force"
         assert state_of(swarm, A).member(B).voting != swarm.keys[B].voting.public
 
     swarm = LocalSwarm(peers, rounds=24)
@@ -110,7 +116,7 @@ def test_who_was_voted_out_comes_back_with_a_new_key(tmp_path: Path) -> None:
         all_want(swarm, Remove(D), who=(A, B, C))
         await swarm.until(lambda: swarm.tasks[D].done())
         all_want(swarm, returning(swarm, D), who=(A, B, C))
-        swarm.keys[D] = Keys.load(tmp_path / D)
+        swarm.keys[D] = PeerKeys.load(tmp_path / D)
         swarm.up(D)
         await swarm.until(lambda: seats(swarm) == [A, B, C, D])
         await swarm.finished()
@@ -137,7 +143,7 @@ def test_an_old_key_is_erased_while_the_run_goes_on_and_its_owner_restarts_witho
         assert state_of(swarm, B).member(B).voting != old.public
         await swarm.down(B)
         assert [path for path in folder.rglob("*") if path.is_file() and holds(path, old)] == []
-        swarm.keys[B] = Keys.load(folder)
+        swarm.keys[B] = PeerKeys.load(folder)
         swarm.keys[B].check(swarm.run, B, folder)
         swarm.up(B)
         await swarm.finished()
@@ -162,21 +168,21 @@ def holds(path: Path, key: SigningKey) -> bool:
 def test_wishes_are_files_that_may_be_garbage(tmp_path: Path) -> None:
     changes = (Remove("peer-c"), Remove("peer-b"))
     for change in changes:
-        entries.wish_for(tmp_path, change)
-    (tmp_path / entries.WISHES / "peer-x-0").write_bytes(b"\xff" * 9000)
-    (tmp_path / entries.WISHES / "peer-y-0").mkdir()
-    assert set(entries.wanted(tmp_path)) == set(changes)
-    assert entries.forget(tmp_path, changes[0])
-    assert not entries.forget(tmp_path, changes[0])
-    assert entries.wanted(tmp_path) == (changes[1],)
+        entries.save_proposal(tmp_path, change)
+    (tmp_path / entries.PROPOSALS_DIR / "peer-x-0").write_bytes(b"\xff" * 9000)
+    (tmp_path / entries.PROPOSALS_DIR / "peer-y-0").mkdir()
+    assert set(entries.load_proposals(tmp_path)) == set(changes)
+    assert entries.remove_proposal(tmp_path, changes[0])
+    assert not entries.remove_proposal(tmp_path, changes[0])
+    assert entries.load_proposals(tmp_path) == (changes[1],)
 
 
 def test_keys_of_rotations_lie_beside_the_first_in_order(tmp_path: Path) -> None:
-    first = Keys.create(tmp_path).voting
-    assert entries.ring_of(first, tmp_path) is first
-    made = [entries.make_rotated_key(tmp_path) for _ in range(10)]
+    first = PeerKeys.create(tmp_path).voting
+    assert entries.load_keyring(first, tmp_path) is first
+    made = [entries.create_rotated_key(tmp_path) for _ in range(10)]
     assert [key.public for key in entries.rotated_keys(tmp_path)] == [k.public for k in made]
-    ring = entries.ring_of(first, tmp_path)
+    ring = entries.load_keyring(first, tmp_path)
     assert isinstance(ring, KeyRing)
     assert ring.publics == (first.public, *(key.public for key in made))
     assert all((path.stat().st_mode & 0o077) == 0 for path in tmp_path.glob("*.key"))
@@ -190,10 +196,10 @@ class Crash(BaseException):
 def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
-    first, second = Keys.create(tmp_path).voting, entries.make_rotated_key(tmp_path)
+    first, second = PeerKeys.create(tmp_path).voting, entries.create_rotated_key(tmp_path)
     path = tmp_path / entries.VOTING_KEY
     calls = {"before": (Path, "open"), "overwritten": (entries, "replace_file")}
-    calls |= {"drafted": (os, "replace"), "renamed": (durable, "sync_folder")}
+    calls |= {"drafted": (os, "replace"), "renamed": (durable, "sync_directory")}
 
     def crash(*_: object, **__: object) -> None:
         raise Crash
@@ -205,11 +211,11 @@ def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
     gone = point != "before"
     assert entries.is_erased(path) == gone
     assert holds(path, first) != gone
-    assert Keys.load(tmp_path).voting.public == (second if gone else first).public
-    assert Keys.create(tmp_path).voting.public == Keys.load(tmp_path).voting.public
+    assert PeerKeys.load(tmp_path).voting.public == (second if gone else first).public
+    assert PeerKeys.create(tmp_path).voting.public == PeerKeys.load(tmp_path).voting.public
     entries.erase_key(tmp_path, first.public)
     assert entries.is_erased(path)
-    ring = entries.ring_of(first, tmp_path)
+    ring = entries.load_keyring(first, tmp_path)
     assert isinstance(ring, KeyRing)
     assert ring.publics == (second.public,), "not even if its owner still has it in memory"
 
@@ -219,36 +225,36 @@ def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
 def test_a_key_that_is_overwritten_in_part_is_no_key_any_more(
     tmp_path: Path, written: int, end: str
 ) -> None:
-    Keys.create(tmp_path)
-    second = entries.make_rotated_key(tmp_path)
+    PeerKeys.create(tmp_path)
+    second = entries.create_rotated_key(tmp_path)
     path = tmp_path / entries.VOTING_KEY
     text, mark = path.read_bytes(), entries.ERASED[:1] * written
     path.write_bytes(mark + text[written:] if end == "first" else text[:-written] + mark)
     assert entries.is_erased(path)
-    assert Keys.load(tmp_path).voting.public == second.public
+    assert PeerKeys.load(tmp_path).voting.public == second.public
 
 
 def test_erasing_takes_the_one_key_and_leaves_a_private_line(tmp_path: Path) -> None:
-    Keys.create(tmp_path)
-    second, third = (entries.make_rotated_key(tmp_path) for _ in range(2))
+    PeerKeys.create(tmp_path)
+    second, third = (entries.create_rotated_key(tmp_path) for _ in range(2))
     assert entries.erase_key(tmp_path, second.public)
     assert not entries.erase_key(tmp_path, second.public)
     assert [key.public for key in entries.rotated_keys(tmp_path)] == [third.public]
     left = tmp_path / "voting-2.key"
     assert left.read_bytes() == entries.ERASED + second.public.hex().encode() + b"\n"
     assert left.stat().st_mode & 0o777 == 0o600
-    fourth = entries.make_rotated_key(tmp_path)
+    fourth = entries.create_rotated_key(tmp_path)
     assert [k.public for k in entries.rotated_keys(tmp_path)] == [third.public, fourth.public]
     assert not list(tmp_path.glob("*.tmp"))
 
 
 def test_a_lost_key_is_no_erased_one(tmp_path: Path) -> None:
     """Only erasing makes a later key take the first one's place: a loss is told."""
-    Keys.create(tmp_path)
-    entries.make_rotated_key(tmp_path)
+    PeerKeys.create(tmp_path)
+    entries.create_rotated_key(tmp_path)
     (tmp_path / entries.VOTING_KEY).unlink()
     with pytest.raises(ConfigError, match="cannot be read"):
-        Keys.load(tmp_path)
+        PeerKeys.load(tmp_path)
 
 
 def test_a_key_that_cannot_be_erased_now_is_told_and_the_node_goes_on(
@@ -256,7 +262,7 @@ def test_a_key_that_cannot_be_erased_now_is_told_and_the_node_goes_on(
 ) -> None:
     told: list[str] = []
     swarm = LocalSwarm(tmp_path)
-    mine = members.Members(swarm.run, A, tmp_path / A, lambda event: None, told.append)
+    mine = members.MembershipService(swarm.run, A, tmp_path / A, lambda event: None, told.append)
 
     def full(*_: object) -> None:
         raise storage_error(OSError(28, "full"), tmp_path, "saving a file")
@@ -280,7 +286,7 @@ def test_a_newcomer_is_known_by_its_own_entry_and_a_stranger_is_not(tmp_path: Pa
     with pytest.raises(ConfigError, match="is not the one"):
         swarm.keys[A].check(swarm.run, E, folder)
     other = tmp_path / "other"
-    Keys.create(other)
+    PeerKeys.create(other)
     with pytest.raises(ConfigError, match="no member of run"):
         peer_name(swarm.run, other)
 
@@ -301,21 +307,23 @@ def test_the_roster_keeps_who_still_signs_for_the_last_round(tmp_path: Path) -> 
 def test_a_member_is_done_once_nothing_of_it_is_needed(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path)
     state = genesis_state(GenesisConfig.from_run(swarm.run))
-    mine = members.Members(swarm.run, D, tmp_path / D, lambda event: None, lambda text: None)
+    mine = members.MembershipService(
+        swarm.run, D, tmp_path / D, lambda event: None, lambda text: None
+    )
     assert not mine.left(state)
     gone = tuple(changed(m, left=m.name == D) for m in state.members)
-    seats = seats_of(gone)
+    seats = next_round_members(gone)
     assert not mine.left(changed(state, members=gone)), "its last round goes on"
-    current = changed(state.current, number=1, seats=seats)
+    current = changed(state.current, number=1, members=seats)
     due = changed(state.current, verdict="fixed")
     assert not mine.left(changed(state, members=gone, current=current, previous=due))
     signed = changed(due, root=bytes(32))
-    begins = changed(state, members=gone, current=current, previous=signed, phase=Phase.READY)
+    begins = changed(state, members=gone, current=current, previous=signed, phase=RoundPhase.READY)
     assert not mine.left(begins), "the next block needs the votes of who was there"
-    after = changed(begins, phase=Phase.COMMIT)
+    after = changed(begins, phase=RoundPhase.COMMIT)
     assert mine.left(after)
-    assert not members.Members(swarm.run, A, tmp_path / A, print, print).left(after)
-    entries.make_rotated_key(tmp_path / D)
+    assert not members.MembershipService(swarm.run, A, tmp_path / A, print, print).left(after)
+    entries.create_rotated_key(tmp_path / D)
     assert not mine.left(after), "it has a key to come back with"
 
 
@@ -323,8 +331,8 @@ def test_the_signal_makes_a_node_look(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         swarm.up(A)
         await swarm.until(lambda: swarm.phase(A) != "")
-        entries.wish_for(tmp_path / A, Remove("nobody"))
-        os.kill(os.getpid(), wish.LOOK)
+        entries.save_proposal(tmp_path / A, Remove("nobody"))
+        os.kill(os.getpid(), wish.ADMIN_SIGNAL)
         await swarm.until(lambda: "cannot be voted for now" in swarm.notices(A))
         assert "remove nobody: cannot be voted for now: nobody is no member" in swarm.notices(A)
 

@@ -42,11 +42,11 @@ def test_another_start_than_the_run_file_names_is_to_be_replaced(
 ) -> None:
     made = peer("me")
     made.keeper.begin(rounded(initial, 1e-6))
-    assert made.keeper.lacks == initial.root()
+    assert made.keeper.missing_start_root == initial.root()
     again = made.again()
     assert not again.keeper.resume(), "a restart does not take it up"
     made.keeper.adopt(initial)
-    assert made.keeper.lacks is None
+    assert made.keeper.missing_start_root is None
     assert made.keeper.current().root() == initial.root()
     assert made.again().keeper.resume()
 
@@ -108,7 +108,7 @@ def test_a_folder_of_nothing_but_damage_is_a_fresh_peer(started: Any) -> None:
 def test_c26_rounds_without_a_result_never_push_out_the_last_agreed_model(started: Any) -> None:
     root = started.apply(0)
     for void in range(1, 40):
-        assert not started.keeper.take_back(void)  # void: nothing was applied, nothing is saved
+        assert not started.keeper.rollback(void)  # void: nothing was applied, nothing is saved
     again = started.again()
     assert again.keeper.resume()
     assert again.keeper.current().root() == root
@@ -147,11 +147,11 @@ def test_a_round_is_taken_back_to_the_state_before_also_after_a_restart(started:
     again = started.again()
     again.keeper.resume()
     for kept in (started, again):
-        assert not kept.keeper.take_back(0)
+        assert not kept.keeper.rollback(0)
     for kept in (started, again):
-        assert kept.keeper.take_back(1)
+        assert kept.keeper.rollback(1)
         assert kept.keeper.current().root() == first
-        assert not kept.keeper.take_back(1)
+        assert not kept.keeper.rollback(1)
     later = started.again()
     assert later.keeper.resume()
     assert later.keeper.current().root() == first, "a restart takes up a round that was voided"
@@ -161,7 +161,7 @@ def test_the_first_round_is_taken_back_to_the_start(started: Any, initial: Agree
     started.apply(0)
     again = started.again()
     again.keeper.resume()
-    assert again.keeper.take_back(0)
+    assert again.keeper.rollback(0)
     assert again.keeper.current().root() == initial.root()
     assert again.checkpoints.rounds() == []
 

@@ -13,7 +13,7 @@ import pytest
 
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm, update
 from torchbft.cli.main import main
-from torchbft.node.model_store import ModelKeeper
+from torchbft.node.model_store import ModelStore
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Storage, Timing, dump_run
 from torchbft.verify import run as verify_module
@@ -163,13 +163,13 @@ def test_a_node_may_prune_while_the_verifier_reads(
 ) -> None:
     """Round 0 is there when payloads are hashed, and gone when it is to be aggregated."""
     finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=ROUNDS * ROUND_BYTES))
-    through = verify_module.Replay.through
+    through = verify_module.LedgerReplay.through
 
     def after_pruning(replay: Any, chain: Any) -> None:
         delete_rounds(tmp_path, 0)
         through(replay, chain)
 
-    monkeypatch.setattr(verify_module.Replay, "through", after_pruning)
+    monkeypatch.setattr(verify_module.LedgerReplay, "through", after_pruning)
     verdict = verify(tmp_path)
     assert verdict.ok, verdict.problems
     assert 0 in verdict.not_replayed
@@ -201,14 +201,14 @@ def test_a_member_whose_payloads_are_pruned_before_it_aggregates_them_catches_up
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
         late = [swarm.up(name) for name in swarm.names][-1]
-        apply, pruned = ModelKeeper.apply, threading.Event()
+        apply, pruned = ModelStore.apply, threading.Event()
 
-        def delayed(keeper: ModelKeeper, round_: int, *rest: Any) -> Any:
+        def delayed(keeper: ModelStore, round_: int, *rest: Any) -> Any:
             if keeper is late._keeper and round_ == 1:
                 pruned.wait(swarm.limit)
             return apply(keeper, round_, *rest)
 
-        monkeypatch.setattr(ModelKeeper, "apply", delayed)
+        monkeypatch.setattr(ModelStore, "apply", delayed)
         try:
             await swarm.until(lambda: min(rounds_on_disk(tmp_path, LATE), default=0) > 1)
         finally:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from torchbft.node import shutdown as ending
-from torchbft.node.shutdown import Ending
+from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.state import RoundPhase
 
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")
 
@@ -21,13 +21,13 @@ def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Who crashed between its last contribution and the last root found nobody when it was back."""
-    monkeypatch.setattr(ending, "SPAN", 0.01)
+    monkeypatch.setattr(ending, "LINGER_SECONDS", 0.01)
     late: list[list[PeerId]] = []
 
     async def story() -> None:
         accepted = [SimpleNamespace(author=name, payload_length=8) for name in (A, B, C)]
         round_ = SimpleNamespace(accepted=accepted)
-        state = SimpleNamespace(phase=Phase.ROOT, current=round_, members=())
+        state = SimpleNamespace(phase=RoundPhase.ROOT, current=round_, members=())
         control: Any = SimpleNamespace(
             endpoint=SimpleNamespace(roster={A: 0, B: 0, C: 0}), broadcast=lambda message: None
         )
@@ -36,8 +36,8 @@ def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
         )
         application: Any = SimpleNamespace(state=state)
         ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        end = Ending(A, application, control, chronicle, ended.set_result)
-        state.phase = Phase.FINISHED
+        end = GracefulShutdown(A, application, control, chronicle, ended.set_result)
+        state.phase = RoundPhase.FINISHED
 
         def shown(names: list[PeerId]) -> None:
             late.append(names)

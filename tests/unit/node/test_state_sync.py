@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import torch
 
-from torchbft.node.state_sync.protocol import StateCopies, StateOffered, StateWanted
+from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, StateWanted
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import Task
@@ -24,7 +24,7 @@ def holder(peer: Any, initial: AgreedState) -> Any:
     made = peer("holder")
     made.keeper.begin(initial)
     made.apply(0)
-    return made, StateCopies(made.keeper, made.store)
+    return made, StateSyncProtocol(made.keeper, made.store)
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def behind(peer: Any, initial: AgreedState) -> Any:
     """A peer that is still at the start, and its copies."""
     made = peer("behind")
     made.keeper.begin(initial)
-    return made, StateCopies(made.keeper, made.store)
+    return made, StateSyncProtocol(made.keeper, made.store)
 
 
 def carry(data: bytes, into: Any) -> bytes:
@@ -40,7 +40,7 @@ def carry(data: bytes, into: Any) -> bytes:
     return bytes(into.store.put(data, Round(0)))
 
 
-def offer_of(copies: StateCopies, sender: PeerId, answer: bytes) -> StateOffered:
+def offer_of(copies: StateSyncProtocol, sender: PeerId, answer: bytes) -> StateOffered:
     offered = copies.received(sender, answer)
     assert isinstance(offered, StateOffered)
     return offered
@@ -222,7 +222,7 @@ def test_a_copy_never_puts_a_peer_back_behind_what_it_computed_itself(
 
 def test_a_peer_without_a_model_takes_no_offer(peer: Any, holder: Any) -> None:
     (rich, _), fresh = holder, peer("fresh")
-    asks = StateCopies(fresh.keeper, fresh.store)
+    asks = StateSyncProtocol(fresh.keeper, fresh.store)
     signed = rich.keeper.current().root()
     asks.want(0, signed, [A])
     small = encode(StateOffered(0, signed, bytes(32), 100))
@@ -231,6 +231,6 @@ def test_a_peer_without_a_model_takes_no_offer(peer: Any, holder: Any) -> None:
 
 def test_the_start_state_is_asked_for_as_round_0(holder: Any, initial: AgreedState) -> None:
     _, answers = holder
-    asked = StateCopies(None, None).want(-1, initial.root(), [A])[0][1]  # type: ignore[arg-type]
+    asked = StateSyncProtocol(None, None).want(-1, initial.root(), [A])[0][1]  # type: ignore[arg-type]
     assert decode(asked, StateWanted) == StateWanted(0, initial.root())
     assert isinstance(answers.received(C, asked), bytes)

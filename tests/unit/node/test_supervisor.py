@@ -17,7 +17,7 @@ from torchbft.node.supervisor import (
     EXIT_FAILED,
     EXIT_FINISHED,
     EXIT_HALTED,
-    EXIT_REFUSED,
+    EXIT_REJECTED,
     EXIT_RESTART,
     MAX_BACKOFF,
     Role,
@@ -52,7 +52,7 @@ def until(running: Supervisor, reached: Callable[[], bool]) -> None:
     """Poll as a host does until something holds."""
     end = time.monotonic() + LIMIT
     while not reached():
-        assert time.monotonic() < end, {n: (s.pids, s.codes) for n, s in running.seats.items()}
+        assert time.monotonic() < end, {n: (s.pids, s.codes) for n, s in running.peers.items()}
         running.poll()
         time.sleep(PAUSE)
 
@@ -79,7 +79,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     yield starting
     for running in made:
         running.stop()
-        assert all(not seat.pids for seat in running.seats.values())
+        assert all(not seat.pids for seat in running.peers.values())
 
 
 def alive(pid: int) -> bool:
@@ -103,26 +103,26 @@ def test_each_peer_has_two_processes_joined_by_a_link(start: Start, tmp_path: Pa
     until(running, lambda: not running.running)
     for name in (A, B):
         assert (tmp_path / name / "trainer.log").read_text() == f"heard {name}\n"
-        assert running.seats[name].codes == {"node": EXIT_FINISHED, "trainer": EXIT_FINISHED}
+        assert running.peers[name].codes == {"node": EXIT_FINISHED, "trainer": EXIT_FINISHED}
 
 
 @pytest.mark.parametrize("role", ["node", "trainer"])
 def test_half_a_peer_that_is_killed_comes_back_as_a_whole(start: Start, role: str) -> None:
     running = start(stay, wait, A, B)
-    before = dict(running.seats[A].pids)
-    others = dict(running.seats[B].pids)
+    before = dict(running.peers[A].pids)
+    others = dict(running.peers[B].pids)
     assert running.kill(A, role)
-    until(running, lambda: len(running.seats[A].pids) == 2 and running.seats[A].pids != before)
-    assert not set(running.seats[A].pids.values()) & set(before.values())
-    assert running.seats[A].restarts == 1
-    assert running.seats[B].pids == others, "another peer is left alone"
+    until(running, lambda: len(running.peers[A].pids) == 2 and running.peers[A].pids != before)
+    assert not set(running.peers[A].pids.values()) & set(before.values())
+    assert running.peers[A].restarts == 1
+    assert running.peers[B].pids == others, "another peer is left alone"
 
 
 def test_a_trainer_whose_node_was_killed_is_ended_whatever_it_does(start: Start) -> None:
     running = start(wait, stay)
-    before = dict(running.seats[A].pids)
+    before = dict(running.peers[A].pids)
     running.kill(A)
-    until(running, lambda: running.seats[A].restarts == 1)
+    until(running, lambda: running.peers[A].restarts == 1)
     assert not alive(before["trainer"])
 
 
@@ -131,24 +131,24 @@ def test_a_stopped_process_does_not_keep_the_supervisor(
 ) -> None:
     monkeypatch.setattr(module, "STOP_GRACE", 0.1)
     running = start(stay, stay)
-    pids = dict(running.seats[A].pids)
+    pids = dict(running.peers[A].pids)
     os.kill(pids["node"], signal.SIGSTOP)
     running.stop()
     assert not any(alive(pid) for pid in pids.values())
 
 
-@pytest.mark.parametrize("code", [EXIT_FINISHED, EXIT_REFUSED, EXIT_HALTED])
+@pytest.mark.parametrize("code", [EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED])
 def test_who_ended_for_good_is_not_started_again(start: Start, code: int) -> None:
     running = start(ending(code), wait)
     until(running, lambda: not running.running)
-    assert running.seats[A].restarts == 0
-    assert running.seats[A].codes["node"] == code
+    assert running.peers[A].restarts == 0
+    assert running.peers[A].codes["node"] == code
 
 
 @pytest.mark.parametrize("code", [EXIT_FAILED, EXIT_RESTART])
 def test_who_failed_is_started_again_more_and_more_slowly(start: Start, code: int) -> None:
     running = start(ending(code), wait)
-    seat = running.seats[A]
+    seat = running.peers[A]
     waits: list[float] = []
     while seat.restarts < 3:
         until(running, lambda: seat.start_again_at is not None)
@@ -165,14 +165,14 @@ def test_a_peer_that_dies_too_often_is_left_down(
     monkeypatch.setattr(module, "MAX_RESTARTS", 2)
     running = start(ending(EXIT_FAILED), wait)
     until(running, lambda: not running.running)
-    assert running.seats[A].restarts == 2
+    assert running.peers[A].restarts == 2
 
 
 def test_a_node_goes_on_without_a_trainer_that_gave_up(start: Start) -> None:
     running = start(stay, ending(EXIT_FAILED))
-    until(running, lambda: "trainer" in running.seats[A].codes)
+    until(running, lambda: "trainer" in running.peers[A].codes)
     running.poll()
-    assert "node" in running.seats[A].pids
+    assert "node" in running.peers[A].pids
     assert running.running == [A]
 
 
@@ -187,7 +187,7 @@ def test_an_error_in_a_role_is_one_line_in_its_log_and_a_defect_a_traceback(
 
     running = start(refused, broken)
     until(running, lambda: not running.running)
-    assert running.seats[A].codes == {"node": EXIT_REFUSED, "trainer": EXIT_FAILED}
+    assert running.peers[A].codes == {"node": EXIT_REJECTED, "trainer": EXIT_FAILED}
     assert (tmp_path / A / "node.log").read_text() == (
         "error: run file: no such thing\nhint: look again\n"
     )
@@ -224,7 +224,7 @@ def test_stop_asks_first_and_leaves_no_child(start: Start, tmp_path: Path) -> No
     running = start(polite, stay, A, B)
     logs = [tmp_path / name / "node.log" for name in (A, B)]
     until(running, lambda: all(log.exists() and "ready" in log.read_text() for log in logs))
-    pids = [pid for seat in running.seats.values() for pid in seat.pids.values()]
+    pids = [pid for seat in running.peers.values() for pid in seat.pids.values()]
     running.stop()
     assert not any(alive(pid) for pid in pids)
     assert all("asked to leave" in log.read_text() for log in logs)

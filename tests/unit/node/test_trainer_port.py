@@ -12,20 +12,20 @@ from typing import Any
 import pytest
 
 from torchbft.node.ipc import (
-    Begin,
-    Close,
-    Delivery,
-    Endpoint,
+    BeginRun,
+    CloseRound,
+    EndRun,
     Evaluation,
-    Hello,
+    IpcDelivery,
+    IpcEndpoint,
     Leave,
-    Open,
-    Over,
-    Submit,
-    endpoints,
+    OpenRound,
+    SubmitUpdate,
+    TrainerHello,
+    endpoint_pair,
 )
-from torchbft.node.model_store import Saved
-from torchbft.node.trainer_port import Assigned, Ended, TrainerPort
+from torchbft.node.model_store import StoredState
+from torchbft.node.trainer_port import ContributionResult, TrainerPort, TrainingAssignment
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.links.ipc import ProcessLink
@@ -57,28 +57,28 @@ class Wired:
     def __init__(self, state: AgreedState, folder: Path) -> None:
         self.state, self.folder = state, folder
         self.saved = self.save(state)
-        ours, self.trainer = endpoints()
+        ours, self.trainer = endpoint_pair()
         self.trainer.socket.settimeout(LIMIT)
         self.loop, self.heard = Loop(), []  # type: ignore[var-annotated]
-        self.outcomes: dict[int, Ended] = {}
+        self.outcomes: dict[int, ContributionResult] = {}
         before = set(threading.enumerate())
         self.port = TrainerPort(ours, self.loop, self.heard.append, ("peer-a", "peer-b"))  # type: ignore[arg-type]
         (self.reader,) = set(threading.enumerate()) - before
 
-    def save(self, state: AgreedState) -> Saved:
+    def save(self, state: AgreedState) -> StoredState:
         path = self.folder / "state.safetensors"
         state.save(path)
-        return Saved(state, path.open("rb"))
+        return StoredState(state, path.open("rb"))
 
-    def ended(self, round_: int) -> Ended:
-        return self.outcomes.get(round_, Ended(True, False, ""))
+    def ended(self, round_: int) -> ContributionResult:
+        return self.outcomes.get(round_, ContributionResult(True, False, ""))
 
     def assign(self, round_: int, positions: list[int] | None = None) -> None:
-        self.port.assign(Assigned(round_, positions), self.ended, self.saved)
+        self.port.assign(TrainingAssignment(round_, positions), self.ended, self.saved)
 
     def begin(self) -> None:
         self.port.begin(self.ended, self.saved)
-        assert isinstance(self.told(), Begin)
+        assert isinstance(self.told(), BeginRun)
 
     def submitted(self, round_: int) -> None:
         self.port.submitted(round_, self.ended, self.saved)
@@ -86,7 +86,7 @@ class Wired:
     def finish(self, status: str = "finished", reason: str = "") -> None:
         self.port.finish(status, reason, self.ended, self.saved)
 
-    def delivery(self) -> Delivery:
+    def delivery(self) -> IpcDelivery:
         found = self.trainer.receive()
         assert found is not None, "nothing came in time"
         return found
@@ -118,16 +118,16 @@ def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
     wired.begin()
     wired.assign(0, [4, 1, 9])
     opened = wired.delivery()
-    assert opened.message == Open(0, True, ("peer-a", "peer-b"))
+    assert opened.message == OpenRound(0, True, ("peer-a", "peer-b"))
     assert opened.take(1) == b"".join(n.to_bytes(8, "little") for n in (4, 1, 9))
     assert AgreedState.decode(opened.take(0)).root() == wired.state.root()
     wired.submitted(0)
     assert wired.quiet(), "the round has not ended"
     wired.assign(1)
     closed, opened = wired.delivery(), wired.delivery()
-    assert closed.message == Close(0, True, False, "")
+    assert closed.message == CloseRound(0, True, False, "")
     assert AgreedState.decode(closed.take()).root() == wired.state.root()
-    assert opened.message == Open(1, False, ("peer-a", "peer-b"))
+    assert opened.message == OpenRound(1, False, ("peer-a", "peer-b"))
     assert opened.take() == b"", "the same state is not sent twice"
 
 
@@ -141,12 +141,12 @@ def test_a_round_that_was_decided_long_ago_is_closed_and_the_newest_opened(wired
     wired.begin()
     wired.assign(0)
     assert wired.told().round == 0
-    wired.outcomes[0] = Ended(False, False, "late")
+    wired.outcomes[0] = ContributionResult(False, False, "late")
     for number in range(1, 9):
         wired.assign(number)
         assert wired.quiet(), "it still trains round 0"
     wired.submitted(0)
-    assert wired.told() == Close(0, False, False, "late")
+    assert wired.told() == CloseRound(0, False, False, "late")
     assert wired.told().round == 8
     assert wired.quiet()
 
@@ -155,10 +155,10 @@ def test_a_void_round_is_told_as_void_with_its_reason(wired: Wired) -> None:
     wired.begin()
     wired.assign(3)
     wired.told()
-    wired.outcomes[3] = Ended(False, True, "2 of 3 contributions")
+    wired.outcomes[3] = ContributionResult(False, True, "2 of 3 contributions")
     wired.submitted(3)
     wired.assign(4)
-    assert wired.told() == Close(3, False, True, "2 of 3 contributions")
+    assert wired.told() == CloseRound(3, False, True, "2 of 3 contributions")
     assert wired.told().round == 4
 
 
@@ -175,7 +175,7 @@ def test_a_run_that_was_over_before_the_trainer_came_ends_when_it_comes(wired: W
     wired.finish()
     assert not wired.port.idle
     wired.begin()
-    assert wired.told() == Over("finished", "", "")
+    assert wired.told() == EndRun("finished", "", "")
     assert wired.port.idle
 
 
@@ -187,8 +187,8 @@ def test_the_end_waits_for_the_round_that_the_trainer_is_in(wired: Wired) -> Non
     assert wired.quiet()
     assert not wired.port.idle
     wired.submitted(0)
-    assert wired.told() == Close(0, True, False, "")
-    assert wired.told() == Over("finished", "", "")
+    assert wired.told() == CloseRound(0, True, False, "")
+    assert wired.told() == EndRun("finished", "", "")
     assert wired.port.idle
 
 
@@ -198,7 +198,7 @@ def test_a_halt_reaches_a_trainer_in_the_middle_of_a_round(wired: Wired, status:
     wired.assign(0)
     wired.told()
     wired.finish(status, "why")
-    assert wired.told() == Over(status, "why", "")
+    assert wired.told() == EndRun(status, "why", "")
     wired.submitted(0)
     wired.finish(status, "again")
     assert wired.quiet(), "the end is told once"
@@ -224,7 +224,12 @@ def test_sending_to_a_trainer_that_died_unnoticed_marks_it_gone(wired: Wired) ->
 
 
 def test_what_the_trainer_says_comes_to_the_event_loop_in_order(wired: Wired) -> None:
-    said = [Hello(ROOT), Submit(0, ROOT, ROOT, 0.5), Evaluation(0, 1.0, None, 0.5, 0.1), Leave()]
+    said = [
+        TrainerHello(ROOT),
+        SubmitUpdate(0, ROOT, ROOT, 0.5),
+        Evaluation(0, 1.0, None, 0.5, 0.1),
+        Leave(),
+    ]
     wired.trainer.send(said[0], b"state")
     wired.trainer.send(said[1], b"payload")
     wired.trainer.send(said[2])
@@ -255,24 +260,24 @@ def test_an_event_loop_that_has_ended_ends_the_reader(wired: Wired) -> None:
 
 
 @pytest.fixture
-def pair(initial: AgreedState) -> Iterator[tuple[Endpoint, ProcessLink]]:
-    node, trainer = endpoints()
+def pair(initial: AgreedState) -> Iterator[tuple[IpcEndpoint, ProcessLink]]:
+    node, trainer = endpoint_pair()
     node.socket.settimeout(LIMIT)
     yield node, ProcessLink(trainer)
     node.close()
 
 
 def test_the_trainers_end_speaks_in_rounds(
-    pair: tuple[Endpoint, ProcessLink], initial: AgreedState
+    pair: tuple[IpcEndpoint, ProcessLink], initial: AgreedState
 ) -> None:
     node, link = pair
     state = initial.encode()
-    node.send(Begin(0), state)
+    node.send(BeginRun(0), state)
     assert link.start(initial).root() == initial.root()
     hello = node.receive()
     assert hello is not None
-    assert hello.message == Hello(initial.root())
-    node.send(Open(0, True, ("peer-a",)), state, (5).to_bytes(8, "little"))
+    assert hello.message == TrainerHello(initial.root())
+    node.send(OpenRound(0, True, ("peer-a",)), state, (5).to_bytes(8, "little"))
     opened = link.next_round()
     assert isinstance(opened, RoundStart)
     assert (opened.round, opened.positions) == (0, [5])
@@ -280,11 +285,11 @@ def test_the_trainers_end_speaks_in_rounds(
     submitted = node.receive()
     assert submitted is not None
     assert submitted.take() == b"payload"
-    node.send(Close(0, False, True, "void"), state)
+    node.send(CloseRound(0, False, True, "void"), state)
     outcome = link.outcome(0)
     assert isinstance(outcome, RoundOutcome)
     assert (outcome.void, outcome.reason) == (True, "void")
-    node.send(Over("finished", "", ""), state)
+    node.send(EndRun("finished", "", ""), state)
     over = link.next_round()
     assert isinstance(over, RunOver)
     assert over.status == "finished"
@@ -295,24 +300,27 @@ def test_the_trainers_end_speaks_in_rounds(
     [("refused", ConfigError), ("storage", StorageError), ("halted", HaltError)],
 )
 def test_a_node_that_cannot_start_says_why_through_its_trainer(
-    pair: tuple[Endpoint, ProcessLink], initial: AgreedState, status: str, raised: type[Exception]
+    pair: tuple[IpcEndpoint, ProcessLink],
+    initial: AgreedState,
+    status: str,
+    raised: type[Exception],
 ) -> None:
     node, link = pair
-    node.send(Over(status, "127.0.0.1:7700: the port is in use by process 7", "stop it"))
+    node.send(EndRun(status, "127.0.0.1:7700: the port is in use by process 7", "stop it"))
     with pytest.raises(raised, match="in use by process 7") as error:
         link.start(initial)
     assert error.value.hint == "stop it"  # type: ignore[attr-defined]
 
 
 def test_a_node_that_stops_in_the_middle_of_a_round_ends_the_training_without_an_error(
-    pair: tuple[Endpoint, ProcessLink], initial: AgreedState
+    pair: tuple[IpcEndpoint, ProcessLink], initial: AgreedState
 ) -> None:
     node, link = pair
-    node.send(Begin(0), initial.encode())
+    node.send(BeginRun(0), initial.encode())
     link.start(initial)
-    node.send(Open(0, False, ("peer-a",)), initial.encode(), b"")
+    node.send(OpenRound(0, False, ("peer-a",)), initial.encode(), b"")
     link.next_round()
-    node.send(Over("stopped", "told to stop", ""), initial.encode())
+    node.send(EndRun("stopped", "told to stop", ""), initial.encode())
     node.close()
     link.submit(0, b"payload", ROOT, ROOT)
     link.report(0, 1.0, None, None)

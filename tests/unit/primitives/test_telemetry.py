@@ -4,8 +4,8 @@ from pathlib import Path
 
 from torchbft.primitives.telemetry import (
     Evaluated,
+    Exclusion,
     Notice,
-    Refusal,
     RoundEnded,
     TraceWriter,
     read_trace,
@@ -21,7 +21,7 @@ def test_records_come_back_and_torn_lines_are_left_out(tmp_path: Path) -> None:
             round=0,
             void=False,
             accepted=("a",),
-            refusals=(Refusal("b", "late", "after the window closed"),),
+            refusals=(Exclusion("b", "late", "after the window closed"),),
         ),
         Evaluated(at=3.0, round=0, loss=0.5, accuracy=0.9),
     ]

@@ -8,7 +8,11 @@ from typing import Any, TypeVar
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.protocol.byzantine_peer import LiarPeer, OrderedLiar, builder
+from torchbft.attacks.protocol.byzantine_peer import (
+    ByzantineCometBftPeer,
+    ByzantinePbftPeer,
+    peer_builder,
+)
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.errors import MisuseError, StorageError
@@ -19,18 +23,18 @@ from torchbft.protocols.peer import (
     LEDGER,
     ROUND,
     TRANSACTION,
-    BlockDone,
+    BlockCommitted,
+    CometBftPeer,
     CommitBlock,
     EngineStarted,
-    Order,
-    OrderedPeer,
-    PeerMachine,
+    PbftPeer,
+    PeerSuspected,
     SaveApplication,
-    Suspected,
-    peer_of,
+    SubmitToEngine,
+    create_peer,
 )
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.state import RoundPhase
 
 START_ROOT = sha256("test/start")
 A, B, C, D = NAMES = tuple(PeerId(f"peer-{i}") for i in range(4))
@@ -58,9 +62,9 @@ def run_of(kind: Any = "cometbft", seed: str = "07") -> RunSpec:
 RUN = run_of()
 
 
-def peer(name: PeerId = A, records: dict[str, list[bytes]] | None = None) -> OrderedPeer:
-    made = peer_of(RUN, name, key_of(name), sha256("secret", name.encode()), records or {})
-    assert isinstance(made, OrderedPeer)
+def peer(name: PeerId = A, records: dict[str, list[bytes]] | None = None) -> CometBftPeer:
+    made = create_peer(RUN, name, key_of(name), sha256("secret", name.encode()), records or {})
+    assert isinstance(made, CometBftPeer)
     return made
 
 
@@ -68,7 +72,7 @@ def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def begun(name: PeerId = A) -> tuple[OrderedPeer, list[Effect]]:
+def begun(name: PeerId = A) -> tuple[CometBftPeer, list[Effect]]:
     """A peer that has started and has its model, and what it wants then."""
     machine = peer(name)
     effects = machine.start(0.0)
@@ -77,7 +81,7 @@ def begun(name: PeerId = A) -> tuple[OrderedPeer, list[Effect]]:
 
 
 def ready_of(name: PeerId) -> bytes:
-    (order,) = of_type(begun(name)[1], Order)
+    (order,) = of_type(begun(name)[1], SubmitToEngine)
     return order.tx
 
 
@@ -90,12 +94,12 @@ def closing_of(name: PeerId) -> bytes:
     machine.handle(finalized(machine, READY), 0.0)
     machine.handle(rounds.Abstained(Round(0), "NaN"), 0.0)
     while (at := machine.deadline()) is not None:
-        for order in of_type(machine.handle(Tick(), at), Order):
+        for order in of_type(machine.handle(Tick(), at), SubmitToEngine):
             return order.tx
     raise AssertionError("it waits for ever")
 
 
-def finalized(machine: OrderedPeer, txs: list[bytes]) -> CommitBlock:
+def finalized(machine: CometBftPeer, txs: list[bytes]) -> CommitBlock:
     """What an engine does before it commits the next block."""
     height = Height(machine.application.info().last_height + 1)
     result = machine.application.finalize_block(height, txs)
@@ -103,16 +107,16 @@ def finalized(machine: OrderedPeer, txs: list[bytes]) -> CommitBlock:
 
 
 def test_a_run_file_chooses_the_engine() -> None:
-    made = peer_of(run_of("embedded"), A, key_of(A), bytes(32), {})
-    assert isinstance(made, PeerMachine)
-    assert not isinstance(peer(), PeerMachine)
+    made = create_peer(run_of("embedded"), A, key_of(A), bytes(32), {})
+    assert isinstance(made, PbftPeer)
+    assert not isinstance(peer(), PbftPeer)
 
 
 def test_an_own_statement_is_durable_then_sent_to_all_then_ordered() -> None:
     _, effects = begun()
-    kinds = [type(e) for e in effects if isinstance(e, Persist | Broadcast | Order)]
-    assert kinds == [Persist, Broadcast, Order]
-    (sent,), (order,) = of_type(effects, Broadcast), of_type(effects, Order)
+    kinds = [type(e) for e in effects if isinstance(e, Persist | Broadcast | SubmitToEngine)]
+    assert kinds == [Persist, Broadcast, SubmitToEngine]
+    (sent,), (order,) = of_type(effects, Broadcast), of_type(effects, SubmitToEngine)
     assert sent.message == TRANSACTION + order.tx == TRANSACTION + READY[0]
 
 
@@ -120,7 +124,7 @@ def test_an_authors_transaction_is_handed_to_the_own_engine_each_time_it_comes()
     machine, _ = begun()
     for _ in range(2):  # an engine that was restarted has forgotten it
         heard = machine.handle(Received(B, TRANSACTION + READY[1]), 0.1)
-        assert of_type(heard, Order) == [Order(READY[1])]
+        assert of_type(heard, SubmitToEngine) == [SubmitToEngine(READY[1])]
         assert not of_type(heard, Broadcast)
     assert machine.application.pending() == [READY[0], READY[1]]
 
@@ -128,7 +132,7 @@ def test_an_authors_transaction_is_handed_to_the_own_engine_each_time_it_comes()
 @pytest.mark.parametrize("tx", [b"", b"junk", bytes(5000), READY[1][:-1] + b"x"])
 def test_what_is_not_admissible_never_reaches_the_engine(tx: bytes) -> None:
     machine, _ = begun()
-    assert of_type(machine.handle(Received(B, TRANSACTION + tx), 0.1), Order) == []
+    assert of_type(machine.handle(Received(B, TRANSACTION + tx), 0.1), SubmitToEngine) == []
     assert machine.application.pending() == [READY[0]]
 
 
@@ -136,7 +140,7 @@ def test_what_is_not_admissible_never_reaches_the_engine(tx: bytes) -> None:
 def test_a_message_for_nobody_makes_its_sender_suspected(message: bytes) -> None:
     machine = peer()
     (told,) = machine.handle(Received(D, message), 1.0)
-    assert isinstance(told, Suspected)
+    assert isinstance(told, PeerSuspected)
     assert told.peer == D
 
 
@@ -151,7 +155,7 @@ def test_a_committed_block_is_told_before_what_follows_from_it() -> None:
     assert machine.height == 0
     effects = machine.handle(block, 1.0)
     assert machine.height == 1
-    assert effects[0] == BlockDone(Height(1), 0, 4, block.size, 0.5, block.events)
+    assert effects[0] == BlockCommitted(Height(1), 0, 4, block.size, 0.5, block.events)
     assert [told.round for told in of_type(effects, rounds.StartTraining)] == [0]
     assert machine.application.pending() == []
 
@@ -179,7 +183,7 @@ def test_a_restarted_peer_stands_where_its_last_round_was_settled() -> None:
     done += machine.handle(finalized(machine, []), 3.0)  # and dies
     statements = [e.record for e in of_type(done, Persist)]
     again = peer(records={"statements": statements, "application": [saved.record]})
-    assert (again.height, again.application.state.phase) == (2, Phase.COMMIT)
+    assert (again.height, again.application.state.phase) == (2, RoundPhase.COMMIT)
     assert not of_type(again.start(4.0), Persist), "nothing that was signed is signed anew"
     again.handle(finalized(again, []), 5.0)
     assert again.height == 3
@@ -198,7 +202,7 @@ def test_without_a_saved_state_it_starts_at_genesis_and_is_handed_the_blocks_aga
 
 
 def test_a_saved_state_of_another_run_stops_the_peer_with_a_hint() -> None:
-    other = peer_of(run_of(seed="08"), A, key_of(A), bytes(32), {})
+    other = create_peer(run_of(seed="08"), A, key_of(A), bytes(32), {})
     with pytest.raises(StorageError, match="another run") as caught:
         peer(records={"application": [other.application.saved()]})
     assert "hands its blocks over again" in caught.value.hint
@@ -206,9 +210,12 @@ def test_a_saved_state_of_another_run_stops_the_peer_with_a_hint() -> None:
 
 def test_an_engine_that_starts_again_gets_all_that_waits() -> None:
     machine, _ = begun()
-    assert machine.handle(EngineStarted(), 0.1) == [Order(READY[0])]
+    assert machine.handle(EngineStarted(), 0.1) == [SubmitToEngine(READY[0])]
     machine.handle(Received(C, TRANSACTION + READY[2]), 0.1)
-    assert machine.handle(EngineStarted(), 0.2) == [Order(READY[0]), Order(READY[2])]
+    assert machine.handle(EngineStarted(), 0.2) == [
+        SubmitToEngine(READY[0]),
+        SubmitToEngine(READY[2]),
+    ]
     machine.handle(finalized(machine, [READY[0], READY[1], READY[2]]), 0.3)
     assert machine.handle(EngineStarted(), 0.4) == []
 
@@ -218,21 +225,21 @@ def test_own_statements_are_sent_again_until_they_are_on_the_ledger() -> None:
     at = machine.deadline()
     assert at is not None
     assert machine.handle(Tick(), at / 2) == []
-    while not (orders := of_type(machine.handle(Tick(), at), Order)):
+    while not (orders := of_type(machine.handle(Tick(), at), SubmitToEngine)):
         at = machine.deadline()
         assert at is not None
-    assert orders == [Order(READY[0])]
+    assert orders == [SubmitToEngine(READY[0])]
     machine.handle(finalized(machine, [READY[0]]), at)
     late = at + 2.0
-    assert of_type(machine.handle(Tick(), late), Order) == []
+    assert of_type(machine.handle(Tick(), late), SubmitToEngine) == []
 
 
 def test_a_liar_under_an_engine_outside_does_not_stop_and_screens_its_own() -> None:
-    build = builder(attacks.get("forger"), seed=b"s", liars=[A])
+    build = peer_builder(attacks.get("forger"), seed=b"s", liars=[A])
     liar = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
-    assert isinstance(liar.machine, OrderedLiar)
+    assert isinstance(liar.machine, ByzantineCometBftPeer)
     embedded = build(run_of("embedded"), A, key_of(A), bytes(32), {})
-    assert isinstance(embedded.machine, LiarPeer)
+    assert isinstance(embedded.machine, ByzantinePbftPeer)
     for machine in (peer(), liar):
         block = finalized(machine, READY)  # with a statement of its own that no log of it has
         stops = of_type(machine.handle(block, 1.0), rounds.Halt)
@@ -242,5 +249,5 @@ def test_a_liar_under_an_engine_outside_does_not_stop_and_screens_its_own() -> N
     liar.start(0.0)
     effects = liar.handle(rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT), 0.0)
     assert of_type(effects, Broadcast)
-    assert not of_type(effects, Order)
-    assert of_type(liar.handle(Received(B, TRANSACTION + READY[1]), 0.1), Order)
+    assert not of_type(effects, SubmitToEngine)
+    assert of_type(liar.handle(Received(B, TRANSACTION + READY[1]), 0.1), SubmitToEngine)

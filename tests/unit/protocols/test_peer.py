@@ -22,30 +22,30 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, RunSpec, Training, new_member
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
-    Kind,
     Proposal,
     SignedVote,
     Transaction,
     Vote,
+    VoteKind,
     decode_finalized,
     decode_message,
     sign_vote,
 )
-from torchbft.protocols.pbft.state import Accuse, Suspect
+from torchbft.protocols.pbft.state import PbftAccusation, PbftSuspicion
 from torchbft.protocols.peer import (
     LEDGER,
     ROUND,
     TRANSACTION,
-    BlockDone,
-    PeerMachine,
-    Suspected,
-    application_of,
-    checks_of,
-    validators_of,
+    BlockCommitted,
+    PbftPeer,
+    PeerSuspected,
+    create_application,
+    evidence_checks,
+    genesis_validators,
 )
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.state import Phase
+from torchbft.protocols.round.state import RoundPhase
 
 START_ROOT = sha256("test/start")
 LIMIT = 60.0
@@ -80,8 +80,8 @@ RUN = run_of()
 
 def machine(
     name: PeerId = A, run: RunSpec = RUN, records: dict[str, list[bytes]] | None = None
-) -> PeerMachine:
-    return PeerMachine(run, name, key_of(name), sha256("secret", name.encode()), records or {})
+) -> PbftPeer:
+    return PbftPeer(run, name, key_of(name), sha256("secret", name.encode()), records or {})
 
 
 def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
@@ -204,14 +204,14 @@ class Noted:
 
 
 @pytest.fixture
-def halves() -> tuple[PeerMachine, Noted, Noted]:
+def halves() -> tuple[PbftPeer, Noted, Noted]:
     """A peer whose ledger and round are notebooks."""
     peer, ledger, round_ = machine(), Noted(), Noted()
     peer._ledger, peer._round = ledger, round_  # type: ignore[assignment]
     return peer, ledger, round_
 
 
-Halves = tuple[PeerMachine, Noted, Noted]
+Halves = tuple[PbftPeer, Noted, Noted]
 
 
 @pytest.mark.parametrize("body", [b"", b"x", b"\x00\x01\x02", bytes(1000)])
@@ -227,7 +227,7 @@ def test_the_first_byte_says_for_whom_a_message_is(halves: Halves, body: bytes) 
 def test_a_transaction_is_heard_by_the_round_and_ordered_for_its_sender(halves: Halves) -> None:
     peer, ledger, round_ = halves
     assert peer.handle(Received(B, TRANSACTION + b"tx"), 1.0) == []
-    assert round_.heard == [rounds.Heard(b"tx")]
+    assert round_.heard == [rounds.TxReceived(b"tx")]
     assert ledger.heard == [Transaction(b"tx", B)]
 
 
@@ -237,7 +237,7 @@ def test_a_message_for_nobody_makes_its_sender_suspected_and_reaches_nothing(
 ) -> None:
     peer, ledger, round_ = halves
     (told,) = peer.handle(Received(D, message), 1.0)
-    assert isinstance(told, Suspected)
+    assert isinstance(told, PeerSuspected)
     assert (told.peer, told.fault) == (D, "malformed-message")
     assert ledger.heard == round_.heard == []
 
@@ -252,8 +252,8 @@ def test_garbage_for_either_protocol_raises_nothing_and_is_sent_on_to_nobody(
     before = peer.application.state
     effects = peer.handle(Received(B, kind + body), 0.01)
     assert not [effect for effect in effects if isinstance(effect, Persist | Broadcast | Send)]
-    assert {told.peer for told in of_type(effects, Suspected)} <= {B}
-    assert bool(of_type(effects, Suspected)) == (kind == LEDGER)
+    assert {told.peer for told in of_type(effects, PeerSuspected)} <= {B}
+    assert bool(of_type(effects, PeerSuspected)) == (kind == LEDGER)
     assert peer.application.state == before
 
 
@@ -262,7 +262,7 @@ def test_all_other_inputs_are_the_rounds(halves: Halves) -> None:
     given = [
         rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT),
         rounds.Trained(Round(0), 1, START_ROOT, START_ROOT),
-        rounds.PreferVoid(Round(0), "slow"),
+        rounds.VoidRequested(Round(0), "slow"),
     ]
     for event in given:
         peer.handle(event, 1.0)
@@ -329,9 +329,9 @@ def test_what_a_protocol_sends_carries_its_byte_and_all_else_passes_as_it_is(
 
 def test_a_submission_goes_to_all_and_to_the_own_engine_as_its_own(halves: Halves) -> None:
     peer, ledger, round_ = halves
-    round_.says = [rounds.Submit(b"mine")]
+    round_.says = [rounds.SubmitTx(b"mine")]
     ledger.says = [Broadcast(b"proposal")]
-    effects = peer.handle(rounds.PreferVoid(Round(0), "slow"), 1.0)
+    effects = peer.handle(rounds.VoidRequested(Round(0), "slow"), 1.0)
     assert effects == [Broadcast(TRANSACTION + b"mine"), Broadcast(LEDGER + b"proposal")]
     assert ledger.heard == [Transaction(b"mine", A)]
 
@@ -339,10 +339,10 @@ def test_a_submission_goes_to_all_and_to_the_own_engine_as_its_own(halves: Halve
 def test_suspicions_and_evidence_of_the_engine_go_to_host_and_round(halves: Halves) -> None:
     peer, ledger, round_ = halves
     evidence = Evidence(Fault.DOUBLE_VOTE, D, 1, (b"one", b"two"))
-    ledger.says = [Suspect(C, "malformed-message", "no message"), Accuse(evidence)]
+    ledger.says = [PbftSuspicion(C, "malformed-message", "no message"), PbftAccusation(evidence)]
     effects = peer.handle(Received(B, LEDGER + b"x"), 1.0)
-    assert effects == [Suspected(C, "malformed-message", "no message")]
-    assert round_.heard == [rounds.Found(evidence)]
+    assert effects == [PeerSuspected(C, "malformed-message", "no message")]
+    assert round_.heard == [rounds.EvidenceFound(evidence)]
 
 
 def test_a_peer_proposes_its_own_submission_when_it_leads() -> None:
@@ -370,7 +370,7 @@ def test_a_peer_alone_orders_what_it_submits() -> None:
     room = Room(run_of(1))
     room.start()
     room.until(lambda: room.all_at(1))
-    (block,) = room.of(A, BlockDone)
+    (block,) = room.of(A, BlockCommitted)
     record = decode_finalized(room.records[A]["blocks"][0])
     assert (block.height, block.txs) == (1, 1)
     assert block.size == sum(map(len, record.block.txs))
@@ -386,8 +386,8 @@ def test_a_block_is_told_to_the_host_and_moves_the_round() -> None:
     assert not any(room.of(name, rounds.StartTraining) for name in room.machines)
     room.until(lambda: room.all_at(1))
     for name, each in room.machines.items():
-        assert room.of(name, BlockDone)[0].height == 1
-        assert each.application.state.phase == Phase.COMMIT
+        assert room.of(name, BlockCommitted)[0].height == 1
+        assert each.application.state.phase == RoundPhase.COMMIT
         (training,) = room.of(name, rounds.StartTraining)
         assert (training.round, training.from_root) == (0, START_ROOT)
     assert len({each.application.state.digest() for each in room.machines.values()}) == 1
@@ -407,8 +407,8 @@ def test_two_rounds_pass_through_ledger_and_round_to_one_root_at_all() -> None:
         (first, second) = room.of(name, rounds.Advance)
         assert [item.author for item in first.accepted] == [A, B, C, D]
         assert second.from_root in {root for _, root in agreed[A]}
-        assert not room.of(name, Suspected)
-        assert not room.of(name, rounds.Accuse)
+        assert not room.of(name, PeerSuspected)
+        assert not room.of(name, rounds.ReportFault)
 
 
 def test_when_the_last_commitment_came_is_known_once_it_came() -> None:
@@ -462,7 +462,7 @@ def test_a_restarted_peer_stands_where_its_logs_end() -> None:
 def vote(
     author: PeerId = D,
     digest: bytes = sha256("a"),
-    kind: Kind = Kind.PREPARE,
+    kind: VoteKind = VoteKind.PREPARE,
     view: int = 0,
     run_id: bytes = RUN.run_id,
     key: SigningKey | None = None,
@@ -479,7 +479,7 @@ def evidence_in(effects: Iterable[Effect]) -> list[Evidence]:
     return [statement.evidence for statement in said if isinstance(statement, m.EvidenceTx)]
 
 
-def hear(peer: PeerMachine, *votes: Vote, sender: PeerId = D) -> list[Effect]:
+def hear(peer: PbftPeer, *votes: Vote, sender: PeerId = D) -> list[Effect]:
     return [
         effect
         for each in votes
@@ -494,7 +494,7 @@ def test_two_votes_in_one_slot_end_on_the_ledger_as_evidence_and_convict() -> No
         room.take(A, room.machines[A].handle(Received(D, LEDGER + encode(each)), room.now))
     (evidence,) = evidence_in(room.gave[A])
     assert (evidence.fault, evidence.accused, evidence.round) == (Fault.DOUBLE_VOTE, D, 1)
-    assert checks_of(RUN)[Fault.DOUBLE_VOTE](evidence, key_of(D).public)
+    assert evidence_checks(RUN)[Fault.DOUBLE_VOTE](evidence, key_of(D).public)
     persisted = [m.parse(record).statement for record in room.records[A]["statements"]]
     assert any(isinstance(statement, m.EvidenceTx) for statement in persisted)
 
@@ -511,7 +511,7 @@ def test_two_votes_in_one_slot_end_on_the_ledger_as_evidence_and_convict() -> No
     }
     assert {m.parse(tx).statement.author for tx in on_ledger} == {A}
     for name in (A, B, C):
-        (told,) = room.of(name, rounds.Accuse)
+        (told,) = room.of(name, rounds.ReportFault)
         assert (told.peer, told.fault, told.named) == (D, Fault.DOUBLE_VOTE, True)
         assert told.evidence == evidence
 
@@ -529,7 +529,7 @@ def test_evidence_is_told_once_however_often_the_votes_come() -> None:
     [
         (vote(), vote()),
         (vote(), vote(digest=OTHER, view=1)),
-        (vote(), vote(digest=OTHER, kind=Kind.FINALIZE)),
+        (vote(), vote(digest=OTHER, kind=VoteKind.FINALIZE)),
         (vote(author=C), vote(digest=OTHER)),
         (vote(), vote(digest=OTHER, run_id=sha256("another run"))),
         (vote(), vote(digest=OTHER, key=key_of(C))),
@@ -550,7 +550,7 @@ def test_evidence_counts_in_its_own_run_alone() -> None:
         signed = tuple(encode(SignedVote(run_id, each)) for each in pair)
         return Evidence(Fault.DOUBLE_VOTE, D, 1, signed)
 
-    check = checks_of(RUN)[Fault.DOUBLE_VOTE]
+    check = evidence_checks(RUN)[Fault.DOUBLE_VOTE]
     assert check(proof(RUN.run_id), key_of(D).public)
     assert not check(proof(sha256("another run")), key_of(D).public)
     assert not check(proof(RUN.run_id), key_of(C).public)
@@ -565,13 +565,13 @@ def test_the_engine_is_run_by_the_validators_of_the_roster() -> None:
         msgspec.structs.replace(member, **changed.get(PeerId(member.name), {}))
         for member in RUN.members
     )
-    found = validators_of(msgspec.structs.replace(RUN, members=members))
+    found = genesis_validators(msgspec.structs.replace(RUN, members=members))
     assert dict(found.powers) == {A: 2, B: 1, C: 1}
 
 
 def test_every_peer_begins_with_the_same_application() -> None:
-    first, second = application_of(RUN), application_of(RUN)
+    first, second = create_application(RUN), create_application(RUN)
     assert first.state == second.state
-    assert first.state.phase == Phase.READY
-    other = application_of(msgspec.structs.replace(RUN, seed="08" * 32))
+    assert first.state.phase == RoundPhase.READY
+    other = create_application(msgspec.structs.replace(RUN, seed="08" * 32))
     assert other.state.digest() != first.state.digest()

@@ -177,6 +177,6 @@ def test_a_start_state_with_altered_or_missing_frozen_tensors_is_rejected():
     state = initial_state(freeze(build()), local_run())
     data = state.encode()
     weight = state.value("0.weight").numpy().tobytes()
-    for forged in (data.replace(weight, weight[::-1]), b"".join(state.pieces(frozen=False))):
+    for forged in (data.replace(weight, weight[::-1]), b"".join(state.encode_chunks(frozen=False))):
         with pytest.raises(DecodeError):
             AgreedState.decode(forged)

@@ -16,18 +16,18 @@ from torch import nn
 
 from torchbft.node import ipc as link
 from torchbft.node.ipc import (
-    Begin,
-    Close,
-    Delivery,
+    BeginRun,
+    CloseRound,
+    EndRun,
     Evaluation,
-    Hello,
+    IpcDelivery,
+    IpcMessage,
     Leave,
-    Message,
-    Open,
-    Over,
-    Submit,
-    endpoints,
-    refusal,
+    OpenRound,
+    SubmitUpdate,
+    TrainerHello,
+    endpoint_pair,
+    startup_failure,
 )
 from torchbft.primitives.errors import (
     ConfigError,
@@ -48,12 +48,12 @@ ROOT = bytes(range(32))
 PEERS = ("peer-a", "peer-b")
 POSITIONS = (2**40, 7, 0)
 
-Say = tuple[Message, tuple[bytes, ...]]
+Say = tuple[IpcMessage, tuple[bytes, ...]]
 Step = Say | type
 """The node says this, or waits for a message of that type."""
 
 
-def say(message: Message, *blobs: bytes) -> Say:
+def say(message: IpcMessage, *blobs: bytes) -> Say:
     return message, blobs
 
 
@@ -61,11 +61,11 @@ class Node:
     """Plays its script in a thread, then closes its end as a process does that is gone."""
 
     def __init__(self, steps: tuple[Step, ...]) -> None:
-        ours, self._end = endpoints()
+        ours, self._end = endpoint_pair()
         ours.socket.settimeout(LIMIT)
         self._end.socket.settimeout(LIMIT)
         self.link = ProcessLink(ours)
-        self.heard: list[Delivery] = []
+        self.heard: list[IpcDelivery] = []
         self._steps, self._failed = steps, list[Exception]()
         self._thread = threading.Thread(target=self._play, daemon=True)
         self._thread.start()
@@ -128,10 +128,10 @@ def same(left: AgreedState, right: AgreedState) -> bool:
 
 BLOBS = tuple(state_of(number).encode() for number in range(3))
 POSITION_BYTES = b"".join(position.to_bytes(8, "little") for position in POSITIONS)
-ENTERED: tuple[Step, ...] = (Hello, say(Begin(0), BLOBS[0]))
-OPENED = say(Open(0, True, PEERS), BLOBS[0], POSITION_BYTES)
-CLOSED = say(Close(0, True, False, ""), BLOBS[1])
-FINISHED = say(Over("finished", "", ""), BLOBS[2])
+ENTERED: tuple[Step, ...] = (TrainerHello, say(BeginRun(0), BLOBS[0]))
+OPENED = say(OpenRound(0, True, PEERS), BLOBS[0], POSITION_BYTES)
+CLOSED = say(CloseRound(0, True, False, ""), BLOBS[1])
+FINISHED = say(EndRun("finished", "", ""), BLOBS[2])
 
 
 # --- polling --------------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ FINISHED = say(Over("finished", "", ""), BLOBS[2])
 def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
     node: MakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    peer = node(*ENTERED, say(link.Notice("look here")), OPENED, Submit)
+    peer = node(*ENTERED, say(link.TrainerWarning("look here")), OPENED, SubmitUpdate)
     peer.link.start(state_of())
     while "look here" not in caplog.text:
         assert peer.link.poll(0.01) is None
@@ -150,7 +150,7 @@ def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
 
 
 def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
-    peer = node(*ENTERED, CLOSED, say(Over("finished", "stopped early", ""), b""))
+    peer = node(*ENTERED, CLOSED, say(EndRun("finished", "stopped early", ""), b""))
     peer.link.start(state_of())
     over = peer.link.poll(60)
     assert over is not None
@@ -163,11 +163,11 @@ def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
 
 
 def test_start_offers_the_own_state_and_goes_on_from_the_agreed_one(node: MakeNode) -> None:
-    peer, mine = node(Hello, say(Begin(2), BLOBS[2])), state_of(9)
+    peer, mine = node(TrainerHello, say(BeginRun(2), BLOBS[2])), state_of(9)
     assert same(peer.link.start(mine), state_of(2))
     peer.over()
     hello = peer.heard[0]
-    assert hello.message == Hello(mine.root())
+    assert hello.message == TrainerHello(mine.root())
     assert same(AgreedState.decode(hello.take()), mine)
 
 
@@ -183,7 +183,7 @@ def test_start_offers_the_own_state_and_goes_on_from_the_agreed_one(node: MakeNo
 def test_a_node_that_refuses_is_raised_as_what_it_was(
     node: MakeNode, error: Exception, raised: type[TorchbftError]
 ) -> None:
-    peer = node(Hello, say(refusal(error)))
+    peer = node(TrainerHello, say(startup_failure(error)))
     with pytest.raises(raised, match=str(error)) as refused:
         peer.link.start(state_of())
     assert type(refused.value) is raised
@@ -191,13 +191,13 @@ def test_a_node_that_refuses_is_raised_as_what_it_was(
 
 
 def test_the_refusal_of_a_node_that_went_before_it_was_greeted_is_heard(node: MakeNode) -> None:
-    peer = node(say(refusal(ConfigError("not in the roster", hint="ask"))))
+    peer = node(say(startup_failure(ConfigError("not in the roster", hint="ask"))))
     peer.over()
     with pytest.raises(ConfigError, match="not in the roster"):
         peer.link.start(state_of())
 
 
-@pytest.mark.parametrize("steps", [(), (Hello,)])
+@pytest.mark.parametrize("steps", [(), (TrainerHello,)])
 def test_a_node_that_is_gone_without_a_word_halts_the_start(
     node: MakeNode, steps: tuple[Step, ...]
 ) -> None:
@@ -214,17 +214,17 @@ def test_a_node_that_is_gone_without_a_word_halts_the_start(
 def test_a_state_that_does_not_fit_the_model_is_refused(
     node: MakeNode, blob: bytes, reason: str
 ) -> None:
-    peer = node(Hello, say(Begin(0), blob))
+    peer = node(TrainerHello, say(BeginRun(0), blob))
     with pytest.raises(DecodeError, match=reason):
         peer.link.start(state_of())
 
 
-@pytest.mark.parametrize("before", [Hello, OPENED, CLOSED])
+@pytest.mark.parametrize("before", [TrainerHello, OPENED, CLOSED])
 def test_nothing_but_a_beginning_or_an_end_follows_the_greeting(
     node: MakeNode, before: Step
 ) -> None:
     first = say(Leave()) if isinstance(before, type) else before
-    peer = node(Hello, first)
+    peer = node(TrainerHello, first)
     with pytest.raises(MisuseError, match="came out of turn from the node"):
         peer.link.start(state_of())
 
@@ -246,20 +246,20 @@ def test_a_round_with_public_data_brings_positions_and_the_names_of_all(node: Ma
 
 
 def test_a_round_with_private_data_brings_no_positions(node: MakeNode) -> None:
-    opened = entered(node, say(Open(4, False, PEERS), BLOBS[1], b"")).link.next_round()
+    opened = entered(node, say(OpenRound(4, False, PEERS), BLOBS[1], b"")).link.next_round()
     assert isinstance(opened, RoundStart)
     assert (opened.round, opened.positions) == (4, None)
     assert same(opened.state, state_of(1))
 
 
 def test_what_is_submitted_and_reported_arrives_as_it_was(node: MakeNode) -> None:
-    peer = entered(node, Submit, Evaluation, Evaluation)
+    peer = entered(node, SubmitUpdate, Evaluation, Evaluation)
     peer.link.submit(3, memoryview(b"payload"), ROOT, ROOT[::-1], 1.5)
     peer.link.report(3, 0.5, None, 0.25, 0.125)
     peer.link.report(4, 0.5, 0.75, None)
     peer.over()
     submitted, *reports = peer.heard[1:]
-    assert submitted.message == Submit(3, ROOT, ROOT[::-1], 1.5)
+    assert submitted.message == SubmitUpdate(3, ROOT, ROOT[::-1], 1.5)
     assert submitted.take() == b"payload"
     assert [report.message for report in reports] == [
         Evaluation(3, 0.5, None, 0.25, 0.125),
@@ -269,9 +269,15 @@ def test_what_is_submitted_and_reported_arrives_as_it_was(node: MakeNode) -> Non
 
 @pytest.mark.parametrize(
     "closed",
-    [Close(0, True, False, ""), Close(0, False, False, "late"), Close(0, False, True, "x")],
+    [
+        CloseRound(0, True, False, ""),
+        CloseRound(0, False, False, "late"),
+        CloseRound(0, False, True, "x"),
+    ],
 )
-def test_the_outcome_says_what_became_of_the_contribution(node: MakeNode, closed: Close) -> None:
+def test_the_outcome_says_what_became_of_the_contribution(
+    node: MakeNode, closed: CloseRound
+) -> None:
     outcome = entered(node, say(closed, BLOBS[1])).link.outcome(0)
     assert isinstance(outcome, RoundOutcome)
     told = (outcome.round, outcome.accepted, outcome.void, outcome.reason)
@@ -280,7 +286,7 @@ def test_the_outcome_says_what_became_of_the_contribution(node: MakeNode, closed
 
 
 def test_the_outcome_of_another_round_is_out_of_turn(node: MakeNode) -> None:
-    peer = entered(node, say(Close(1, True, False, ""), BLOBS[1]))
+    peer = entered(node, say(CloseRound(1, True, False, ""), BLOBS[1]))
     with pytest.raises(MisuseError, match="Close came out of turn"):
         peer.link.outcome(0)
 
@@ -289,11 +295,11 @@ def test_the_outcome_of_another_round_is_out_of_turn(node: MakeNode) -> None:
     ("call", "said"),
     [
         (lambda end: end.next_round(), CLOSED),
-        (lambda end: end.next_round(), say(Begin(0), BLOBS[0])),
+        (lambda end: end.next_round(), say(BeginRun(0), BLOBS[0])),
         (lambda end: end.next_round(), say(Leave())),
         (lambda end: end.outcome(0), OPENED),
-        (lambda end: end.outcome(0), say(Begin(0), BLOBS[0])),
-        (lambda end: end.outcome(0), say(Submit(0, ROOT, ROOT, 0.0), b"")),
+        (lambda end: end.outcome(0), say(BeginRun(0), BLOBS[0])),
+        (lambda end: end.outcome(0), say(SubmitUpdate(0, ROOT, ROOT, 0.0), b"")),
     ],
 )
 def test_a_message_out_of_turn_is_misuse_and_names_itself(
@@ -308,12 +314,12 @@ def test_a_message_out_of_turn_is_misuse_and_names_itself(
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda end: end.next_round(), Open(0, False, PEERS)),
-        (lambda end: end.outcome(0), Close(0, True, False, "")),
+        (lambda end: end.next_round(), OpenRound(0, False, PEERS)),
+        (lambda end: end.outcome(0), CloseRound(0, True, False, "")),
     ],
 )
 def test_a_message_without_its_state_is_a_decode_error(
-    node: MakeNode, call: Callable[[ProcessLink], object], said: Message
+    node: MakeNode, call: Callable[[ProcessLink], object], said: IpcMessage
 ) -> None:
     peer = entered(node, say(said))
     with pytest.raises(DecodeError, match="lacks its shared memory"):
@@ -321,7 +327,7 @@ def test_a_message_without_its_state_is_a_decode_error(
 
 
 def test_an_opening_without_its_positions_is_a_decode_error(node: MakeNode) -> None:
-    peer = entered(node, say(Open(0, True, PEERS), BLOBS[0]))
+    peer = entered(node, say(OpenRound(0, True, PEERS), BLOBS[0]))
     with pytest.raises(DecodeError, match="lacks its shared memory"):
         peer.link.next_round()
 
@@ -337,7 +343,7 @@ def test_shared_memory_is_closed_also_when_it_is_no_state(
         closed.append(True)
 
     monkeypatch.setattr(link.Blob, "close", noted)
-    peer = node(Hello, say(Begin(0), b"no state"))
+    peer = node(TrainerHello, say(BeginRun(0), b"no state"))
     with pytest.raises(DecodeError):
         peer.link.start(state_of())
     assert closed
@@ -351,7 +357,7 @@ def test_shared_memory_is_closed_also_when_it_is_no_state(
 def test_the_end_of_a_run_comes_instead_of_a_round_or_its_outcome(
     node: MakeNode, call: str, status: str
 ) -> None:
-    peer = entered(node, say(Over(status, "because", ""), BLOBS[2]))
+    peer = entered(node, say(EndRun(status, "because", ""), BLOBS[2]))
     over = peer.link.next_round() if call == "next_round" else peer.link.outcome(0)
     assert isinstance(over, RunOver)
     assert (over.status, over.reason) == (status, "because")
@@ -359,14 +365,14 @@ def test_the_end_of_a_run_comes_instead_of_a_round_or_its_outcome(
 
 
 def test_an_end_without_a_state_keeps_the_last_one(node: MakeNode) -> None:
-    peer = entered(node, CLOSED, say(Over("halted", "disk is full", "")))
+    peer = entered(node, CLOSED, say(EndRun("halted", "disk is full", "")))
     peer.link.outcome(0)
     over = peer.link.next_round()
     assert isinstance(over, RunOver)
     assert same(over.state, state_of(1))
 
 
-ROUND: tuple[Step, ...] = (OPENED, Submit, CLOSED, Evaluation)
+ROUND: tuple[Step, ...] = (OPENED, SubmitUpdate, CLOSED, Evaluation)
 
 
 def play(end: ProcessLink) -> RunOver:
@@ -390,7 +396,7 @@ def test_a_whole_conversation_ends_with_the_agreed_state(node: MakeNode) -> None
     assert (over.status, over.reason) == ("finished", "")
     assert same(over.state, state_of(2))
     kinds = [type(delivery.message) for delivery in peer.heard]
-    assert kinds == [Hello, Submit, Evaluation, Submit, Evaluation]
+    assert kinds == [TrainerHello, SubmitUpdate, Evaluation, SubmitUpdate, Evaluation]
 
 
 @pytest.mark.parametrize("steps", range(len(ROUND) + 1))
@@ -418,7 +424,7 @@ def test_leaving_tells_the_node_once_and_ends_the_trainers_part(node: MakeNode) 
     peer.link.leave()
     peer.link.leave()
     peer.over()
-    assert [type(delivery.message) for delivery in peer.heard] == [Hello, Leave]
+    assert [type(delivery.message) for delivery in peer.heard] == [TrainerHello, Leave]
     for over in (peer.link.next_round(), peer.link.outcome(0)):
         assert isinstance(over, RunOver)
         assert over.status == "stopped"
@@ -451,7 +457,7 @@ def test_connecting_starts_the_node_of_the_folder_and_speaks_over_its_link(
 
     def spawn(
         run: Path, folder: Path, listen: str, head: str, metrics_port: int
-    ) -> tuple[link.Endpoint, None]:
+    ) -> tuple[link.IpcEndpoint, None]:
         spawned.extend((run, folder, listen, metrics_port))
         return peer.link._endpoint, None
 

@@ -14,10 +14,10 @@ from torch.utils.data import TensorDataset
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import Contribution, RoundWork, initial_state
+from torchbft.pytorch.local_round import Contribution, LocalRound, initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.pipeline import outer_of
+from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -29,7 +29,7 @@ class Bench:
         self.model, self.run = model, run
         self.state = initial_state(model, run)
         self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        self.work = RoundWork(model, [self.optimizer], (), run, start=self.state, **options)  # type: ignore[arg-type]
+        self.work = LocalRound(model, [self.optimizer], (), run, start=self.state, **options)  # type: ignore[arg-type]
         self.number = 0
 
     def round(self, *batches: tuple[Tensor, Tensor]) -> Contribution:
@@ -86,7 +86,7 @@ def test_gradients_of_two_peers_make_one_step_of_data_parallel_sgd(
     for batch in batches:
         said.append(bench.decoded(bench.round(batch)).parameters_D)
         bench.settle(accepted=True)
-    outer = outer_of(run)
+    outer = outer_optimizer_for(run)
     start = bench.state
     ours, _ = outer.step(start.parameters_D, start.outer_momentum_D, (said[0] + said[1]) / 2)
     together = gradient_at(model, start, batches)
@@ -240,7 +240,7 @@ def test_a_hook_is_shown_the_aggregates_of_earlier_rounds(
 ) -> None:
     liar = Liar(1.0)
     run = local_run(1, outer={"momentum": momentum, "nesterov": momentum > 0})
-    bench, outer, said = Bench(model, run, hook=liar), outer_of(run), []
+    bench, outer, said = Bench(model, run, hook=liar), outer_optimizer_for(run), []
     for number in range(3):
         said.append(bench.decoded(bench.round(*halves(points))).parameters_D)
         before = bench.state

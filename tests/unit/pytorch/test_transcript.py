@@ -5,14 +5,14 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from torchbft.pytorch.transcript import RoundTrace, inner_root, model_root, residual_root
+from torchbft.pytorch.transcript import TrainingTranscript, inner_root, model_root, residual_root
 
 A, B, C, D, E = (bytes([byte]) * 32 for byte in range(5))
 
 
 def root(**changed: object) -> bytes:
     fields = {"round": 3, "start": A, "step": 16, "model": B, "inner": C, "last": 20, **changed}
-    trace = RoundTrace(fields["round"], fields["start"])  # type: ignore[arg-type]
+    trace = TrainingTranscript(fields["round"], fields["start"])  # type: ignore[arg-type]
     trace.step(fields["step"], fields["model"], fields["inner"])  # type: ignore[arg-type]
     end = [fields.get(name, value) for name, value in zip("wxyz", (B, C, D, E), strict=True)]
     return trace.finish(fields["last"], *end)  # type: ignore[arg-type]
@@ -34,7 +34,7 @@ def test_every_committed_field_changes_the_root() -> None:
 
 
 def test_a_step_may_not_be_left_out() -> None:
-    whole, short = RoundTrace(0, A), RoundTrace(0, A)
+    whole, short = TrainingTranscript(0, A), TrainingTranscript(0, A)
     whole.step(16, B, C)
     assert whole.finish(20, B, C, D, E) != short.finish(20, B, C, D, E)
 

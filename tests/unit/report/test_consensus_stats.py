@@ -14,7 +14,7 @@ from torchbft.cli.main import main
 from torchbft.primitives.telemetry import BlockFinalized, Certified, Record, TraceWriter
 from torchbft.report.consensus_stats import ordering
 from torchbft.report.html import render
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.report.terminal import picture
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
@@ -23,7 +23,7 @@ Make = Callable[..., Path]
 
 def shown(run_dir: Path) -> str:
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(picture(gather(run_dir), width=120))
+    console.print(picture(load_run_view(run_dir), width=120))
     return console.export_text()
 
 
@@ -44,7 +44,7 @@ def append(run_dir: Path, peer: str, *records: Record) -> None:
 
 
 def test_blocks_and_times_are_medians_over_the_run(make_run: Make) -> None:
-    told = ordering(gather(make_run(rounds=10)))
+    told = ordering(load_run_view(make_run(rounds=10)))
     assert (told.engine, told.blocks, told.blocks_per_round) == ("embedded", 30, 3)
     assert told.seconds_per_block == 0.01
     assert told.seconds_per_round is not None
@@ -58,11 +58,11 @@ def test_failed_leaders_are_counted_whether_told_with_the_block_or_after_it(
     run_dir = make_run(rounds=2)
     for name in NAMES:
         append(run_dir, name, block(10, 1), block(11), certified(11, 2), block(12, txs=0))
-    told = ordering(gather(run_dir))
+    told = ordering(load_run_view(run_dir))
     assert told.proposer_failures == 3
     assert told.blocks == 8, "an empty block is none of a round's"
     assert "proposer failures: 3" in shown(run_dir)
-    page = render(gather(run_dir))
+    page = render(load_run_view(run_dir))
     assert '<th scope="row">proposer failures</th><td>3</td>' in page
     assert '<th scope="row">ordering engine</th><td>embedded</td>' in page
 
@@ -70,12 +70,12 @@ def test_failed_leaders_are_counted_whether_told_with_the_block_or_after_it(
 def test_one_trace_alone_invents_no_failures(make_run: Make) -> None:
     run_dir = make_run(rounds=2)
     append(run_dir, "peer-f", block(3, view=10**9), certified(99, 10**9))
-    assert ordering(gather(run_dir)).proposer_failures == 0
+    assert ordering(load_run_view(run_dir)).proposer_failures == 0
 
 
 def test_a_run_without_blocks_says_so_little(tmp_path: Path) -> None:
     append(tmp_path, "peer-a")
-    told = ordering(gather(tmp_path))
+    told = ordering(load_run_view(tmp_path))
     assert (told.blocks, told.blocks_per_round, told.seconds_per_block) == (0, None, None)
     assert "ledger" not in shown(tmp_path)
 

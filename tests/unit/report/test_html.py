@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 import torchbft.report.html as html
-from torchbft.primitives.telemetry import Accused, Notice, Refusal, RoundEnded
+from torchbft.primitives.telemetry import Accused, Exclusion, Notice, RoundEnded
 from torchbft.report.chart import MAX_BARS, Scale, Series, line_chart, nice_ticks, stacked_bars
 from torchbft.report.html import render
-from torchbft.report.run_view import gather
+from torchbft.report.run_view import load_run_view
 from torchbft.report.summary import cost, refusals, threshold
 from torchbft.verify.findings import MemberResult, Problem, Verdict, VerifiedRound
 
@@ -57,11 +57,11 @@ class Page(HTMLParser):
 
 
 def page_of(run_dir: Path, verdict: Verdict | None = None) -> Page:
-    return Page(render(gather(run_dir), verdict))
+    return Page(render(load_run_view(run_dir), verdict))
 
 
 def test_page_is_well_formed_and_self_contained(make_run: Make) -> None:
-    text = render(gather(make_run(12)))
+    text = render(load_run_view(make_run(12)))
     page = Page(text)
     assert page.links == []
     assert "http:" not in text
@@ -98,7 +98,7 @@ def test_what_peers_write_is_escaped(make_run: Make) -> None:
     evil = "<script>alert(1)</script><img src=\"x\" onerror='steal()'>"
     ended = RoundEnded(
         at=9e9, round=2, void=False, accepted=(evil,), weights={evil: 1.0},
-        refusals=(Refusal(evil, evil, evil, evil),), root=evil,
+        refusals=(Exclusion(evil, evil, evil, evil),), root=evil,
     )  # fmt: skip
     accused = Accused(at=1.0, peer=evil, fault=evil, round=1, named=True, reason=evil)
     (run_dir / "demo.json").write_text(json.dumps({"liars": [evil], "attack": evil, evil: evil}))
@@ -106,7 +106,7 @@ def test_what_peers_write_is_escaped(make_run: Make) -> None:
         with path.open("ab") as file:
             for record in (ended, accused, Notice(at=1.0, text=evil)):
                 file.write(msgspec.json.encode(record) + b"\n")
-    text = render(gather(run_dir), Verdict({evil: 1}, (Problem(evil, evil),)))
+    text = render(load_run_view(run_dir), Verdict({evil: 1}, (Problem(evil, evil),)))
     page = Page(text)
     assert evil in page.text, "it is shown"
     assert page.links == [], "but never as markup"
@@ -138,9 +138,9 @@ def test_verifier_says_what_was_wrong_with_a_malformed_payload(make_run: Make) -
 
 def test_demo_marks_liars_but_judges_by_the_trace_alone(make_run: Make) -> None:
     run_dir = make_run(4)
-    before = refusals(gather(run_dir))
+    before = refusals(load_run_view(run_dir))
     (run_dir / "demo.json").write_text('{"liars": ["peer-a"], "reference_accuracy": 98.1}')
-    after = refusals(gather(run_dir))
+    after = refusals(load_run_view(run_dir))
     assert "liar (demo)" not in before
     mark = ' <span class="liar">liar (demo)</span>'
     assert after.replace(mark, "") == before
@@ -174,15 +174,15 @@ def test_long_runs_say_what_is_left_out(make_run: Make, monkeypatch: pytest.Monk
 
 
 def test_costs_leave_void_rounds_out(make_run: Make) -> None:
-    view = gather(make_run(3, void=frozenset({0, 1, 2})))
+    view = load_run_view(make_run(3, void=frozenset({0, 1, 2})))
     assert "nothing was measured" in cost(view)
-    assert "Agreement adds" in cost(gather(make_run(3)))
+    assert "Agreement adds" in cost(load_run_view(make_run(3)))
 
 
 def test_threshold_without_a_run_file_says_so(make_run: Make) -> None:
     run_dir = make_run(2)
     (run_dir / "run.toml").unlink()
-    text = threshold(gather(run_dir), None)
+    text = threshold(load_run_view(run_dir), None)
     assert "every decision needs n − f = 5" in text
     assert "admission cannot be checked" in text
 
@@ -192,7 +192,7 @@ def test_threshold_shows_too_few_signatures(make_run: Make) -> None:
     text = (run_dir / "run.toml").read_text()
     (run_dir / "run.toml").write_text(text.replace("inner_steps = 20", "inner_steps = 21"))
     assert "0 of 7 members signed it (5 needed: <strong>too few</strong>)" in threshold(
-        gather(run_dir), None
+        load_run_view(run_dir), None
     )
 
 

@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from torchbft.cli.status import summary
+from torchbft.cli.status import status_data
 from torchbft.primitives.runspec import dump_run
-from torchbft.primitives.telemetry import Refusal, RoundEnded, RunEnded, TraceWriter
+from torchbft.primitives.telemetry import Exclusion, RoundEnded, RunEnded, TraceWriter
 from torchbft.report.html import render
-from torchbft.report.run_view import RunView, gather
+from torchbft.report.run_view import RunView, load_run_view
 from torchbft.report.terminal import picture, round_line
-from torchbft.sim.round.harness import run_of
+from torchbft.sim.round.harness import simulated_run
 
 NAMES = ("a", "b", "c", "d")
 STOPPED = "stopped early by vote"
@@ -21,7 +21,7 @@ STOPPED = "stopped early by vote"
 
 def view_of(run_dir: Path, version: int, total: int, rounds: str, reason: str = "") -> RunView:
     """``rounds`` has a letter per round: counted, void, or counted while d abstained."""
-    (run_dir / "run.toml").write_text(dump_run(run_of(NAMES, rounds=total, version=version)))
+    (run_dir / "run.toml").write_text(dump_run(simulated_run(NAMES, rounds=total, version=version)))
     for name in NAMES:
         (run_dir / "peers" / name).mkdir(parents=True)
         writer = TraceWriter(run_dir / "peers" / name / "trace.jsonl")
@@ -30,12 +30,12 @@ def view_of(run_dir: Path, version: int, total: int, rounds: str, reason: str = 
             if kind == "v":
                 ended = replace(ended, void=True, accepted=(), root="")
             elif kind == "a":
-                refusal = Refusal("d", "abstained", "<NaN> in fc.weight")
+                refusal = Exclusion("d", "abstained", "<NaN> in fc.weight")
                 ended = replace(ended, accepted=NAMES[:3], refusals=(refusal,))
             writer.write(ended)
         writer.write(RunEnded(at=2.0, status="finished", reason=reason, root="ab"))
         writer.close()
-    return gather(run_dir)
+    return load_run_view(run_dir)
 
 
 def shown(view: RunView) -> str:
@@ -52,7 +52,7 @@ def test_void_rounds_are_progress_only_in_version_1(
 ) -> None:
     view = view_of(tmp_path, version, total, "cvvcc")
     assert f"{total}/{total} rounds (2 void)" in shown(view)
-    assert [summary(view, 0.0)[key] for key in ("rounds", "rounds_void")] == [total, 2]
+    assert [status_data(view, 0.0)[key] for key in ("rounds", "rounds_void")] == [total, 2]
     for ended, done in zip(view.rounds(), used, strict=True):
         assert f"({done}/{total})" in round_line(view, ended, total)
 
@@ -61,7 +61,7 @@ def test_an_early_stop_is_shown_with_the_rounds_that_counted(tmp_path: Path) -> 
     view = view_of(tmp_path, 2, 40, "cccv", STOPPED)
     assert f"3/40 rounds (1 void)   finished ({STOPPED})" in shown(view)
     assert f"3 of 40 rounds counted, 1 void: {STOPPED}" in render(view)
-    assert summary(view, 0.0)["peers"]["a"]["root"] == "ab"
+    assert status_data(view, 0.0)["peers"]["a"]["root"] == "ab"
 
 
 def test_an_abstention_is_shown_with_its_reason_and_is_no_refusal(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from torchbft.primitives.telemetry import Refusal, RoundEnded
+from torchbft.primitives.telemetry import Exclusion, RoundEnded
 from torchbft.report.formatting import PHASES as WORDS_OF_PHASES
 from torchbft.report.formatting import PROOF, percent
-from torchbft.report.run_view import PHASES, RoundCost, gather
+from torchbft.report.run_view import PHASES, RoundCost, load_run_view
 from torchbft.report.summary import cost, liars, refusals, table, threshold
 
 Make = Callable[..., Path]
@@ -60,7 +60,7 @@ def edit_rounds(run_dir: Path, change: Callable[[RoundEnded], RoundEnded]) -> No
 
 
 def test_cost_table_holds_the_medians_of_the_trace(make_run: Make) -> None:
-    rows = rows_of(cost(gather(make_run(5))))
+    rows = rows_of(cost(load_run_view(make_run(5))))
     assert rows["agreement, time per inner step"] == ["3.74 ms"] * 3
     assert rows["agreement, time per round"][0] == "74.8 ms"
     assert rows["training, time per round"][0] == "345 ms"
@@ -77,11 +77,15 @@ def test_cost_table_tells_median_from_largest(make_run: Make) -> None:
         run_dir,
         lambda r: msgspec.structs.replace(r, consensus_seconds=2.0 if r.round == 9 else 0.1),
     )
-    assert rows_of(cost(gather(run_dir)))["agreement, time per round"] == ["100 ms", "2 s", "2 s"]
+    assert rows_of(cost(load_run_view(run_dir)))["agreement, time per round"] == [
+        "100 ms",
+        "2 s",
+        "2 s",
+    ]
 
 
 def test_phases_share_out_the_whole(make_run: Make) -> None:
-    rows = rows_of(cost(gather(make_run(5))))
+    rows = rows_of(cost(load_run_view(make_run(5))))
     phases = {name: rows[name] for name in ("commit", "reveal", "decide", "aggregate")}
     shares = [float(cells[-1].split()[0]) for cells in phases.values()]
     assert sum(shares) == pytest.approx(100.0, abs=0.2)
@@ -101,7 +105,7 @@ def test_share_counts_training_waiting_and_agreement() -> None:
 
 
 def test_control_share_of_bytes(make_run: Make) -> None:
-    text = cost(gather(make_run(3)))
+    text = cost(load_run_view(make_run(3)))
     assert f"{percent(40_000 / 958_000)} are the agreement itself" in text
 
 
@@ -112,12 +116,12 @@ def test_refused_contributions_are_told_apart_by_their_proof(make_run: Make) -> 
 
     def change(r: RoundEnded) -> RoundEnded:
         kind = r.round % 4
-        refused = Refusal("peer-g", outcomes[kind], f"code-{kind}", proofs[kind])
+        refused = Exclusion("peer-g", outcomes[kind], f"code-{kind}", proofs[kind])
         accepted = tuple(name for name in r.accepted if name != "peer-g")
         return msgspec.structs.replace(r, accepted=accepted, refusals=(refused,))
 
     edit_rounds(run_dir, change)
-    rows = [row for row in Tables(refusals(gather(run_dir))).rows if row[0] == "peer-g"]
+    rows = [row for row in Tables(refusals(load_run_view(run_dir))).rows if row[0] == "peer-g"]
     told = {row[1]: row for row in rows if len(row) == 5}
     assert told["equivocated"][4].startswith("transferable: two signed statements")
     assert told["malformed"][4].startswith("f+1 signed observations: more than f")
@@ -135,13 +139,13 @@ def test_proofs_that_name_are_told_from_those_that_do_not() -> None:
 
 def test_an_unknown_proof_is_shown_as_it_is(make_run: Make) -> None:
     run_dir = make_run(2)
-    odd = (Refusal("peer-c", "unopened", "x", "from <the> future"),)
+    odd = (Exclusion("peer-c", "unopened", "x", "from <the> future"),)
     edit_rounds(run_dir, lambda r: msgspec.structs.replace(r, refusals=odd))
-    assert "from &lt;the&gt; future" in refusals(gather(run_dir))
+    assert "from &lt;the&gt; future" in refusals(load_run_view(run_dir))
 
 
 def test_weights_of_accepted_contributions(make_run: Make) -> None:
-    rows = Tables(refusals(gather(make_run(4)))).rows
+    rows = Tables(refusals(load_run_view(make_run(4)))).rows
     weights = {row[0].strip(): row[1:] for row in rows if len(row) == 4}
     assert weights["peer-f"][0].strip() == "0.12"
     assert weights["peer-f"][2] == "3 of 3"
@@ -151,13 +155,13 @@ def test_weights_of_accepted_contributions(make_run: Make) -> None:
 
 def test_weights_are_told_in_a_sentence_and_the_rule_in_its_own_words(make_run: Make) -> None:
     run_dir = make_run(8)
-    text = refusals(gather(run_dir))
+    text = refusals(load_run_view(run_dir))
     assert "Of 8 rounds, less than half an equal share: peer-f in 6." in text
     parts = re.findall(r"<li><code>(\w+)</code>: ([^<]+)</li>", text)
     assert [name for name, _ in parts] == ["norm_scaling", "min_covariance"]
     assert parts[1][1].endswith("the mean of those rows, n − f or more, that spread least.")
     edit_rounds(run_dir, lambda r: msgspec.structs.replace(r, weights=dict.fromkeys(NAMES, 1 / 7)))
-    assert "less than half an equal share: nobody in any." in refusals(gather(run_dir))
+    assert "less than half an equal share: nobody in any." in refusals(load_run_view(run_dir))
 
 
 def test_every_phase_of_a_round_is_explained() -> None:
@@ -170,20 +174,20 @@ def test_nothing_refused_nobody_accused(make_run: Make) -> None:
     for path in run_dir.glob("peers/*/trace.jsonl"):
         kept = [line for line in path.read_bytes().splitlines() if b'"accused"' not in line]
         path.write_bytes(b"\n".join(kept) + b"\n")
-    text = refusals(gather(run_dir))
+    text = refusals(load_run_view(run_dir))
     assert "No contribution was refused:" in text
     assert "Nobody was accused of anything." in text
     assert "how much did it count" not in text, "no weights were recorded"
 
 
 def test_a_void_round_refuses_only_those_at_fault(make_run: Make) -> None:
-    text = refusals(gather(make_run(2, void=frozenset({0, 1}))))
+    text = refusals(load_run_view(make_run(2, void=frozenset({0, 1}))))
     assert "2 contributions were refused" in text
     assert "peer-a" not in text
 
 
 def test_named_and_suspected_stand_apart(make_run: Make) -> None:
-    rows = [row for row in Tables(refusals(gather(make_run(4)))).rows if len(row) == 6]
+    rows = [row for row in Tables(refusals(load_run_view(make_run(4)))).rows if len(row) == 6]
     accused = {row[0].strip(): row[1:] for row in rows[1:]}
     assert accused["peer-f"][:2] == ["named", "malformed-payload"]
     assert accused["peer-c"][:2] == ["suspected", "unopened"]
@@ -194,11 +198,11 @@ def test_named_and_suspected_stand_apart(make_run: Make) -> None:
 def test_demo_without_a_list_of_liars(make_run: Make, demo: object) -> None:
     run_dir = make_run(1)
     (run_dir / "demo.json").write_text(json.dumps(demo))
-    assert liars(gather(run_dir)) == ()
+    assert liars(load_run_view(run_dir)) == ()
 
 
 def test_margin_counts_the_fewest_contributions(make_run: Make) -> None:
-    text = threshold(gather(make_run(8, void=frozenset({2}))), None)
+    text = threshold(load_run_view(make_run(8, void=frozenset({2}))), None)
     assert "7 rounds counted, 1 void" in text
     assert (
         "The fewest contributions in a round were 5 (margin +0 over 5), the median 6 of 7" in text
@@ -206,7 +210,7 @@ def test_margin_counts_the_fewest_contributions(make_run: Make) -> None:
 
 
 def test_roster_lists_every_seat_and_signature(make_run: Make) -> None:
-    rows = rows_of(threshold(gather(make_run(1)), None))
+    rows = rows_of(threshold(load_run_view(make_run(1)), None))
     assert rows["peer-a"][1:] == ["1", "one seat", "signed"]
     assert rows["peer-g"][1:] == ["1", "one seat", "not signed"]
     assert re.fullmatch(r"[0-9a-f]{16}…", rows["peer-a"][0])

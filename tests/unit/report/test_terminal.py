@@ -11,21 +11,21 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.telemetry import (
     NOT_CONNECTED,
     VOTED_OUT,
     Accused,
+    Exclusion,
     Notice,
     Record,
-    Refusal,
     RoundEnded,
     RunEnded,
     VoteCount,
 )
 from torchbft.report.formatting import LEGEND, look, seconds, sentence, size, span
 from torchbft.report.html import render
-from torchbft.report.run_view import Cell, PeerStatus, gather
+from torchbft.report.run_view import MatrixCell, PeerStatus, load_run_view
 from torchbft.report.summary import cost as cost_answer
 from torchbft.report.terminal import (
     LiveView,
@@ -44,7 +44,7 @@ NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
 def shown(run_dir: Path, *, width: int = 110, ascii_only: bool = False, total: int = 0) -> str:
     stream = io.StringIO()
     console = Console(file=stream, width=width, no_color=True, force_terminal=False)
-    view = gather(run_dir)
+    view = load_run_view(run_dir)
     console.print(picture(view, total=total, now=NOW, width=width, ascii_only=ascii_only))
     return stream.getvalue()
 
@@ -135,7 +135,7 @@ def test_rounds_follow_the_members_that_they_had(make_run: Make) -> None:
 
 def never_came(run_dir: Path, *, reason: str = NOT_CONNECTED, came: int | None = None) -> Path:
     """peer-g is absent in all rounds but one, and suspected for it by everybody."""
-    gone = Refusal("peer-g", "absent", "no-commitment")
+    gone = Exclusion("peer-g", "absent", "no-commitment")
     for peer in NAMES[:6]:
         for number in range(4):
             accepted = NAMES if number == came else NAMES[:6]
@@ -157,7 +157,7 @@ def test_who_never_connected_is_absent_and_not_suspected(make_run: Make) -> None
         view.refresh()
     assert "absent: peer-g, never connected" in stream.getvalue()
     assert re.search(r"round 0 .* absent peer-g$", stream.getvalue(), re.MULTILINE)
-    page = render(gather(run_dir))
+    page = render(load_run_view(run_dir))
     assert "1 never connected" in page
     assert "<td>absent</td>" in page
 
@@ -197,9 +197,9 @@ def test_a_round_that_nobody_measured_is_not_told_as_quick(make_run: Make) -> No
         view.refresh()
     told = [line for line in stream.getvalue().splitlines() if line.startswith("round")]
     assert ["not measured" in line for line in told] == [False, True, False]
-    gathered = gather(run_dir)
+    gathered = load_run_view(run_dir)
     assert [cost.round for cost in gathered.measured()] == [0, 2]
-    whole = gather(make_run(3))
+    whole = load_run_view(make_run(3))
     assert cost_answer(gathered).split("inner step")[0] == cost_answer(whole).split("inner step")[0]
     assert "not measured" in render(gathered)
     assert "not measured" not in render(whole)
@@ -233,17 +233,17 @@ def test_c13_whom_a_stuck_run_waits_for_and_how_long_is_shown(make_run: Make) ->
 
 
 def test_phase_of_a_finished_run_is_its_end(make_run: Make) -> None:
-    assert phase_of(gather(make_run(2))) == ("finished", (), None)
+    assert phase_of(load_run_view(make_run(2))) == ("finished", (), None)
 
 
 def test_phase_before_anything_happened(tmp_path: Path) -> None:
     (tmp_path / "peers").mkdir()
-    assert phase_of(gather(tmp_path)) == ("starting", (), None)
+    assert phase_of(load_run_view(tmp_path)) == ("starting", (), None)
     assert "starting" in shown(tmp_path)
 
 
 def test_seen_counts_peers_that_wrote_lately(make_run: Make) -> None:
-    view = gather(make_run(2))
+    view = load_run_view(make_run(2))
     assert seen(view, NOW - 10) == 7
     assert seen(view, NOW + 3600) == 0
     view.peers["peer-a"].status = PeerStatus(at=NOW + 3590)
@@ -309,7 +309,7 @@ def test_live_picture_on_a_terminal(make_run: Make) -> None:
 
 def test_control_characters_of_a_peer_never_reach_the_terminal(make_run: Make) -> None:
     run_dir = make_run(2)
-    evil, start = "\x1b]0;owned\x07\x1b[2J\x9b1m", gather(run_dir).started
+    evil, start = "\x1b]0;owned\x07\x1b[2J\x9b1m", load_run_view(run_dir).started
     assert start is not None
     for peer in ("peer-a", "peer-b", "peer-d"):
         add(run_dir, peer, Accused(at=1.0, peer=evil, fault=evil, round=0, named=True, reason=evil))
@@ -326,7 +326,7 @@ def test_control_characters_of_a_peer_never_reach_the_terminal(make_run: Make) -
 
 def test_refused_groups_rounds(make_run: Make) -> None:
     assert ("peer-c", "unopened, committed, did not open", "0–7") in refused(
-        gather(make_run(8)).matrix()
+        load_run_view(make_run(8)).matrix()
     )
 
 
@@ -345,17 +345,17 @@ def test_sparkline(values: list[float], bars: str) -> None:
 
 
 def test_every_outcome_has_a_look_of_its_own() -> None:
-    looks = [look(Cell(outcome.value)) for outcome in Outcome]
-    assert len({item.label for item in looks}) == len(Outcome)
+    looks = [look(MatrixCell(outcome.value)) for outcome in ContributionOutcome]
+    assert len({item.label for item in looks}) == len(ContributionOutcome)
     assert len({item.glyph for item in LEGEND}) == len(LEGEND)
     assert len({item.plain for item in LEGEND}) == len(LEGEND)
     assert all(item.plain.isascii() for item in LEGEND)
-    assert look(Cell("from-the-future")).label == "unknown"
+    assert look(MatrixCell("from-the-future")).label == "unknown"
     assert look(None).label == "not a contributor"
 
 
 def test_sentence_says_outcome_reason_proof_and_weight() -> None:
-    cell = Cell("rejected-by-rule", "norm-outlier", "rule", 0.0, 0.2)
+    cell = MatrixCell("rejected-by-rule", "norm-outlier", "rule", 0.0, 0.2)
     assert sentence(cell) == (
         "rejected by rule; norm-outlier; proof: rule; weight 0.00 of an equal share"
     )

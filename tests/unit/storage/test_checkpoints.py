@@ -11,31 +11,31 @@ import pytest
 
 from torchbft.primitives.errors import MisuseError, StorageError
 from torchbft.primitives.ids import Round
-from torchbft.storage.checkpoints import Checkpoints
+from torchbft.storage.checkpoints import CheckpointStore
 
 
 def test_the_newest_are_kept(tmp_path: Path) -> None:
-    saved = Checkpoints(tmp_path / "new", keep=3)
+    saved = CheckpointStore(tmp_path / "new", keep=3)
     assert saved.rounds() == []
     for round in range(1, 20):
         saved.save(Round(round), str(round).encode())
     assert saved.rounds() == [17, 18, 19]
     assert saved.path(Round(18)).read_bytes() == b"18"
     with pytest.raises(MisuseError):
-        Checkpoints(tmp_path, keep=0)
+        CheckpointStore(tmp_path, keep=0)
 
 
 def test_reopening_drops_half_files(tmp_path: Path) -> None:
-    Checkpoints(tmp_path).save(Round(4), b"whole")
+    CheckpointStore(tmp_path).save(Round(4), b"whole")
     (tmp_path / "round-5.safetensors.tmp").write_bytes(b"half")
-    assert Checkpoints(tmp_path).rounds() == [4]
+    assert CheckpointStore(tmp_path).rounds() == [4]
     assert not list(tmp_path.glob("*.tmp"))
 
 
 def test_a_save_that_fails_leaves_the_old_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    saved = Checkpoints(tmp_path)
+    saved = CheckpointStore(tmp_path)
     saved.save(Round(1), b"old")
 
     def full(descriptor: int) -> None:

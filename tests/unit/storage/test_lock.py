@@ -16,7 +16,7 @@ import pytest
 
 from torchbft.primitives.errors import StorageError
 from torchbft.storage import lock as lock_module
-from torchbft.storage.lock import FolderLock, holder_of
+from torchbft.storage.lock import DirectoryLock, lock_holder
 
 HOLD = """
 import sys
@@ -40,21 +40,21 @@ def test_a_second_process_is_refused_with_the_holders_pid(tmp_path: Path) -> Non
     with holder:
         assert holder.stdout.readline() == "held\n"
         with pytest.raises(StorageError, match=f"in use by process {holder.pid}") as refused:
-            FolderLock(tmp_path)
+            DirectoryLock(tmp_path)
         assert "stop that process" in refused.value.hint
         assert "torchbft leave" in refused.value.hint
         holder.kill()
-    with FolderLock(tmp_path) as lock:
+    with DirectoryLock(tmp_path) as lock:
         assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
         with pytest.raises(StorageError):
-            FolderLock(tmp_path)
+            DirectoryLock(tmp_path)
         lock.release()
-        FolderLock(tmp_path).release()
+        DirectoryLock(tmp_path).release()
 
 
 def test_a_missing_folder_is_named(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="locking the peer's folder"):
-        FolderLock(tmp_path / "nowhere")
+        DirectoryLock(tmp_path / "nowhere")
 
 
 @pytest.fixture
@@ -80,8 +80,8 @@ def test_who_asks_for_the_holder_keeps_no_node_from_starting(
 ) -> None:
     asking = held(tmp_path, fcntl.LOCK_SH)
     looks.append(lambda: os.close(asking))
-    with FolderLock(tmp_path):
-        assert holder_of(tmp_path) == os.getpid()
+    with DirectoryLock(tmp_path):
+        assert lock_holder(tmp_path) == os.getpid()
 
 
 def test_the_number_of_a_dead_holder_is_not_taken_for_the_new_one(
@@ -94,7 +94,7 @@ def test_the_number_of_a_dead_holder_is_not_taken_for_the_new_one(
         new = held(tmp_path, fcntl.LOCK_EX, f"{before}\n")
         looks.append(lambda: None)
         looks.append(lambda to=new: os.pwrite(to, f"{os.getpid():<9}\n".encode(), 0))  # type: ignore[misc]
-        assert holder_of(tmp_path) == os.getpid()
+        assert lock_holder(tmp_path) == os.getpid()
         assert looks == []
         os.close(new)
 
@@ -104,11 +104,11 @@ def test_a_holder_that_cannot_be_told_is_an_error_and_never_a_number(
 ) -> None:
     taken = held(tmp_path, fcntl.LOCK_EX, "1\n")
     with pytest.raises(StorageError, match="cannot be seen from here"):
-        holder_of(tmp_path)
+        lock_holder(tmp_path)
     with pytest.raises(StorageError, match=r"in use by process \(unknown\)"):
-        FolderLock(tmp_path)
+        DirectoryLock(tmp_path)
     os.close(taken)
-    assert holder_of(tmp_path) is None
+    assert lock_holder(tmp_path) is None
 
 
 def test_a_full_disk_costs_the_number_and_not_the_lock(
@@ -118,8 +118,8 @@ def test_a_full_disk_costs_the_number_and_not_the_lock(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(lock_module.os, "pwrite", full)
-    with FolderLock(tmp_path), pytest.raises(StorageError, match="in use"):
-        FolderLock(tmp_path)
+    with DirectoryLock(tmp_path), pytest.raises(StorageError, match="in use"):
+        DirectoryLock(tmp_path)
 
 
 ALONE = """
@@ -143,12 +143,12 @@ def test_a_node_without_a_trainer_makes_room_for_one_that_has_one(
     with subprocess.Popen(command, stdout=subprocess.PIPE) as before:
         assert before.stdout is not None
         assert before.stdout.readline() == b"held\n"
-        assert holder_of(tmp_path) == before.pid
+        assert lock_holder(tmp_path) == before.pid
         if trainer == "alone":
-            with FolderLock(tmp_path):
-                assert holder_of(tmp_path) == os.getpid()
+            with DirectoryLock(tmp_path):
+                assert lock_holder(tmp_path) == os.getpid()
             assert before.wait() == -signal.SIGTERM
         else:
             with pytest.raises(StorageError, match=f"in use by process {before.pid}"):
-                FolderLock(tmp_path)
+                DirectoryLock(tmp_path)
             before.kill()

@@ -58,7 +58,7 @@ def test_an_open_file_is_stored_whole_and_keeps_its_position(tmp_path: Path) -> 
         file.seek(5)
         root = store.put_file(file, Round(1), passing=True)
         assert file.read() == data[5:]
-    assert store.passing(root)
+    assert store.is_transient(root)
     assert store.get(root) == data
     with pytest.raises(StorageError) as failure:
         store.put_file(source, Round(1))
@@ -180,10 +180,10 @@ def test_a_contribution_that_came_as_a_copy_outlives_the_process_once_it_counts(
 ) -> None:
     store = PayloadStore(tmp_path)
     root = store.put(b"x" * 100, Round(3), passing=True)
-    assert store.passing(root)
-    store.settle(root)
-    assert not store.passing(root)
-    store.settle(bytes(32))
+    assert store.is_transient(root)
+    store.make_permanent(root)
+    assert not store.is_transient(root)
+    store.make_permanent(bytes(32))
     store.release(Round(9))
     assert PayloadStore(tmp_path).get(root) == b"x" * 100
 

@@ -160,7 +160,7 @@ def test_state_copies_go_after_two_rounds_but_not_within_a_round(tmp_path: Path)
     play(store, range(5, 6))
     assert (store.has(start), store.has(newest)) == (False, True)
     play(store, range(6, 7))
-    assert list((tmp_path / payloads.PASSING).iterdir()) == []
+    assert list((tmp_path / payloads.TRANSIENT).iterdir()) == []
 
 
 def test_files_that_are_not_payloads_are_left_alone(tmp_path: Path) -> None:

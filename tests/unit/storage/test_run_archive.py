@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from torchbft.primitives.errors import StorageError
 from torchbft.storage import run_archive as earlier
-from torchbft.storage.run_archive import EARLIER, use_for
+from torchbft.storage.run_archive import ARCHIVE_DIR, archive_previous_run
 
 RUNS = [bytes([number]) * 32 for number in (1, 2, 3)]
 KEYS = ("voting.key", "member.toml", "lock", "node.log")
@@ -39,7 +39,7 @@ def crashing(after: int) -> pytest.MonkeyPatch:
 
     patch.setattr(earlier.os, "rename", until_crash(earlier.os.rename))
     patch.setattr(earlier, "replace_file", until_crash(earlier.replace_file))
-    patch.setattr(earlier, "sync_folder", until_crash(earlier.sync_folder))
+    patch.setattr(earlier, "sync_directory", until_crash(earlier.sync_directory))
     return patch
 
 
@@ -53,7 +53,7 @@ def test_every_run_finds_what_it_left(starts: list[tuple[bytes, int]]) -> None:
         for count, (run, effects) in enumerate(starts):
             patch = crashing(effects)
             try:
-                use_for(folder, run)
+                archive_previous_run(folder, run)
             except Crash:
                 continue
             finally:
@@ -71,22 +71,22 @@ def test_every_run_finds_what_it_left(starts: list[tuple[bytes, int]]) -> None:
 
 
 def test_it_says_where_another_runs_files_went(tmp_path: Path) -> None:
-    assert use_for(tmp_path, RUNS[0]) is None
+    assert archive_previous_run(tmp_path, RUNS[0]) is None
     (tmp_path / "votes.log").write_text("0")
-    assert use_for(tmp_path, RUNS[0]) is None
-    aside = use_for(tmp_path, RUNS[1])
-    assert aside == tmp_path / EARLIER / RUNS[0].hex()
+    assert archive_previous_run(tmp_path, RUNS[0]) is None
+    aside = archive_previous_run(tmp_path, RUNS[1])
+    assert aside == tmp_path / ARCHIVE_DIR / RUNS[0].hex()
     assert (aside / "votes.log").read_text() == "0"
 
 
 def test_files_without_a_mark_are_this_runs(tmp_path: Path) -> None:
     (tmp_path / "votes.log").write_text("0")
-    assert use_for(tmp_path, RUNS[0]) is None
+    assert archive_previous_run(tmp_path, RUNS[0]) is None
     assert (tmp_path / "votes.log").exists()
 
 
 def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
-    (tmp_path / EARLIER).write_text("a file in the way")
-    use_for(tmp_path, RUNS[0])
+    (tmp_path / ARCHIVE_DIR).write_text("a file in the way")
+    archive_previous_run(tmp_path, RUNS[0])
     with pytest.raises(StorageError, match="earlier run"):
-        use_for(tmp_path, RUNS[1])
+        archive_previous_run(tmp_path, RUNS[1])

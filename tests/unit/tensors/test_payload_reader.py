@@ -91,7 +91,7 @@ def test_a_tensor_mask_is_canonical_and_only_valid_in_version_2():
     model, codec = nn.Linear(3, 2), get_codec("float32")
     layout = AgreedState.initial(model, version=2).layout
     payload = codec.encode(random_update(layout.select({"bias"}), 0))[0]
-    assert list(codec.decode(payload, layout).layout.places) == ["bias"]
+    assert list(codec.decode(payload, layout).layout.slices) == ["bias"]
     with pytest.raises(DecodeError):
         codec.decode(payload, AgreedState.initial(model).layout)
 

@@ -12,7 +12,7 @@ from torchbft.primitives.runspec import Aggregation, Outer, RunSpec, Training, n
 from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation.compose import STANDARD
 from torchbft.tensors.outer import OuterSGD
-from torchbft.tensors.pipeline import Recipe, outer_of
+from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
 
 TOP_K = "topk:4096:64"
 
@@ -59,7 +59,7 @@ def offered(error: ConfigError) -> list[str]:
 
 
 def test_the_default_of_seven_is_built_as_the_run_file_names_it() -> None:
-    recipe = Recipe.of(run_of(7, codec="int8"))
+    recipe = UpdatePipeline.from_run(run_of(7, codec="int8"))
     assert recipe.rule.name == "arc+nnm+trimmed_mean"
     assert recipe.codec.name == "int8"
     assert recipe.outer == OuterSGD(0.7, 0.5, nesterov=True)
@@ -73,10 +73,10 @@ def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
     run = run_of(n, rule, m_min=m_min)
     f = run.contributor_faults.f
     if fits(rule, run.m_min, f):
-        assert Recipe.of(run).rule.name == rule
+        assert UpdatePipeline.from_run(run).rule.name == rule
         return
     with pytest.raises(ConfigError) as refused:
-        Recipe.of(run)
+        UpdatePipeline.from_run(run)
     assert f"from {run.m_min} contributions with f={f}" in refused.value.what
     assert "[aggregation]" in str(refused.value)
     listed = offered(refused.value)
@@ -84,7 +84,7 @@ def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
         assert not any(fits(other, run.m_min, f) for other in STANDARD)
         return
     for other in listed:  # what the hint offers is taken
-        assert Recipe.of(run_of(n, other, m_min=m_min)).rule.name == other
+        assert UpdatePipeline.from_run(run_of(n, other, m_min=m_min)).rule.name == other
 
 
 @pytest.mark.parametrize(
@@ -100,35 +100,35 @@ def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
 )
 def test_the_refusal_says_which_need_is_not_met(rule: str, n: int, m_min: int, need: str) -> None:
     with pytest.raises(ConfigError, match="needs") as refused:
-        Recipe.of(run_of(n, rule, m_min=m_min))
+        UpdatePipeline.from_run(run_of(n, rule, m_min=m_min))
     assert need in refused.value.what
     assert rule not in offered(refused.value)
 
 
 def test_a_mean_is_refused_among_liars_and_the_default_rule_is_offered() -> None:
     with pytest.raises(ConfigError) as refused:
-        Recipe.of(run_of(7, "mean"))
+        UpdatePipeline.from_run(run_of(7, "mean"))
     assert offered(refused.value)[0] == "norm_scaling+min_covariance"
     assert "mean" not in offered(refused.value)
 
 
 def test_f_of_zero_in_the_run_file_allows_the_mean() -> None:
-    assert Recipe.of(run_of(7, "mean", f=0)).rule.name == "mean"
+    assert UpdatePipeline.from_run(run_of(7, "mean", f=0)).rule.name == "mean"
 
 
 def test_the_need_is_of_the_fewest_contributions_and_not_of_all_members() -> None:
     """Krum holds for seven contributions of which two lie, but not for the five that may come."""
     assert fits("krum", 7, 2)
     with pytest.raises(ConfigError, match="n=5, f=2"):
-        Recipe.of(run_of(7, "krum"))
+        UpdatePipeline.from_run(run_of(7, "krum"))
 
 
 def test_a_rule_or_codec_that_nobody_knows_lists_the_known_ones() -> None:
     with pytest.raises(ConfigError, match="no aggregation rule 'average'") as refused:
-        Recipe.of(run_of(4, "average"))
+        UpdatePipeline.from_run(run_of(4, "average"))
     assert "trimmed_mean" in refused.value.hint
     with pytest.raises(ConfigError, match="no codec is named 'float8'") as refused:
-        Recipe.of(run_of(4, codec="float8"))
+        UpdatePipeline.from_run(run_of(4, codec="float8"))
     assert "int8" in refused.value.hint
 
 
@@ -136,14 +136,14 @@ def test_a_rule_or_codec_that_nobody_knows_lists_the_known_ones() -> None:
 @pytest.mark.parametrize("rule", ["arc+nnm+trimmed_mean", "median", "krum"])
 def test_raw_top_k_is_refused_among_liars_with_what_to_take_instead(rule: str, codec: str) -> None:
     with pytest.raises(ConfigError, match="neither medians nor distances tell a liar") as refused:
-        Recipe.of(run_of(10, rule, codec=codec))
+        UpdatePipeline.from_run(run_of(10, rule, codec=codec))
     assert "int8" in refused.value.hint
     assert "norm_clipping+mean" in refused.value.hint
 
 
 def test_raw_top_k_is_taken_without_liars_and_with_the_rule_that_bounds_each_message() -> None:
-    assert Recipe.of(run_of(3, "mean", codec=TOP_K)).codec.name == TOP_K
-    assert Recipe.of(run_of(7, "norm_clipping+mean", codec=TOP_K)).codec.name == TOP_K
+    assert UpdatePipeline.from_run(run_of(3, "mean", codec=TOP_K)).codec.name == TOP_K
+    assert UpdatePipeline.from_run(run_of(7, "norm_clipping+mean", codec=TOP_K)).codec.name == TOP_K
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_raw_top_k_is_taken_without_liars_and_with_the_rule_that_bounds_each_mes
     ],
 )
 def test_only_pseudo_gradients_get_momentum_outside(contribution: str, outer: OuterSGD) -> None:
-    assert outer_of(run_of(4, contribution=contribution)) == outer
+    assert outer_optimizer_for(run_of(4, contribution=contribution)) == outer
 
 
 @pytest.mark.parametrize(
@@ -167,12 +167,12 @@ def test_only_pseudo_gradients_get_momentum_outside(contribution: str, outer: Ou
     ],
 )
 def test_the_outer_table_is_followed(table: Outer, outer: OuterSGD) -> None:
-    assert outer_of(msgspec.structs.replace(run_of(4), outer=table)) == outer
+    assert outer_optimizer_for(msgspec.structs.replace(run_of(4), outer=table)) == outer
 
 
 def test_without_momentum_the_outer_step_is_plain_descent() -> None:
     before_D, gradient_D = torch.tensor([1.0, 2.0]), torch.tensor([0.5, -1.0])
-    step = outer_of(run_of(4, contribution="gradient")).step
+    step = outer_optimizer_for(run_of(4, contribution="gradient")).step
     after_D, momentum_D = step(before_D, torch.zeros(2), gradient_D)
     assert torch.equal(after_D, before_D - gradient_D * 0.7)
     assert torch.equal(momentum_D, torch.zeros(2))

@@ -10,7 +10,7 @@ from torch import nn
 
 from torchbft.tensors import update as updates
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update, check, difference
+from torchbft.tensors.update import Update, difference, update_error
 
 
 def model() -> nn.Sequential:
@@ -30,7 +30,7 @@ def test_the_difference_is_start_minus_end_in_canonical_order() -> None:
     assert update.parameters_D.tolist() == [-1.0, 2.0, *[0.0] * 8]
     assert update.float_buffers_B.tolist() == [5.0, 5.0, 1.0, 1.0]
     assert update.int_buffers_I.tolist() == [3]
-    assert check(update, state.layout) is None
+    assert update_error(update, state.layout) is None
 
 
 def test_frozen_parameters_contribute_zeros() -> None:
@@ -65,7 +65,7 @@ def holding(values: torch.Tensor, value: float) -> torch.Tensor:
     ],
 )
 def test_each_fault_has_its_reason(broken: Update, reason: str) -> None:
-    found = check(broken, STATE.layout)
+    found = update_error(broken, STATE.layout)
     assert found is not None
     assert found.startswith(reason)
 
@@ -76,7 +76,7 @@ def test_integers_must_fit_the_buffer_they_go_to() -> None:
     net.register_buffer("small", torch.tensor(3, dtype=torch.uint8))
     state = AgreedState.initial(net)
     sound = difference(state, net)
-    assert check(sound, state.layout) is None
+    assert update_error(sound, state.layout) is None
     for numbers in ([2, 0, 3], [-1, 0, 3], [1, 0, 256], [1, 0, -(2**63)]):
         broken = replace(sound, int_buffers_I=torch.tensor(numbers))
-        assert check(broken, state.layout) == updates.INTEGER_RANGE
+        assert update_error(broken, state.layout) == updates.INTEGER_RANGE

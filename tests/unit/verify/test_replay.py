@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from torchbft.primitives.digests import DIGEST_BYTES, payload_root
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height, PeerId, Round, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, Task, load_run
@@ -25,22 +25,22 @@ from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
     Certificate,
     FinalizedBlock,
-    Kind,
-    Prepared,
+    PreparedRecord,
     Proposal,
-    SignerState,
+    SignerRecord,
+    VoteKind,
     block_digest,
     decode_finalized,
     sign_vote,
 )
-from torchbft.protocols.peer import application_of, validators_of
+from torchbft.protocols.peer import create_application, genesis_validators
 from torchbft.protocols.round.events import MemberOutcome, RoundVoid
 from torchbft.protocols.round.messages import Ready, sign
 from torchbft.protocols.round.outcomes import OBSERVATIONS
-from torchbft.protocols.round.state import Accepted, LedgerFields, RoundState
+from torchbft.protocols.round.state import LedgerSummary, PayloadRef, RoundState
 from torchbft.storage.payloads import INCOMING
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, AppendLog, read_log
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import MAX_PROBLEMS_PER_FILE, Findings, Verdict
 from torchbft.verify.logs import (
@@ -49,10 +49,10 @@ from torchbft.verify.logs import (
     check_statements,
     check_votes,
     log_records,
-    wrong_transaction,
+    transaction_error,
 )
-from torchbft.verify.replay import Chain, Models, Replay, fields_after
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.replay import LedgerReplay, ModelReplay, PbftChain, fields_after
+from torchbft.verify.validator_sets import ValidatorSets
 
 NAMES = tuple(PeerId(f"peer-{letter}") for letter in "abcd")
 VOTING = {name: SigningKey.derive(bytes(32), name + "/voting") for name in NAMES}
@@ -81,8 +81,8 @@ def records_of(finals: list[FinalizedBlock], place: str = "log") -> list[LogReco
     return [LogRecord(f"{place} {index}", encode(final)) for index, final in enumerate(finals)]
 
 
-def chain_of(run: RunSpec, finals: list[FinalizedBlock]) -> Chain:
-    chain = Chain(run.run_id, Sets(run), Findings())
+def chain_of(run: RunSpec, finals: list[FinalizedBlock]) -> PbftChain:
+    chain = PbftChain(run.run_id, ValidatorSets(run), Findings())
     chain.add(records_of(finals))
     return chain
 
@@ -98,12 +98,12 @@ def certified(
     block = msgspec.structs.replace(final.block, **fields)
     votes = {
         name: sign_vote(
-            VOTING[name], run.run_id, name, Kind.FINALIZE, block.height, View(0),
+            VOTING[name], run.run_id, name, VoteKind.FINALIZE, block.height, View(0),
             block_digest(block),
         )
         for name in names
     }  # fmt: skip
-    return FinalizedBlock(block, make_certificate(votes, validators_of(run)))
+    return FinalizedBlock(block, make_certificate(votes, genesis_validators(run)))
 
 
 def told(findings: Findings) -> str:
@@ -168,15 +168,17 @@ Vote = Callable[[RunSpec], bytes]
 
 def a_vote(run: RunSpec, signer: PeerId = NAMES[0], author: PeerId = NAMES[0]) -> bytes:
     return encode(
-        sign_vote(VOTING[signer], run.run_id, author, Kind.PREPARE, Height(1), View(0), bytes(32))
+        sign_vote(
+            VOTING[signer], run.run_id, author, VoteKind.PREPARE, Height(1), View(0), bytes(32)
+        )
     )
 
 
 def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
-    first = encode(SignerState(run.run_id, VOTING[NAMES[0]].public))
+    first = encode(SignerRecord(run.run_id, VOTING[NAMES[0]].public))
     path = write(tmp_path / "votes.log", first, a_vote(run), a_vote(run, NAMES[1], NAMES[1]))
     findings = Findings()
-    assert check_votes(path, run, Sets(run), findings) == []
+    assert check_votes(path, run, ValidatorSets(run), findings) == []
     assert (findings.problems, findings.checked["votes"]) == ([], 3)
 
 
@@ -185,10 +187,10 @@ def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
     [
         (lambda run: b"garbage", "is no record of votes"),
         (lambda run: a_vote(run, signer=NAMES[1]), "holds a vote that peer-a did not sign"),
-        (lambda run: encode(SignerState(bytes(32), bytes(32))), "belongs to another run"),
+        (lambda run: encode(SignerRecord(bytes(32), bytes(32))), "belongs to another run"),
         (
             lambda run: encode(
-                Prepared(Certificate(Kind.PREPARE, Height(1), View(0), bytes(32), (), ()))
+                PreparedRecord(Certificate(VoteKind.PREPARE, Height(1), View(0), bytes(32), (), ()))
             ),
             "fewer votes than a quorum",
         ),
@@ -196,7 +198,7 @@ def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
             lambda run: encode(
                 sign_vote(
                     SigningKey.derive(bytes(32), "x"), run.run_id, PeerId("nobody"),
-                    Kind.PREPARE, Height(1), View(0), bytes(32),
+                    VoteKind.PREPARE, Height(1), View(0), bytes(32),
                 )
             ),
             "nobody did not sign",
@@ -206,7 +208,7 @@ def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
 def test_false_votes_are_found(run: RunSpec, tmp_path: Path, record: Vote, what: str) -> None:
     path = write(tmp_path / "votes.log", record(run))
     findings = Findings()
-    check_votes(path, run, Sets(run), findings)
+    check_votes(path, run, ValidatorSets(run), findings)
     assert what in told(findings)
     assert f"{path}, record 0 (byte 16)" in told(findings)
 
@@ -217,18 +219,18 @@ def test_time_outs_in_proposals_are_kept_for_convictions(
     block = blocks[0].block
     outs = {
         name: sign_vote(
-            VOTING[name], run.run_id, name, Kind.TIME_OUT, block.height, View(0), NO_DIGEST
+            VOTING[name], run.run_id, name, VoteKind.TIME_OUT, block.height, View(0), NO_DIGEST
         )
         for name in NAMES[:3]
     }
-    timeouts = make_timeout_certificate(outs, validators_of(run), None)
+    timeouts = make_timeout_certificate(outs, genesis_validators(run), None)
     vote = sign_vote(
-        VOTING[NAMES[1]], run.run_id, NAMES[1], Kind.PROPOSE, block.height, View(1),
+        VOTING[NAMES[1]], run.run_id, NAMES[1], VoteKind.PROPOSE, block.height, View(1),
         block_digest(block),
     )  # fmt: skip
     path = write(tmp_path / "votes.log", encode(Proposal(vote, block, timeouts)))
     findings = Findings()
-    assert check_votes(path, run, Sets(run), findings) == [timeouts]
+    assert check_votes(path, run, ValidatorSets(run), findings) == [timeouts]
     assert findings.problems == []
 
 
@@ -244,7 +246,7 @@ def test_statements_must_be_signed_for_this_run(run: RunSpec, tmp_path: Path) ->
         good + b"\0": "is no statement",
     }
     for tx, expected in cases.items():
-        found = wrong_transaction(tx, run, publics_of(run))
+        found = transaction_error(tx, run, publics_of(run))
         assert (found is None) if expected is None else (expected in (found or ""))
     findings = Findings()
     check_statements(write(tmp_path / "statements.log", *cases), run, publics_of(run), findings)
@@ -314,11 +316,11 @@ def test_a_fork_convicts_the_quorums_intersection(
     chain = chain_of(run, [first])
     chain.add(records_of([second], "other"))
     forged = {  # by who keeps the log
-        name: sign_vote(VOTING[NAMES[3]], run.run_id, name, Kind.TIME_OUT, Height(1), View(0),
+        name: sign_vote(VOTING[NAMES[3]], run.run_id, name, VoteKind.TIME_OUT, Height(1), View(0),
                         NO_DIGEST)
         for name in NAMES[:3]
     }  # fmt: skip
-    chain.convict([make_timeout_certificate(forged, validators_of(run), None)])
+    chain.convict([make_timeout_certificate(forged, genesis_validators(run), None)])
     assert chain.convicted == {"peer-b", "peer-c"}
     assert "both certified; this convicts peer-b, peer-c" in told(chain.findings)
 
@@ -326,12 +328,12 @@ def test_a_fork_convicts_the_quorums_intersection(
 # The rounds
 
 
-def replay_of(run: RunSpec, proven: Path, chain: Chain) -> Replay:
+def replay_of(run: RunSpec, proven: Path, chain: PbftChain) -> LedgerReplay:
     findings = chain.findings
     payloads = check_payloads(proven / "peers" / "peer-a" / "payloads", Findings(), 10_000)
-    models = Models(run, Recipe.of(run), payloads, [], findings)
+    models = ModelReplay(run, UpdatePipeline.from_run(run), payloads, [], findings)
     models.begin([proven / "peers" / "peer-a" / "start.safetensors"])
-    replay = Replay(run, models, findings)
+    replay = LedgerReplay(run, models, findings)
     replay.through(chain)
     return replay
 
@@ -342,7 +344,7 @@ def test_rounds_that_are_settled_at_once_are_found(
     """Members who all lie can sign all of a round before the one before it ends; the state that is
     left knows no more what was opened there."""
     replay = replay_of(run, proven, chain_of(run, blocks[:1]))
-    said = MemberOutcome(NAMES[0], Outcome.MALFORMED, "payload", OBSERVATIONS)
+    said = MemberOutcome(NAMES[0], ContributionOutcome.MALFORMED, "payload", OBSERVATIONS)
     replay._event(RoundVoid(Round(7), "made up", (said,)), lambda number: None, "block 9")
     assert "block 9: settles two rounds at once" in told(replay.findings)
 
@@ -379,13 +381,14 @@ def test_keys_of_an_epoch_that_is_over_certify_nothing_whichever_log_comes_first
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
     """A log without its beginning is checked by the sets that are known, then by the true ones."""
-    chain = Chain(run.run_id, Sets(run), Findings())
+    chain = PbftChain(run.run_id, ValidatorSets(run), Findings())
     chain.add(records_of(blocks[3:], "other"))
     chain.add(records_of(blocks[:3]))
     fresh = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
     rotated = ValidatorSet(Validator(name, key.public) for name, key in fresh.items())
     chain.sets = SimpleNamespace(  # type: ignore[assignment]
-        at=lambda height: rotated if height > 3 else validators_of(run), follow=lambda block: None
+        at=lambda height: rotated if height > 3 else genesis_validators(run),
+        follow=lambda block: None,
     )
     replay_of(run, proven, chain)
     assert "other 0: block 4 the signature of peer-a is false" in told(chain.findings)
@@ -411,27 +414,27 @@ def test_a_certified_block_with_a_false_transaction_is_found(
 
 
 def a_round(run: RunSpec, state: AgreedState, **fields: object) -> RoundState:
-    seats = application_of(run).state.current.seats
-    agreed = LedgerFields(0, 1, 7, b"\1" * 32, b"\2" * 32)
+    seats = create_application(run).state.current.members
+    agreed = LedgerSummary(0, 1, 7, b"\1" * 32, b"\2" * 32)
     base = RoundState(0, 0, seats, 1, 3, (), (), agreed=agreed)
     return msgspec.structs.replace(base, **fields)
 
 
 @pytest.fixture
-def models(run: RunSpec, proven: Path) -> Models:
+def models(run: RunSpec, proven: Path) -> ModelReplay:
     payloads = check_payloads(proven / "peers" / "peer-a" / "payloads", Findings(), 10_000)
-    made = Models(run, Recipe.of(run), payloads, [], Findings())
+    made = ModelReplay(run, UpdatePipeline.from_run(run), payloads, [], Findings())
     made.begin([proven / "peers" / "peer-a" / "start.safetensors"])
     return made
 
 
-def payload_of(models: Models, number: int, index: int = 0) -> tuple[bytes, int]:
+def payload_of(models: ModelReplay, number: int, index: int = 0) -> tuple[bytes, int]:
     """Root and length of a stored payload of a round."""
     found = sorted(r for r, path in models.payloads.items() if path.parent.name == str(number))
     return found[index], models.payloads[found[index]].stat().st_size
 
 
-def test_fields_after_a_round_come_from_ledger_and_run(models: Models, run: RunSpec) -> None:
+def test_fields_after_a_round_come_from_ledger_and_run(models: ModelReplay, run: RunSpec) -> None:
     state = models.state
     assert state is not None
     fields = fields_after(run, state, a_round(run, state, number=4))
@@ -441,42 +444,44 @@ def test_fields_after_a_round_come_from_ledger_and_run(models: Models, run: RunS
     assert fields.credit_digest == b"\2" * 32
 
 
-def test_a_payload_of_another_length_than_opened_is_found(models: Models, run: RunSpec) -> None:
+def test_a_payload_of_another_length_than_opened_is_found(
+    models: ModelReplay, run: RunSpec
+) -> None:
     root, length = payload_of(models, 0)
     state = models.state
     assert state is not None
-    item = Accepted("peer-a", root, length + 1, bytes(32))
+    item = PayloadRef("peer-a", root, length + 1, bytes(32))
     for _ in range(2):
         models.redo(a_round(run, state), (item,), bytes(32))
     assert told(models.findings).count("the payload of peer-a has another length") == 1
     assert models.state is None, "nothing after it can be redone, so nothing more is said"
 
 
-def test_a_root_that_aggregation_does_not_give_is_found(models: Models, run: RunSpec) -> None:
+def test_a_root_that_aggregation_does_not_give_is_found(models: ModelReplay, run: RunSpec) -> None:
     items = []
     for index, name in enumerate(NAMES):
         root, length = payload_of(models, 0, index)
-        items.append(Accepted(name, root, length, bytes(32)))
+        items.append(PayloadRef(name, root, length, bytes(32)))
     assert models.state is not None
     models.redo(a_round(run, models.state), tuple(items), b"\7" * 32)
     assert "but a quorum signed 0707070707070707" in told(models.findings)
 
 
-def test_a_payload_called_malformed_that_decodes_is_found(models: Models) -> None:
+def test_a_payload_called_malformed_that_decodes_is_found(models: ModelReplay) -> None:
     root, length = payload_of(models, 0)
-    assert models.why_malformed(Accepted("peer-a", root, length, bytes(32))) is None
+    assert models.why_malformed(PayloadRef("peer-a", root, length, bytes(32))) is None
 
 
-def test_why_a_payload_is_malformed(models: Models) -> None:
-    oversized = Accepted("peer-a", bytes(32), 1 << 40, bytes(32))
+def test_why_a_payload_is_malformed(models: ModelReplay) -> None:
+    oversized = PayloadRef("peer-a", bytes(32), 1 << 40, bytes(32))
     assert "bytes where an update has at most" in (models.why_malformed(oversized) or "")
     models.state = None  # as after a round that cannot be replayed
-    gone = Accepted("peer-a", bytes(32), 10, bytes(32))
+    gone = PayloadRef("peer-a", bytes(32), 10, bytes(32))
     assert models.why_malformed(gone) == ""
     root, length = payload_of(models, 0)
-    lied = Accepted("peer-a", root, length - 1, bytes(32))
+    lied = PayloadRef("peer-a", root, length - 1, bytes(32))
     assert models.why_malformed(lied) == f"{length} bytes where {length - 1} were opened"
-    reasons = [models.why_malformed(Accepted("x", root, path.stat().st_size, bytes(32)))
+    reasons = [models.why_malformed(PayloadRef("x", root, path.stat().st_size, bytes(32)))
                for root, path in models.payloads.items() if path.parent.name == "1"]  # fmt: skip
     assert [reason for reason in reasons if reason] == ["non-finite parameters"]
 
@@ -484,11 +489,11 @@ def test_why_a_payload_is_malformed(models: Models) -> None:
 def test_an_unreadable_start_is_found(run: RunSpec, proven: Path, tmp_path: Path) -> None:
     path = tmp_path / "start.safetensors"
     path.write_bytes(b"not a state")
-    made = Models(run, Recipe.of(run), {}, [], Findings())
+    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
     made.begin([path])
     assert str(path) in told(made.findings)
     assert made.state is None
-    made = Models(run, Recipe.of(run), {}, [], Findings())
+    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
     made.begin([])
     assert "no peer kept the start state" in told(made.findings)
 
@@ -497,7 +502,7 @@ def test_starts_of_all_peers_must_agree(run: RunSpec, proven: Path, tmp_path: Pa
     source = proven / "peers" / "peer-a" / "start.safetensors"
     other = tmp_path / "other.safetensors"
     shutil.copy(source, other)
-    made = Models(run, Recipe.of(run), {}, [], Findings())
+    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
     made.begin([source, other])
     assert made.findings.problems == []
     state = AgreedState.load(source)
@@ -511,7 +516,7 @@ def test_starts_of_all_peers_must_agree(run: RunSpec, proven: Path, tmp_path: Pa
     third = tmp_path / "third.safetensors"
     shutil.copy(source, third)
     unnamed = msgspec.structs.replace(run, task=Task())
-    made = Models(unnamed, Recipe.of(run), {}, [], Findings())
+    made = ModelReplay(unnamed, UpdatePipeline.from_run(run), {}, [], Findings())
     made.begin([other, source, third])
     assert told(made.findings) == f"{other}: differs from most starts"
     assert made.state is not None

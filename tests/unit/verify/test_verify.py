@@ -19,13 +19,13 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import make_certificate
 from torchbft.protocols.pbft.messages import (
     FinalizedBlock,
-    Kind,
+    VoteKind,
     block_digest,
     decode_finalized,
     sign_vote,
 )
-from torchbft.protocols.peer import validators_of
-from torchbft.report.run_view import gather
+from torchbft.protocols.peer import genesis_validators
+from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run import Verdict, verify
@@ -170,7 +170,7 @@ def test_a_forged_vote_is_found(copied: Path) -> None:
     path = peer(copied) / "votes.log"
     run = load_run(copied / "run.toml")
     forged = sign_vote(
-        SigningKey.derive(bytes(32), "stranger"), run.run_id, PeerId("peer-a"), Kind.PREPARE,
+        SigningKey.derive(bytes(32), "stranger"), run.run_id, PeerId("peer-a"), VoteKind.PREPARE,
         Height(1), View(0), bytes(32),
     )  # fmt: skip
     rewrite(path, lambda records: [*records, encode(forged)])
@@ -330,10 +330,10 @@ def test_two_certified_blocks_of_one_height_convict_their_signers(copied: Path) 
         for name in ("peer-b", "peer-c", "peer-d"):
             key = SigningKey.derive(bytes(32), name + "/voting")
             votes[PeerId(name)] = sign_vote(
-                key, run.run_id, PeerId(name), Kind.FINALIZE, block.height,
+                key, run.run_id, PeerId(name), VoteKind.FINALIZE, block.height,
                 View(final.certificate.view), block_digest(block),
             )  # fmt: skip
-        certificate = make_certificate(votes, validators_of(run))
+        certificate = make_certificate(votes, genesis_validators(run))
         return [*records[:-1], encode(FinalizedBlock(block, certificate))]
 
     rewrite(path, forked)
@@ -427,7 +427,7 @@ def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(copied: Path, place: st
     os.mkfifo(path)
     assert says(verify(copied), "is no file", str(path))
     with pytest.raises(ConfigError, match="is no file"):
-        gather(copied)
+        load_run_view(copied)
 
 
 def test_payloads_that_are_no_files_or_without_end_are_not_read(copied: Path) -> None:

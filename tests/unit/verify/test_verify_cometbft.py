@@ -19,27 +19,27 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft.checks import updated
-from torchbft.protocols.cometbft.evidence import double_vote
+from torchbft.protocols.cometbft.checks import apply_validator_updates
+from torchbft.protocols.cometbft.evidence import double_vote_evidence
 from torchbft.protocols.cometbft.messages import (
     ChainRecord,
+    CometValidator,
     DuplicateVote,
-    Validator,
     address_of,
     decode_record,
 )
 from torchbft.protocols.pbft.messages import decode_finalized
-from torchbft.protocols.peer import application_of, checks_of
+from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round import messages as m
-from torchbft.sim.cometbft_chain import ChainMaker, crafted_signature
+from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.storage.wal import AppendLog, read_log
-from torchbft.tensors.pipeline import Recipe
-from torchbft.verify.cometbft import CometChain, seats_times_power
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.verify.cometbft import CometChain, with_cometbft_powers
 from torchbft.verify.findings import Findings, Verdict
 from torchbft.verify.logs import LogRecord
-from torchbft.verify.replay import Chain, Models, Replay
+from torchbft.verify.replay import LedgerReplay, ModelReplay, PbftChain
 from torchbft.verify.run import verify
-from torchbft.verify.validator_sets import Sets
+from torchbft.verify.validator_sets import ValidatorSets
 
 Ordered = tuple[Any, Path]
 replace = msgspec.structs.replace
@@ -96,16 +96,16 @@ def test_both_engines_give_the_same_rounds(ordered_run: Ordered) -> None:
     run, folder = ordered_run
     verdict = verify(folder)
     findings = Findings()
-    chain = Chain(run.spec.run_id, Sets(run.spec), findings)
+    chain = PbftChain(run.spec.run_id, ValidatorSets(run.spec), findings)
     records = run.cluster.nodes[PeerId("peer-a")].disk.read()["blocks"]
     chain.add([LogRecord(str(i), record) for i, record in enumerate(records)])
     assert chain.blocks[1].block.txs == decode_finalized(records[0]).block.txs
     payloads = {p.name: p for p in folder.glob("peers/peer-a/payloads/*/*")}
-    models = Models(
-        run.spec, Recipe.of(run.spec), {bytes.fromhex(n): p for n, p in payloads.items()}, [],
+    models = ModelReplay(
+        run.spec, UpdatePipeline.from_run(run.spec), {bytes.fromhex(n): p for n, p in payloads.items()}, [],
         findings, run.start,
     )  # fmt: skip
-    replay = Replay(run.spec, models, findings)
+    replay = LedgerReplay(run.spec, models, findings)
     replay.through(chain)
     assert findings.problems == []
     assert tuple(replay.rounds.values()) == verdict.rounds
@@ -218,7 +218,7 @@ def test_no_log_at_all(copy: Path) -> None:
 # What a quorum of liars may sign, each time with perfect signatures.
 
 
-def verified(run: Any, maker: ChainMaker, *others: ChainMaker) -> tuple[Findings, Replay]:
+def verified(run: Any, maker: ChainBuilder, *others: ChainBuilder) -> tuple[Findings, LedgerReplay]:
     """The verdict on these chains' records alone, without payloads and models."""
     findings = Findings()
     chain = CometChain(run.spec, findings)
@@ -227,8 +227,8 @@ def verified(run: Any, maker: ChainMaker, *others: ChainMaker) -> tuple[Findings
             LogRecord(f"log {number}, record {i}", encode(record))
             for i, record in enumerate(each.records)
         ])  # fmt: skip
-    models = Models(run.spec, Recipe.of(run.spec), {}, [], findings)
-    replay = Replay(run.spec, models, findings)
+    models = ModelReplay(run.spec, UpdatePipeline.from_run(run.spec), {}, [], findings)
+    replay = LedgerReplay(run.spec, models, findings)
     replay.through(chain)
     replay.convicted |= chain.convicted
     return findings, replay
@@ -238,11 +238,11 @@ def blocks_of(run: Any) -> list[tuple[bytes, ...]]:
     return [record.txs for record in run.chain().records]
 
 
-def begun(run: Any, until: int) -> tuple[ChainMaker, Any]:
+def begun(run: Any, until: int) -> tuple[ChainBuilder, Any]:
     """The true chain up to a height, and the application after it."""
-    application = application_of(run.spec)
+    application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
-    maker = ChainMaker(genesis, run.voting.values())
+    maker = ChainBuilder(genesis, run.voting.values())
     maker.drive(application, blocks_of(run)[:until])
     return maker, application
 
@@ -275,7 +275,7 @@ def test_a_false_header_that_a_quorum_signed_is_found(
 @pytest.mark.parametrize("change", ["fewer", "power", "key", "time"])
 def test_the_genesis_is_the_run_files(ordered_run: Ordered, change: str) -> None:
     run = ordered_run[0]
-    application = application_of(run.spec)
+    application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
     first, *rest = genesis.validators
     stranger = SigningKey.derive(bytes(32), "stranger")
@@ -286,7 +286,7 @@ def test_the_genesis_is_the_run_files(ordered_run: Ordered, change: str) -> None
         "time": {"time": replace(genesis.time, nanos=1)},
     }[change]
     other = dataclasses.replace(genesis, **fields)
-    maker = ChainMaker(other, [*run.voting.values(), stranger])
+    maker = ChainBuilder(other, [*run.voting.values(), stranger])
     maker.drive(application, blocks_of(run)[:2])
     findings, _ = verified(run, maker)
     assert any("block 1" in p.what and "genesis" in p.what for p in findings.problems)
@@ -297,11 +297,11 @@ def test_a_chain_of_a_strangers_own_validators_takes_no_height_from_the_true_one
 ) -> None:
     """Anybody can make one, under the run's own name, and its log may come first."""
     run = ordered_run[0]
-    application = application_of(run.spec)
+    application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
     strangers = [SigningKey.derive(bytes(32), f"stranger {i}") for i in range(4)]
-    own = tuple(Validator(key.public, 10) for key in strangers)
-    forger = ChainMaker(dataclasses.replace(genesis, validators=own), strangers)
+    own = tuple(CometValidator(key.public, 10) for key in strangers)
+    forger = ChainBuilder(dataclasses.replace(genesis, validators=own), strangers)
     forger.drive(application, [(), *blocks_of(run)[:3]])
     findings, replay = verified(run, forger, run.chain())
     assert len(replay.rounds) == 3
@@ -324,13 +324,13 @@ def test_changes_of_validators_have_the_engines_power(ordered_run: Ordered) -> N
     """The application counts seats; the engine hears of ten for each."""
     key = SigningKey.derive(bytes(32), "joins").public
     updates = (ValidatorUpdate(key, 2), ValidatorUpdate(bytes(32), 0))
-    told = seats_times_power(FinalizeResult((), b"hash", updates))
+    told = with_cometbft_powers(FinalizeResult((), b"hash", updates))
     assert told.validator_updates == (ValidatorUpdate(key, 20), ValidatorUpdate(bytes(32), 0))
     maker, application = begun(ordered_run[0], 0)
     chain = CometChain(ordered_run[0].spec, Findings())
     chain.begin(application)
     first = maker.block([], app_hash=b"hash")
-    maker.expect(next_validators=updated(maker.validators, told.validator_updates))
+    maker.expect(next_validators=apply_validator_updates(maker.validators, told.validator_updates))
     second = maker.block([], app_hash=b"hash")
     chain.add([LogRecord("log", encode(record)) for record in (first, second)])
     assert chain.fault(1) == "carries a false application hash"
@@ -341,8 +341,8 @@ def test_changes_of_validators_have_the_engines_power(ordered_run: Ordered) -> N
 def test_a_crafted_signature_does_not_make_a_valid_chain_fail(ordered_run: Ordered) -> None:
     """One liar's votes pass the engine and fail OpenSSL and libsodium: everyone's log has them."""
     run = ordered_run[0]
-    application = application_of(run.spec)
-    maker = ChainMaker(
+    application = create_application(run.spec)
+    maker = ChainBuilder(
         chain_genesis(run.spec, application.info().last_app_hash), run.voting.values()
     )
     maker.sign[run.voting["peer-d"].public] = crafted_signature
@@ -419,7 +419,7 @@ def test_a_fork_names_those_who_signed_both(ordered_run: Ordered) -> None:
 def test_whose_a_later_key_is_the_application_knows(ordered_run: Ordered) -> None:
     maker, application = begun(ordered_run[0], 2)
     key = SigningKey.derive(bytes(32), "rotated").public
-    at = replace(maker.records[0], validators=(*maker.validators, Validator(key, 10)))
+    at = replace(maker.records[0], validators=(*maker.validators, CometValidator(key, 10)))
     chain = CometChain(ordered_run[0].spec, Findings())
     assert chain.names(at)[address_of(key)] == f"key-{key.hex()[:28]}"
     application.names[key] = PeerId("peer-a")
@@ -434,14 +434,16 @@ def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ord
     maker, application = begun(run, 1)
     liar = next(v for v in maker.validators if v.public == run.voting["peer-d"].public)
     found = maker.double_vote(liar, 1)
-    evidence = double_vote(maker.genesis.chain_id, PeerId("peer-d"), found.first, found.second)
+    evidence = double_vote_evidence(
+        maker.genesis.chain_id, PeerId("peer-d"), found.first, found.second
+    )
     current = application.state.current
     head = (1, run.spec.run_id, current.epoch, current.number, "peer-a")
     tx = m.sign(m.EvidenceTx(*head, evidence), run.voting["peer-a"])
-    assert application.refusal(tx) is None
+    assert application.validation_error(tx) is None
     framed = replace(evidence, accused="peer-b")
     false = m.sign(m.EvidenceTx(*head, framed), run.voting["peer-a"])
-    assert "does not convince" in str(application.refusal(false))
+    assert "does not convince" in str(application.validation_error(false))
     maker.drive(application, [(tx,)])
     findings, replay = verified(run, maker)
     assert findings.problems == []
@@ -456,7 +458,9 @@ def test_a_double_vote_of_the_embedded_ledger_is_none_here(ordered_run: Ordered)
     maker, _ = begun(ordered_run[0], 1)
     validator = next(v for v in maker.validators if v.public == bytes.fromhex(member.voting))
     told = maker.double_vote(validator, 1)
-    evidence = double_vote(maker.genesis.chain_id, PeerId(member.name), told.first, told.second)
+    evidence = double_vote_evidence(
+        maker.genesis.chain_id, PeerId(member.name), told.first, told.second
+    )
     public = bytes.fromhex(member.voting)
-    assert checks_of(spec)["double-vote"](evidence, public)
-    assert not checks_of(embedded)["double-vote"](evidence, public)
+    assert evidence_checks(spec)["double-vote"](evidence, public)
+    assert not evidence_checks(embedded)["double-vote"](evidence, public)

@@ -10,7 +10,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.search import strongest
 from torchbft.attacks.gradient.view import KnownRule, VectorAttack, VectorView
 from torchbft.primitives.errors import PreconditionError
@@ -31,7 +31,7 @@ class ALittleIsEnough(VectorAttack):
     name: ClassVar[str] = "alie"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 1.5
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

@@ -10,7 +10,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.primitives.errors import PreconditionError
 
@@ -33,7 +33,7 @@ class MinMax(VectorAttack):
     name: ClassVar[str] = "min_max"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
@@ -109,7 +109,7 @@ class Drift(VectorAttack):
     name: ClassVar[str] = "drift"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

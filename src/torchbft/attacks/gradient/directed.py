@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.known import searched
 from torchbft.attacks.gradient.view import KnownRule, VectorAttack, VectorView
 
@@ -35,7 +35,7 @@ class Fang(VectorAttack):
     name: ClassVar[str] = "fang"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 2.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

@@ -15,8 +15,8 @@ from torch import Tensor
 
 from torchbft.attacks.gradient.view import KnownRule
 from torchbft.tensors.aggregation import Plan, Rule, RuleState, SpanRule
-from torchbft.tensors.aggregation.gram import middle_of_three, squared_distances
-from torchbft.tensors.aggregation.rule import ZERO, Case
+from torchbft.tensors.aggregation.gram import median_of_three, squared_distances
+from torchbft.tensors.aggregation.rule import ZERO, GramContext
 from torchbft.tensors.exact import Float64s
 
 SEARCH_COORDINATES = 4096
@@ -33,7 +33,7 @@ def searched(rows_ND: Tensor) -> Tensor:
     return rows_ND[:, ::stride].contiguous()
 
 
-class Known:
+class StatefulRule:
     """A rule with what the swarm tells it: f and its history. A ``KnownRule``."""
 
     def __init__(self, rule: Rule, f: int, state: RuleState | None = None) -> None:
@@ -55,7 +55,7 @@ def harm_along(
     rule: KnownRule, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor
 ) -> Harm:
     """How far lies on a line move a rule: from inner products where they are enough."""
-    if isinstance(rule, Known) and isinstance(rule.rule.last, SpanRule):
+    if isinstance(rule, StatefulRule) and isinstance(rule.rule.last, SpanRule):
         return by_products(rule, rows_NS, liars, base_S, push_S)
     return by_running(rule, rows_NS, liars, base_S, push_S)
 
@@ -73,7 +73,9 @@ def by_running(
     return harm
 
 
-def by_products(known: Known, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor) -> Harm:
+def by_products(
+    known: StatefulRule, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor
+) -> Harm:
     """The same without the vectors, for a rule whose aggregate is a weighted sum of its points.
 
     Their inner products follow from those of the honest rows and the two vectors of the line. They
@@ -89,14 +91,14 @@ def by_products(known: Known, rows_NS: Tensor, liars: int, base_S: Tensor, push_
     points_TK = np.eye(len(gram_KK))[[*range(n), *([n] * liars), *range(n + 2, len(gram_KK))]]
     assert isinstance(rule.last, SpanRule)
     last = _Remembering(rule.last)
-    case = Case(n + liars, known.f, rule.stages, (ZERO, *rule.init(1)))
+    case = GramContext(n + liars, known.f, rule.stages, (ZERO, *rule.init(1)))
     reads, half = rule.last.reads_gram(rule.stages), min(n, case.n // 2)
     rule.check(n=case.n, f=case.f)
 
     def harm(strength: float) -> float:
         points_TK[n : n + liars, n + 1] = strength
         lie_S = base_S + strength * push_S
-        centre_S = middle_of_three(torch.stack([rows_NS[0], [*rows_NS, lie_S][half], lie_S]))
+        centre_S = median_of_three(torch.stack([rows_NS[0], [*rows_NS, lie_S][half], lie_S]))
         shift_S = centre_S.double() - mean_S
         crossed_T = points_TK @ (points_KS @ shift_S).cpu().numpy()
         gram_TT = points_TK @ gram_KK @ points_TK.T - (crossed_T[:, None] + crossed_T)
@@ -116,7 +118,7 @@ class _Remembering(SpanRule):
     def __init__(self, rule: SpanRule) -> None:
         self._rule, self._chosen = rule, dict[bytes, Float64s]()
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         return self._rule.plan(None, case) if gram_TT is None else super().plan(gram_TT, case)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:

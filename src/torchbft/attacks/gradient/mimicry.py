@@ -10,7 +10,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
 START_SEED = 0
@@ -32,7 +32,7 @@ class Mimic(VectorAttack):
     name: ClassVar[str] = "mimic"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 20.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
 
@@ -26,7 +26,7 @@ class Gaussian(VectorAttack):
 
     name: ClassVar[str] = "gaussian"
     most_knowledge = Knowledge.OWN
-    leaves = Leaves.RULE
+    leaves = EvidenceKind.RULE
     default_strength = 30.0
     bites = True
     expected = Expectation(named=False, suspected=False, downweighted=True)
@@ -48,7 +48,7 @@ class NotANumber(VectorAttack):
 
     name: ClassVar[str] = "nan"
     most_knowledge = Knowledge.OWN
-    leaves = Leaves.OBSERVATIONS
+    leaves = EvidenceKind.OBSERVATIONS
     default_strength = 0.01
     bites = True
     expected = Expectation(named=True, suspected=False, downweighted=False)

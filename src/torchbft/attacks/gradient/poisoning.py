@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.primitives.errors import PreconditionError
 
@@ -30,7 +30,7 @@ class LabelFlip(VectorAttack):
 
     name: ClassVar[str] = "label_flip"
     most_knowledge = Knowledge.OWN
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 0.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
@@ -69,7 +69,7 @@ class Backdoor(VectorAttack):
 
     name: ClassVar[str] = "backdoor"
     most_knowledge = Knowledge.OWN
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.bounded import orthogonal
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
@@ -31,7 +31,7 @@ class RelocatedOrthogonalPerturbation(VectorAttack):
     name: ClassVar[str] = "rop"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

@@ -10,7 +10,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import Expectation, Knowledge, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
 from torchbft.attacks.gradient.search import strongest
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
@@ -30,7 +30,7 @@ class SignFlip(VectorAttack):
 
     name: ClassVar[str] = "sign_flip"
     most_knowledge = Knowledge.OMNISCIENT
-    leaves = Leaves.RULE
+    leaves = EvidenceKind.RULE
     default_strength = 4.0
     bites: ClassVar[bool] = True
     expected = Expectation(named=False, suspected=False, downweighted=True)
@@ -100,7 +100,7 @@ class Scaled(VectorAttack):
 
     name: ClassVar[str] = "scaled"
     most_knowledge = Knowledge.OWN
-    leaves = Leaves.RULE
+    leaves = EvidenceKind.RULE
     default_strength = 100.0
     bites = True
     expected = Expectation(named=False, suspected=False, downweighted=True)
@@ -122,7 +122,7 @@ class Copycat(VectorAttack):
     name: ClassVar[str] = "copycat"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 0.0
     expected = Expectation(named=False, suspected=False, downweighted=False)
 

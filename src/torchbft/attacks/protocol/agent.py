@@ -20,7 +20,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.messages import Message, decode_message
 from torchbft.protocols.peer import LEDGER, TRANSACTION
-from torchbft.protocols.round.messages import Parsed, Statement, parse, sign
+from torchbft.protocols.round.messages import ParsedTx, Statement, parse, sign
 
 MAX_SCHEDULED = 4096
 """Effects held back at a time; what comes on top is dropped, as a slow peer's queue would do."""
@@ -75,7 +75,7 @@ class Agent(Attack):
         self._scheduled: list[tuple[float, int, Effect]] = []
         self._ticket = count()
         if isinstance(machine, Screened):
-            machine.screen = self.hands_in
+            machine.screen = self.should_submit
 
     # -- the shape of a machine
 
@@ -83,7 +83,9 @@ class Agent(Attack):
         return self._passed(self.machine.start(now), now)
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        effects = [e for heard in self.hears(event, now) for e in self.machine.handle(heard, now)]
+        effects = [
+            e for heard in self.on_input(event, now) for e in self.machine.handle(heard, now)
+        ]
         return [*self._passed(effects, now), *self._due(now)]
 
     def deadline(self) -> float | None:
@@ -98,15 +100,15 @@ class Agent(Attack):
 
     # -- what an attack overrides
 
-    def hears(self, event: Any, now: float) -> list[Any]:
+    def on_input(self, event: Any, now: float) -> list[Any]:
         """The inputs that the machine gets in the place of this one."""
         return [event]
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         """The effects that leave in the place of this one."""
         return [effect]
 
-    def hands_in(self, tx: bytes) -> bool:
+    def should_submit(self, tx: bytes) -> bool:
         """Whether an own transaction goes to the own ordering engine, which would propose it."""
         return True
 
@@ -117,13 +119,13 @@ class Agent(Attack):
         if len(self._scheduled) < MAX_SCHEDULED:
             heapq.heappush(self._scheduled, (at, next(self._ticket), effect))
 
-    def mine(self, effect: Effect) -> Parsed | None:
+    def mine(self, effect: Effect) -> ParsedTx | None:
         """The own statement that an effect sends to all, if it does."""
         if not isinstance(effect, Broadcast) or effect.message[:1] != TRANSACTION:
             return None
         return self.own(effect.message[1:])
 
-    def own(self, tx: bytes) -> Parsed | None:
+    def own(self, tx: bytes) -> ParsedTx | None:
         """A transaction of this peer, decoded; None for anybody else's."""
         parsed = parsed_or_none(tx)
         return parsed if parsed is not None and parsed.statement.author == self.me else None
@@ -141,7 +143,7 @@ class Agent(Attack):
         ]
 
     def _passed(self, effects: Sequence[Effect], now: float) -> list[Effect]:
-        return [said for effect in effects for said in self.says(effect, now)]
+        return [said for effect in effects for said in self.on_effect(effect, now)]
 
     def _due(self, now: float) -> list[Effect]:
         due = []
@@ -150,7 +152,7 @@ class Agent(Attack):
         return due
 
 
-def parsed_or_none(tx: bytes) -> Parsed | None:
+def parsed_or_none(tx: bytes) -> ParsedTx | None:
     """A transaction decoded, or None."""
     try:
         return parse(tx)

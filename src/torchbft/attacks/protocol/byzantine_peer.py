@@ -9,14 +9,14 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.peer import ComposedPeer, OrderedPeer, PeerMachine
+from torchbft.protocols.peer import BasePeer, CometBftPeer, PbftPeer
 
 Records = Mapping[str, Sequence[bytes]]
 BuildPeer = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], Agent]
 """Called like ``peer_of``: run, me, key, secret, records."""
 
 
-class _Lying(Screened, ComposedPeer):
+class _Lying(Screened, BasePeer):
     """An honest peer but for two things: it does not stop when it sees statements of its own key
     that it did not log, and its own engine gets an own transaction only if ``screen`` lets it."""
 
@@ -33,15 +33,15 @@ class _Lying(Screened, ComposedPeer):
         return super()._order(tx, sender, now)
 
 
-class LiarPeer(_Lying, PeerMachine):
+class ByzantinePbftPeer(_Lying, PbftPeer):
     """Under the embedded ledger."""
 
 
-class OrderedLiar(_Lying, OrderedPeer):
+class ByzantineCometBftPeer(_Lying, CometBftPeer):
     """Under an engine outside."""
 
 
-def builder(
+def peer_builder(
     agent: type[Agent], *, seed: bytes, liars: Iterable[PeerId], strength: float | None = None
 ) -> BuildPeer:
     """A function to be called in the place of ``peer_of``; it gives the agent around a peer.
@@ -51,7 +51,7 @@ def builder(
     accomplices = tuple(liars)
 
     def build(run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records) -> Agent:
-        liar = LiarPeer if run.ledger.kind == "embedded" else OrderedLiar
+        liar = ByzantinePbftPeer if run.ledger.kind == "embedded" else ByzantineCometBftPeer
         return agent(
             liar(run, me, key, secret, records),
             name=me,

@@ -21,23 +21,23 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.allreduce.interface import Fetch, Reduce
+from torchbft.protocols.allreduce.interface import FetchPart, ReduceSlice
 from torchbft.protocols.allreduce.messages import (
-    Commit,
-    Flag,
-    Item,
-    Opening,
+    CallCommitment,
+    CallItem,
+    CallReveal,
+    HoldStatus,
+    SliceVerdict,
     Statement,
-    Status,
-    decode_commit,
+    decode_commitment,
     parse,
     sign,
 )
-from torchbft.protocols.allreduce.state import Group, Kind
+from torchbft.protocols.allreduce.state import Group, WindowKind
 from torchbft.protocols.collective_peer import CALLS, TRANSACTION, CollectivePeer
 
 
-class LyingPeer(CollectivePeer):
+class ByzantineCollectivePeer(CollectivePeer):
     """An honest member whose own ledger gets an own transaction only if ``screen`` lets it."""
 
     screen: Callable[[bytes], bool] = staticmethod(lambda tx: True)
@@ -49,11 +49,13 @@ class LyingPeer(CollectivePeer):
 class CollectiveAgent:
     """An honest member; the base lies about nothing."""
 
-    def __init__(self, machine: LyingPeer, name: PeerId, key: SigningKey, group: Group) -> None:
+    def __init__(
+        self, machine: ByzantineCollectivePeer, name: PeerId, key: SigningKey, group: Group
+    ) -> None:
         self.machine, self.me, self.group = machine, name, group
         self.others = tuple(peer for peer in group.names if peer != name)
         self._key = key
-        machine.screen = self.hands_in
+        machine.screen = self.should_submit
         self._generator = torch.Generator().manual_seed(
             int.from_bytes(sha256("attack/collective", group.id, name.encode())[:4], "big")
         )
@@ -62,14 +64,14 @@ class CollectiveAgent:
         return self._passed(self.machine.start(now))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        self.hears(event)
+        self.on_input(event)
         return self._passed(self.machine.handle(event, now))
 
     def deadline(self) -> float | None:
         return self.machine.deadline()
 
     def _passed(self, effects: Iterable[Effect]) -> list[Effect]:
-        return [said for effect in effects for said in self.says(effect)]
+        return [said for effect in effects for said in self.on_effect(effect)]
 
     # -- what an attack overrides
 
@@ -77,15 +79,15 @@ class CollectiveAgent:
         """The tensor that goes in the place of the own one."""
         return tensor
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         """Whether to hand out bytes."""
         return True
 
-    def reduces(self, order: Reduce, found: bytes | Tensor) -> bytes | Tensor:
+    def reduces(self, order: ReduceSlice, found: bytes | Tensor) -> bytes | Tensor:
         """What this peer says of a slice: a packed Gram matrix, or the result. Its checks of others
         are honest."""
         window = self.machine.state.call(order.call).window
-        if window.kind is Kind.VERDICT:
+        if window.kind is WindowKind.VERDICT:
             return found
         return self.gram(found) if isinstance(found, bytes) else self.result(found)
 
@@ -97,21 +99,21 @@ class CollectiveAgent:
         """The slice of the result."""
         return slice_B
 
-    def hears(self, event: Any) -> None:
+    def on_input(self, event: Any) -> None:
         """Look at an input."""
 
-    def says(self, effect: Effect) -> list[Effect]:
+    def on_effect(self, effect: Effect) -> list[Effect]:
         """The effects that leave in the place of this one."""
         return [effect]
 
-    def hands_in(self, tx: bytes) -> bool:
+    def should_submit(self, tx: bytes) -> bool:
         """Whether an own transaction goes to the own ledger: as it goes to the others."""
         effect = Broadcast(TRANSACTION + tx)
-        return effect in self.says(effect)
+        return effect in self.on_effect(effect)
 
     # -- what attacks use
 
-    def own(self, effect: Effect) -> Statement | None:
+    def own_statement(self, effect: Effect) -> Statement | None:
         """The statement of this peer that an effect sends to all, if it does."""
         if isinstance(effect, Broadcast) and effect.message[:1] in (CALLS, TRANSACTION):
             statement = statement_of(effect.message)
@@ -119,14 +121,14 @@ class CollectiveAgent:
                 return statement
         return None
 
-    def kind(self, item: Item) -> Kind | None:
+    def window_kind(self, item: CallItem) -> WindowKind | None:
         """Of the window that an item is for, as far as the ledger is known."""
         windows = self.machine.state.call(item.call).windows
         return windows[item.window].kind if item.window < len(windows) else None
 
     def signed(self, statement: Statement) -> bytes:
         """The control message of a statement under this peer's signature."""
-        kind = TRANSACTION if isinstance(statement, Item) else CALLS
+        kind = TRANSACTION if isinstance(statement, CallItem) else CALLS
         return kind + sign(statement, self._key)
 
 
@@ -172,7 +174,7 @@ class Noise(CollectiveAgent):
         return tensor + noise * (10 * tensor.square().mean().sqrt())
 
 
-class Scaled(CollectiveAgent):
+class ScaledTensor(CollectiveAgent):
     """The tensor is a hundred times as large."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
@@ -186,7 +188,7 @@ class Swapped(CollectiveAgent):
         return tensor.reshape(-1).flip(0).reshape(tensor.shape)
 
 
-class NotANumber(CollectiveAgent):
+class NotANumberElement(CollectiveAgent):
     """One element is a NaN."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
@@ -203,41 +205,41 @@ class Copier(CollectiveAgent):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._copied: dict[int, Commit] = {}
-        self._opened: dict[int, Opening] = {}
+        self._copied: dict[int, CallCommitment] = {}
+        self._opened: dict[int, CallReveal] = {}
 
-    def hears(self, event: Any) -> None:
+    def on_input(self, event: Any) -> None:
         if not isinstance(event, Received):
             return
         statement = statement_of(event.message)
-        if isinstance(statement, Item) and statement.window == 0:
-            commit = decode_commit(statement.body)
+        if isinstance(statement, CallItem) and statement.window == 0:
+            commit = decode_commitment(statement.body)
             if commit is not None:
                 self._copied.setdefault(statement.call, commit)
-        if isinstance(statement, Opening):
+        if isinstance(statement, CallReveal):
             self._opened.setdefault(statement.call, statement)
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if isinstance(statement, Item) and statement.window == 0:
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if isinstance(statement, CallItem) and statement.window == 0:
             copied = self._copied.get(statement.call)
             if copied is None:
                 return []  # it is sent again
             return [Broadcast(self.signed(replace(statement, body=encode(copied))))]
-        if isinstance(statement, Opening) and statement.call in self._opened:
+        if isinstance(statement, CallReveal) and statement.call in self._opened:
             stolen = replace(self._opened[statement.call], author=self.me)
             return [Broadcast(self.signed(stolen))]
         return [effect]
 
 
-class Equivocator(CollectiveAgent):
+class CommitEquivocator(CollectiveAgent):
     """Commits to one tensor before half of the others, and to another one before the rest."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if not isinstance(statement, Item) or statement.window != 0:
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if not isinstance(statement, CallItem) or statement.window != 0:
             return [effect]
-        commit = decode_commit(statement.body)
+        commit = decode_commitment(statement.body)
         assert commit is not None
         assert isinstance(effect, Broadcast)
         twin = replace(commit, digest=sha256("attack/twin", commit.digest))
@@ -249,34 +251,34 @@ class Equivocator(CollectiveAgent):
         ]
 
 
-class Withholder(CollectiveAgent):
+class RevealWithholder(CollectiveAgent):
     """Waits for the others' openings, and then keeps its own and its bytes back."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        return [] if isinstance(self.own(effect), Opening) else [effect]
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        return [] if isinstance(self.own_statement(effect), CallReveal) else [effect]
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         return False
 
 
-class Selective(CollectiveAgent):
+class SelectiveRevealer(CollectiveAgent):
     """Opens to one member and serves it alone."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        if isinstance(self.own(effect), Opening) and isinstance(effect, Broadcast):
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        if isinstance(self.own_statement(effect), CallReveal) and isinstance(effect, Broadcast):
             return [Send(self.others[0], effect.message)]
         return [effect]
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         return asker == self.others[0]
 
 
-class BadOpener(CollectiveAgent):
+class MismatchedReveal(CollectiveAgent):
     """Opens something else than it committed to."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if not isinstance(statement, Opening):
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if not isinstance(statement, CallReveal):
             return [effect]
         other = sha256("attack/salt", statement.salt)
         return [Broadcast(self.signed(replace(statement, salt=other)))]
@@ -285,33 +287,33 @@ class BadOpener(CollectiveAgent):
 class Denier(CollectiveAgent):
     """Says of everybody that it holds nothing of it."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if isinstance(statement, Item) and self.kind(statement) is Kind.HOLD:
-            nothing = bytes([Status.NOTHING]) * len(self.group.names)
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if isinstance(statement, CallItem) and self.window_kind(statement) is WindowKind.HOLD:
+            nothing = bytes([HoldStatus.NOTHING]) * len(self.group.names)
             return [Broadcast(self.signed(replace(statement, body=nothing)))]
         return [effect]
 
 
-class Silent(CollectiveAgent):
+class SilentMember(CollectiveAgent):
     """Says nothing at all about calls, and serves nothing."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        return [effect] if self.own(effect) is None else []
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        return [effect] if self.own_statement(effect) is None else []
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         return False
 
 
 class Deserter(CollectiveAgent):
     """Commits, and is gone before it opens: nothing leaves it any more."""
 
-    def says(self, effect: Effect) -> list[Effect]:
+    def on_effect(self, effect: Effect) -> list[Effect]:
         calls = self.machine.state.calls.values()
         gone = any(call.index > 0 for call in calls)
         return [] if gone and isinstance(effect, Send | Broadcast) else [effect]
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         return False
 
 
@@ -350,11 +352,11 @@ class WrongGram(CollectiveAgent):
 class FalseAccuser(CollectiveAgent):
     """Says of every result that it is wrong."""
 
-    flag = Flag.WRONG
+    flag = SliceVerdict.WRONG
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if isinstance(statement, Item) and self.kind(statement) is Kind.VERDICT:
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if isinstance(statement, CallItem) and self.window_kind(statement) is WindowKind.VERDICT:
             said = bytes([self.flag]) * len(self.group.names)
             return [Broadcast(self.signed(replace(statement, body=said)))]
         return [effect]
@@ -363,28 +365,28 @@ class FalseAccuser(CollectiveAgent):
 class Complainer(FalseAccuser):
     """Says of everybody that it got nothing: no contribution, no result."""
 
-    flag = Flag.MISSING
+    flag = SliceVerdict.MISSING
 
-    def says(self, effect: Effect) -> list[Effect]:
-        return [said for one in super().says(effect) for said in Denier.says(self, one)]  # type: ignore[arg-type]
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        return [said for one in super().on_effect(effect) for said in Denier.on_effect(self, one)]  # type: ignore[arg-type]
 
 
 class Idler(CollectiveAgent):
     """Takes its slices, and does not say what came of them."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if isinstance(statement, Item) and statement.window > 0:
-            return [effect] if self.kind(statement) is Kind.HOLD else []
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if isinstance(statement, CallItem) and statement.window > 0:
+            return [effect] if self.window_kind(statement) is WindowKind.HOLD else []
         return [effect]
 
 
 class Babbler(CollectiveAgent):
     """After its commitment it says noise of the right length."""
 
-    def says(self, effect: Effect) -> list[Effect]:
-        statement = self.own(effect)
-        if not isinstance(statement, Item) or statement.window == 0:
+    def on_effect(self, effect: Effect) -> list[Effect]:
+        statement = self.own_statement(effect)
+        if not isinstance(statement, CallItem) or statement.window == 0:
             return [effect]
         noise = (sha256("attack/noise", statement.body) * (len(statement.body) // 32 + 1))[
             : len(statement.body)
@@ -395,16 +397,33 @@ class Babbler(CollectiveAgent):
 class Hoarder(CollectiveAgent):
     """A reducer that hands out neither its result nor what it was made of."""
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         windows = self.machine.state.call(fetch.call).windows
-        return not any(window.kind is Kind.RESULT for window in windows)
+        return not any(window.kind is WindowKind.RESULT for window in windows)
 
 
-VALUES = (Ulp, OneElement, Noise, Scaled, Swapped)
+VALUE_ATTACKS = (Ulp, OneElement, Noise, ScaledTensor, Swapped)
 """Adversaries that lie about nothing but their tensor."""
 
-PROTOCOL = (Copier, Equivocator, Withholder, Selective, BadOpener, Denier, Silent, Deserter)
+PROTOCOL_ATTACKS = (
+    Copier,
+    CommitEquivocator,
+    RevealWithholder,
+    SelectiveRevealer,
+    MismatchedReveal,
+    Denier,
+    SilentMember,
+    Deserter,
+)
 """Adversaries whose tensor is honest."""
 
-REDUCERS = (WrongSlice, ReversedSlice, NotANumberSlice, WrongGram, FalseAccuser, Complainer, Idler)
+REDUCER_ATTACKS = (
+    WrongSlice,
+    ReversedSlice,
+    NotANumberSlice,
+    WrongGram,
+    FalseAccuser,
+    Complainer,
+    Idler,
+)
 """Adversaries of the sliced modes, whose own contribution is honest; and ``Hoarder``."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from torchbft.attacks.declaration import Expectation, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Broadcast, Effect
 from torchbft.primitives.wire import MAX_ITEM_BYTES
@@ -16,10 +16,10 @@ from torchbft.protocols.round.interface import OfferPayload, Trained
 from torchbft.protocols.round.messages import (
     Attestation,
     Commitment,
-    Opening,
-    Parsed,
+    ParsedTx,
+    PayloadStatus,
+    Reveal,
     Statement,
-    Status,
 )
 from torchbft.protocols.round.state import CONVICTABLE
 
@@ -41,16 +41,16 @@ class Equivocator(Agent):
     """
 
     name = "equivocator"
-    leaves = Leaves.TRANSFERABLE
+    leaves = EvidenceKind.TRANSFERABLE
     expected = Expectation(named=True, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         parsed = self.mine(effect)
         if parsed is None or not isinstance(effect, Broadcast) or not self._doubles(parsed):
             return [effect]
         return self.split(effect.message, self.signed(twin(parsed.statement)))
 
-    def _doubles(self, parsed: Parsed) -> bool:
+    def _doubles(self, parsed: ParsedTx) -> bool:
         return parsed.slot == CONVICTABLE[parsed.statement.round % len(CONVICTABLE)]
 
 
@@ -59,11 +59,16 @@ def twin(statement: Statement) -> Statement:
     match statement:
         case Commitment():
             return replace(statement, digest=flipped(statement.digest))
-        case Opening():
+        case Reveal():
             return replace(statement, payload_root=flipped(statement.payload_root))
         case Attestation():
-            swap = {Status.HELD: Status.MISSING, Status.MISSING: Status.HELD}
-            changed = bytes(swap.get(status, Status.MISSING) for status in statement.statuses)
+            swap = {
+                PayloadStatus.HELD: PayloadStatus.MISSING,
+                PayloadStatus.MISSING: PayloadStatus.HELD,
+            }
+            changed = bytes(
+                swap.get(status, PayloadStatus.MISSING) for status in statement.statuses
+            )
             return replace(statement, statuses=changed)
         case _:
             return statement
@@ -74,16 +79,16 @@ class BadOpener(Agent):
     opening another. Both are signed, so together they prove it."""
 
     name = "bad_opener"
-    leaves = Leaves.TRANSFERABLE
+    leaves = EvidenceKind.TRANSFERABLE
     expected = Expectation(named=True, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         parsed = self.mine(effect)
-        if parsed is not None and isinstance(parsed.statement, Opening):
+        if parsed is not None and isinstance(parsed.statement, Reveal):
             return [Broadcast(self.signed(twin(parsed.statement)))]
         return [effect]
 
-    def hands_in(self, tx: bytes) -> bool:
+    def should_submit(self, tx: bytes) -> bool:
         parsed = self.own(tx)
         return parsed is None or parsed.slot != "open"
 
@@ -95,14 +100,14 @@ class _Omitting(Agent):
         """Whether the own statement in this slot of this round is never sent."""
         raise NotImplementedError
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if isinstance(effect, OfferPayload):
             return [] if self.omits("open", effect.round) else [effect]
         parsed = self.mine(effect)
         omitted = parsed is not None and self.omits(parsed.slot, parsed.statement.round)
         return [] if omitted else [effect]
 
-    def hands_in(self, tx: bytes) -> bool:
+    def should_submit(self, tx: bytes) -> bool:
         parsed = self.own(tx)
         return parsed is None or not self.omits(parsed.slot, parsed.statement.round)
 
@@ -111,7 +116,7 @@ class Withholder(_Omitting):
     """Commits in every round and never opens: an omission, which the closed window shows."""
 
     name = "withholder"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
     def omits(self, slot: str, round: int) -> bool:
@@ -125,7 +130,7 @@ class Flickerer(_Omitting):
     """
 
     name = "flickerer"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 3.0
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
@@ -137,7 +142,7 @@ class SilentValidator(_Omitting):
     """Contributes like an honest peer, and neither closes windows nor attests."""
 
     name = "silent_validator"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def omits(self, slot: str, round: int) -> bool:
@@ -149,16 +154,16 @@ class Oversized(Agent):
     beyond their bounds with it."""
 
     name = "oversized"
-    leaves = Leaves.OBSERVATIONS
+    leaves = EvidenceKind.OBSERVATIONS
     expected = Expectation(named=True, suspected=False, downweighted=False)
 
-    def hears(self, event: Any, now: float) -> list[Any]:
+    def on_input(self, event: Any, now: float) -> list[Any]:
         if not isinstance(event, Trained):
             return [event]
         claim = Trained(event.round, OVERSIZED_LENGTH, event.payload_root, event.trace_root)
         return [claim]
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if not isinstance(effect, OfferPayload):
             return [effect]
         too_large = (MAX_ITEM_BYTES + 1, MAX_TX_BYTES + 1)

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from torchbft.attacks.declaration import Expectation, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation
 from torchbft.attacks.protocol.agent import Agent, ledger_message
 from torchbft.attacks.protocol.contribution import twin
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send, Tick
@@ -15,7 +15,7 @@ from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import Vote
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
 from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import Commitment, Opening, RootVote, sign
+from torchbft.protocols.round.messages import Commitment, Reveal, RootVote, sign
 
 REMEMBERED = 32
 """Messages that a replayer keeps of each kind: a round or two of seven peers."""
@@ -30,11 +30,11 @@ class Straggler(Agent):
     """
 
     name = "straggler"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 10.0
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if not isinstance(effect, Send | Broadcast | OfferPayload):
             return [effect]
         self.later(now + self.strength, effect)
@@ -50,7 +50,7 @@ class Crasher(Agent):
     """
 
     name = "crasher"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     default_strength = 5.0
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
@@ -92,7 +92,7 @@ class Replayer(Agent):
     replays never convict: anybody could replay an honest peer's."""
 
     name = "replayer"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -102,12 +102,12 @@ class Replayer(Agent):
         }
         self._offer: OfferPayload | None = None
 
-    def hears(self, event: Any, now: float) -> list[Any]:
+    def on_input(self, event: Any, now: float) -> list[Any]:
         if isinstance(event, Received):
             self._remember(event.message)
         return [event]
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if isinstance(effect, OfferPayload):
             old, self._offer = self._offer, effect
             replayed = [Broadcast(m) for kept in self._messages.values() for m in kept]
@@ -128,10 +128,10 @@ class Forger(Agent):
     has only the receivers' word."""
 
     name = "forger"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if not isinstance(effect, Broadcast):
             return [effect]
         message = ledger_message(effect.message)
@@ -139,7 +139,7 @@ class Forger(Agent):
             victim = self.random.choice(self.victims)
             return [effect, Broadcast(LEDGER + encode(replace(message, author=victim)))]
         parsed = self.mine(effect)
-        if parsed is None or not isinstance(parsed.statement, Commitment | Opening):
+        if parsed is None or not isinstance(parsed.statement, Commitment | Reveal):
             return [effect]
         names = self.random.sample(self.victims, min(VICTIMS, len(self.victims)))
         forged = [replace(twin(parsed.statement), author=name) for name in names]
@@ -147,7 +147,7 @@ class Forger(Agent):
             self._forged_root(parsed.statement, name) for name in names
         ]
 
-    def _forged_root(self, like: Commitment | Opening, name: str) -> Effect:
+    def _forged_root(self, like: Commitment | Reveal, name: str) -> Effect:
         vote = RootVote(WIRE_VERSION, like.run_id, like.epoch, like.round, name, bytes(32))
         return Broadcast(ROUND + sign(vote, self._key))
 
@@ -157,10 +157,10 @@ class SelectiveSender(Agent):
     counts if the others get it in time, and is nobody's if they do not."""
 
     name = "selective_sender"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if not isinstance(effect, OfferPayload):
             return [effect]
         only = self.random.choice(self.victims)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from torchbft.attacks.declaration import Expectation, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation
 from torchbft.attacks.protocol.agent import Agent, ledger_message, parsed_or_none
 from torchbft.attacks.protocol.contribution import flipped
 from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
-from torchbft.protocols.pbft.messages import Kind, Proposal, Vote, sign_vote
+from torchbft.protocols.pbft.messages import Proposal, Vote, VoteKind, sign_vote
 from torchbft.protocols.peer import LEDGER, TRANSACTION
 
 
@@ -19,12 +19,15 @@ class DoubleVoter(Agent):
     sends both to all. Beyond f such votes can certify two blocks, and then convict f+1 signers."""
 
     name = "double_voter"
-    leaves = Leaves.TRANSFERABLE
+    leaves = EvidenceKind.TRANSFERABLE
     expected = Expectation(named=True, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         message = ledger_message(effect.message) if isinstance(effect, Broadcast) else None
-        if not isinstance(message, Vote) or message.kind not in (Kind.PREPARE, Kind.FINALIZE):
+        if not isinstance(message, Vote) or message.kind not in (
+            VoteKind.PREPARE,
+            VoteKind.FINALIZE,
+        ):
             return [effect]
         return [effect, Broadcast(LEDGER + encode(self._second(message)))]
 
@@ -40,7 +43,7 @@ class CensoringLeader(Agent):
     keep a window open until every item that f+1 honest validators hold is in."""
 
     name = "censoring_leader"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
     @property
@@ -48,7 +51,7 @@ class CensoringLeader(Agent):
         """Whose items are left out: all liars choose the same peer."""
         return self.victims[0] if self.victims else None
 
-    def hears(self, event: Any, now: float) -> list[Any]:
+    def on_input(self, event: Any, now: float) -> list[Any]:
         if not isinstance(event, Received):
             return [event]
         if event.message[:1] == TRANSACTION:

@@ -21,8 +21,8 @@ from torchbft.primitives.abci import CODE_OK, Misbehaviour, Snapshot, ValidatorU
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import Height
 from torchbft.protocols.cometbft.messages import address_of
-from torchbft.protocols.peer import CommitBlock, SnapshotTaken
-from torchbft.protocols.round.application import Application, proposal_complete
+from torchbft.protocols.peer import CommitBlock, SnapshotRestored
+from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 
 CODE_REFUSED = 1
 """A stranger that dials, or a question about nothing."""
@@ -54,7 +54,7 @@ class ProposalWait:
     """The bounded wait for what a phase expects: once per window, only while something is pending,
     so that an empty block is never late."""
 
-    def __init__(self, application: Application, seconds: float) -> None:
+    def __init__(self, application: RoundApplication, seconds: float) -> None:
         self._application, self._seconds = application, seconds
         self._arrived = asyncio.Event()
         self._spent: tuple[int, str] | None = None
@@ -69,7 +69,7 @@ class ProposalWait:
         window = (state.current.number, state.phase)
         until = loop.time() + self._seconds
         while pending := [*txs, *self._application.pending()]:
-            if self._spent == window or proposal_complete(state, pending):
+            if self._spent == window or is_proposal_complete(state, pending):
                 return
             self._arrived.clear()
             try:
@@ -79,19 +79,19 @@ class ProposalWait:
                 self._spent = window
 
 
-class Calls:
+class AbciHandlers:
     """Answers requests; ``answer`` is what ``AbciServer`` serves.
 
     genesis: the only ``init_chain`` that is accepted. members: node ids that may connect. wait:
     seconds of ``prepare_proposal`` at most, less than half the engine's ``timeout_propose``.
-    tell: gives the peer's machine ``CommitBlock`` and ``SnapshotTaken``, and returns when their
+    tell: gives the peer's machine ``CommitBlock`` and ``SnapshotRestored``, and returns when their
     effects are carried out. seat_power: the engine's power of one unit of ours. follow: hears of a
     block's changes of validators before it is committed, and at each start of all that there are.
     """
 
     def __init__(
         self,
-        application: Application,
+        application: RoundApplication,
         genesis: pb.RequestInitChain,
         members: Callable[[], frozenset[str]],
         *,
@@ -312,7 +312,7 @@ class Calls:
         before = self._application.info().last_height
         taken = self._application.apply_snapshot_chunk(asked.index, asked.chunk)
         if self._application.info().last_height != before:
-            self._tell(SnapshotTaken())
+            self._tell(SnapshotRestored())
             self._tell_validators()
         return pb.ResponseVerdict(result=ACCEPT if taken else REJECT_SNAPSHOT)
 
@@ -374,19 +374,19 @@ def genesis_of(app_state: bytes) -> bytes:
         return b""
 
 
-_ANSWERS: dict[str, Callable[[Calls, Any], Message]] = {
+_ANSWERS: dict[str, Callable[[AbciHandlers, Any], Message]] = {
     "echo": lambda _, asked: asked,
     "flush": lambda _, asked: asked,
-    "info": Calls._info,
-    "init_chain": Calls._init_chain,
-    "query": Calls._query,
-    "check_tx": Calls._check_tx,
-    "commit": Calls._commit,
-    "list_snapshots": Calls._list_snapshots,
-    "offer_snapshot": Calls._offer_snapshot,
-    "load_snapshot_chunk": Calls._load_chunk,
-    "apply_snapshot_chunk": Calls._apply_chunk,
-    "prepare_proposal": Calls._prepare_proposal,
-    "process_proposal": Calls._process_proposal,
-    "finalize_block": Calls._finalize_block,
+    "info": AbciHandlers._info,
+    "init_chain": AbciHandlers._init_chain,
+    "query": AbciHandlers._query,
+    "check_tx": AbciHandlers._check_tx,
+    "commit": AbciHandlers._commit,
+    "list_snapshots": AbciHandlers._list_snapshots,
+    "offer_snapshot": AbciHandlers._offer_snapshot,
+    "load_snapshot_chunk": AbciHandlers._load_chunk,
+    "apply_snapshot_chunk": AbciHandlers._apply_chunk,
+    "prepare_proposal": AbciHandlers._prepare_proposal,
+    "process_proposal": AbciHandlers._process_proposal,
+    "finalize_block": AbciHandlers._finalize_block,
 }

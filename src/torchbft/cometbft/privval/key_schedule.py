@@ -19,8 +19,8 @@ import msgspec
 
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.cometbft.privval.signer import (
+    PrivvalSigner,
     RefusedError,
-    Signer,
     height_of,
     plain_answer,
     refusal_of,
@@ -56,7 +56,7 @@ class _Saved(Wire, frozen=True):
     """Those after the first."""
 
 
-class Terms:
+class KeySchedule:
     """The signers of one member, by height. ``first``: its voting key at the run's start, or when
     it was admitted; ``more``: the keys of rotations, which may grow; ``height``: of the last block
     that the application committed.
@@ -74,7 +74,7 @@ class Terms:
     ) -> None:
         self._home, self._chain_id, self._first = home, chain_id, first
         self._more, self._height = more, height
-        self._signers: dict[bytes, Signer] = {}
+        self._signers: dict[bytes, PrivvalSigner] = {}
         self._floor = 0
         self.terms: tuple[Term, ...] = (Term(first.public, 0), *self._load())
         self.told: bytes | None = None
@@ -134,13 +134,13 @@ class Terms:
 
     # --- signing ----------------------------------------------------------------------------------
 
-    def at(self, height: int) -> Signer:
+    def at(self, height: int) -> PrivvalSigner:
         """The signer of a height. Raises StorageError if its key or its signing state is lost."""
         public = self._public_at(height)
         if public not in self._signers:
             state = SignState(state_path(self._home, public), public, self._chain_id)
             state.pass_over(self._floor)
-            self._signers[public] = Signer(self._chain_id, self._key(public), state)
+            self._signers[public] = PrivvalSigner(self._chain_id, self._key(public), state)
         return self._signers[public]
 
     def _key(self, public: bytes) -> SigningKey:
@@ -152,7 +152,7 @@ class Terms:
         )
 
     def answer(self, request: pb.Message) -> pb.Message:
-        """The answer to a request of the engine; see ``Signer.answer``."""
+        """The answer to a request of the engine; see ``PrivvalSigner.answer``."""
         due = self.due
         if (plain := plain_answer(request, self._chain_id, due)) is not None:
             self.told = due if plain.HasField("pub_key_response") else self.told

@@ -17,9 +17,9 @@ from typing import Any
 from torchbft.cometbft.framing import Frames, framed
 from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.privval import signer as signing
-from torchbft.cometbft.privval.key_schedule import Terms
+from torchbft.cometbft.privval.key_schedule import KeySchedule
 from torchbft.cometbft.privval.sign_state import LastSigned
-from torchbft.cometbft.privval.signer import Signer
+from torchbft.cometbft.privval.signer import PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.primitives.errors import DecodeError, StorageError
@@ -49,7 +49,7 @@ async def look_back(last: LastSigned, below: int, fetch: FetchCommit) -> None:
         try:
             answer = await fetch(Height(height))
         except RpcError as error:
-            if error.code:  # below the engine's first block: a joiner has none of these
+            if error.rpc_code:  # below the engine's first block: a joiner has none of these
                 continue
             raise
         commit = answer["signed_header"]["commit"]
@@ -70,7 +70,11 @@ class SignerServer:
     it hears no secret."""
 
     def __init__(
-        self, path: str, signer: Signer | Terms, fetch: FetchCommit, notice: Callable[[str], None]
+        self,
+        path: str,
+        signer: PrivvalSigner | KeySchedule,
+        fetch: FetchCommit,
+        notice: Callable[[str], None],
     ) -> None:
         self._path, self._signer, self._fetch, self._notice = path, signer, fetch, notice
         self._looking: dict[bytes, asyncio.Task[None]] = {}

@@ -40,13 +40,13 @@ class PassedError(RefusedError):
     """The slot is behind what is signed: no harm, an engine that replays its log asks so."""
 
 
-class Signer:
+class PrivvalSigner:
     """Answers the engine's requests with one key."""
 
     def __init__(self, chain_id: str, key: SigningKey, state: SignState) -> None:
         self._chain_id, self._key, self.state = chain_id, key, state
 
-    def at(self, height: int) -> Signer:
+    def at(self, height: int) -> PrivvalSigner:
         """As ``Terms.at``, for a key that signs all heights."""
         return self
 

@@ -32,10 +32,10 @@ LATER = ("catching up", "mempool is full")
 
 
 class RpcError(TorchbftError):
-    """The engine did not give an answer; ``code`` is the one of its error, 0 if it said nothing."""
+    """The engine did not give an answer; ``rpc_code`` is the one of its error, 0 if it said nothing."""
 
-    def __init__(self, what: str, *, where: str, code: int = 0, hint: str = "") -> None:
-        self.code = code
+    def __init__(self, what: str, *, where: str, rpc_code: int = 0, hint: str = "") -> None:
+        self.rpc_code = rpc_code
         super().__init__(what, where=where, hint=hint)
 
 
@@ -51,7 +51,7 @@ class Submitted:
     known: bool = False
 
 
-class Rpc:
+class RpcClient:
     """Calls to the engine that listens on a unix socket. Any number may run at a time."""
 
     def __init__(self, path: str, *, seconds: float = CALL_SECONDS) -> None:
@@ -196,7 +196,7 @@ def _result(message: Any, where: str) -> Any:
         if "error" in message:
             error = message["error"]
             text = f"{error['message']}: {error.get('data', '')}".strip(": ")
-            raise RpcError(f"refused ({text})", where=where, code=int(error["code"]))
+            raise RpcError(f"refused ({text})", where=where, rpc_code=int(error["code"]))
         return message["result"]
     except _MISSHAPEN:
         raise _no_answer(where) from None

@@ -20,15 +20,15 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.cometbft.messages import (
     MAX_RECORD_BYTES,
+    BlockHeader,
     BlockId,
     ChainRecord,
+    CometValidator,
+    CometVote,
     Commit,
     CommitSig,
     DuplicateVote,
-    Header,
     Timestamp,
-    Validator,
-    Vote,
     decode_record,
 )
 
@@ -195,7 +195,7 @@ def _base64(text: str | None) -> bytes:
         raise DecodeError("a value in the ordering engine's answer is not base64") from None
 
 
-def time_of(text: str) -> Timestamp:
+def parse_time(text: str) -> Timestamp:
     """The moment of an RFC 3339 text in UTC with up to nine digits of a second."""
     match = _TIME.fullmatch(text)
     try:
@@ -214,13 +214,13 @@ def _block_id(told: _BlockId) -> BlockId | None:
     return BlockId(_hex(told.hash), told.parts.total, _hex(told.parts.hash))
 
 
-def _header(told: _Header) -> Header:
-    return Header(
+def _header(told: _Header) -> BlockHeader:
+    return BlockHeader(
         int(told.version.block),
         int(told.version.app),
         told.chain_id,
         int(told.height),
-        time_of(told.time),
+        parse_time(told.time),
         _block_id(told.last_block_id),
         _hex(told.last_commit_hash),
         _hex(told.data_hash),
@@ -243,7 +243,7 @@ def _commit(told: _Commit | None) -> Commit | None:
         CommitSig(
             one.block_id_flag,
             _hex(one.validator_address),
-            time_of(one.timestamp),
+            parse_time(one.timestamp),
             _base64(one.signature),
         )
         for one in told.signatures
@@ -251,13 +251,13 @@ def _commit(told: _Commit | None) -> Commit | None:
     return Commit(int(told.height), told.round, id_, tuple(signatures))
 
 
-def _vote(told: _Vote) -> Vote:
-    return Vote(
+def _vote(told: _Vote) -> CometVote:
+    return CometVote(
         told.type,
         int(told.height),
         told.round,
         _block_id(told.block_id),
-        time_of(told.timestamp),
+        parse_time(told.timestamp),
         _hex(told.validator_address),
         told.validator_index,
         _base64(told.signature),
@@ -278,17 +278,17 @@ def _evidence(told: _Evidence) -> DuplicateVote:
         _vote(said.vote_b),
         int(said.TotalVotingPower),
         int(said.ValidatorPower),
-        time_of(said.Timestamp),
+        parse_time(said.Timestamp),
     )
 
 
-def heights_of(status: object) -> tuple[int, int]:
+def parse_heights(status: object) -> tuple[int, int]:
     """The first and the last height that the engine has blocks of, from ``status``; 0 is none."""
     info = _read(status, _StatusAnswer).sync_info
     return int(info.earliest_block_height), int(info.latest_block_height)
 
 
-def validators_of(answer: object) -> tuple[Validator, ...]:
+def parse_validators(answer: object) -> tuple[CometValidator, ...]:
     """The set of a height from ``validators``, in the engine's order; it must be whole."""
     told = _read(answer, _ValidatorsAnswer)
     if len(told.validators) != int(told.total) or not told.validators:
@@ -296,7 +296,7 @@ def validators_of(answer: object) -> tuple[Validator, ...]:
     if any(one.pub_key.type != ED25519 for one in told.validators):
         raise DecodeError("a validator has no Ed25519 key")
     return tuple(
-        Validator(_base64(one.pub_key.value), int(one.voting_power)) for one in told.validators
+        CometValidator(_base64(one.pub_key.value), int(one.voting_power)) for one in told.validators
     )
 
 
@@ -305,7 +305,7 @@ def validators_hash_of(block: object) -> bytes:
     return _hex(_read(block, _BlockAnswer).block.header.validators_hash)
 
 
-def signed_header_of(answer: object) -> tuple[Header, Commit]:
+def parse_signed_header(answer: object) -> tuple[BlockHeader, Commit]:
     """Header and commit of a height from ``commit``, of whatever engine it is: both are canonical
     values within their bounds, nothing more. Raises DecodeError."""
     told = _read(answer, _CommitAnswer).signed_header
@@ -313,13 +313,13 @@ def signed_header_of(answer: object) -> tuple[Header, Commit]:
     if told.header is None or commit is None:
         raise DecodeError("the ordering engine has no such block")
     try:
-        header = decode(encode(_header(told.header)), Header)
+        header = decode(encode(_header(told.header)), BlockHeader)
         return header, decode(encode(commit), Commit, limit=MAX_RECORD_BYTES)
     except (UnicodeError, OverflowError) as error:
         raise DecodeError(f"a header cannot be encoded: {error}") from None
 
 
-def commit_of(answer: object) -> Commit | None:
+def parse_commit(answer: object) -> Commit | None:
     """The commit of a height from ``commit``."""
     return _commit(_read(answer, _CommitAnswer).signed_header.commit)
 
@@ -329,8 +329,8 @@ def last_commit_of(block: object) -> Commit | None:
     return _commit(_read(block, _BlockAnswer).block.last_commit)
 
 
-def record_of(
-    block: object, proof: Commit | None, validators: tuple[Validator, ...]
+def parse_record(
+    block: object, proof: Commit | None, validators: tuple[CometValidator, ...]
 ) -> tuple[ChainRecord, bytes]:
     """The record of a height from ``block`` and its commit, and its canonical bytes.
 

@@ -18,24 +18,24 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from torchbft.cometbft.rpc.responses import (
-    commit_of,
-    heights_of,
     last_commit_of,
-    record_of,
+    parse_commit,
+    parse_heights,
+    parse_record,
+    parse_validators,
     validators_hash_of,
-    validators_of,
 )
 from torchbft.primitives.errors import CorruptLogError, DecodeError
 from torchbft.primitives.ids import Height
 from torchbft.protocols.cometbft.checks import (
     Genesis,
-    application_fault,
+    application_error,
     expected_at_start,
-    first_fault,
-    link_fault,
-    record_fault,
+    first_block_error,
+    link_error,
+    record_error,
 )
-from torchbft.protocols.cometbft.messages import ChainRecord, Commit, Validator, decode_record
+from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, Commit, decode_record
 from torchbft.storage.wal import AppendLog
 
 CHAIN_LOG = "chain.log"
@@ -43,15 +43,15 @@ SYNC_EVERY = 64
 """Records that a crash of the machine may cost; the engine still has their blocks."""
 
 
-AT_ONCE = 8
+BLOCKS_PER_BATCH = 8
 """Blocks in one call: each call costs the engine more than a block does."""
 
-UNANSWERED = 20
+MAX_FAILED_BACKFILLS = 20
 """Calls of ``catch_up`` in which nobody had the next of the blocks that our engine lacks. Then the
 log goes on without them: members that have them may be gone for good."""
 
 
-Others = Callable[[int], AsyncGenerator[Iterable[bytes], None]]
+PeerBlockSource = Callable[[int], AsyncGenerator[Iterable[bytes], None]]
 """What other members have of the chain from a height on, one member after the other."""
 
 
@@ -67,7 +67,7 @@ class Answers(Protocol):
     async def validators(self, height: Height) -> Any: ...
 
 
-class Follower:
+class BlockFollower:
     """The log ``chain`` of one peer, open for appending: one writer.
 
     ``seen`` hears every record that is appended, in order of height; before them, at the first
@@ -82,7 +82,7 @@ class Follower:
         rpc: Answers,
         genesis: Genesis,
         seen: Callable[[ChainRecord], None] = lambda record: None,
-        others: Others | None = None,
+        others: PeerBlockSource | None = None,
     ) -> None:
         self._log, self._rpc, self._genesis, self._seen = AppendLog(path), rpc, genesis, seen
         self._others, self._unanswered = others, 0
@@ -121,7 +121,7 @@ class Follower:
         async with self._turn:
             while self._untold:
                 self._seen(self._untold.pop(0))
-            first, head = heights_of(await self._rpc.status())
+            first, head = parse_heights(await self._rpc.status())
             before = len(self._log)
             try:
                 if await self._filled(first):
@@ -141,7 +141,7 @@ class Follower:
         while self._others is not None and self.height + 1 < first:
             if not await self.fill():
                 self._unanswered += 1
-                return self._unanswered > UNANSWERED
+                return self._unanswered > MAX_FAILED_BACKFILLS
             self._unanswered = 0
         return True
 
@@ -169,16 +169,16 @@ class Follower:
 
     async def _through(self, start: int, head: int) -> None:
         """Append these heights of the engine's. A block holds the commit of the one before."""
-        for first in range(start, head + 1, AT_ONCE):
-            heights = [Height(h) for h in range(first, min(first + AT_ONCE, head + 1))]
+        for first in range(start, head + 1, BLOCKS_PER_BATCH):
+            heights = [Height(h) for h in range(first, min(first + BLOCKS_PER_BATCH, head + 1))]
             blocks, commit = await self._rpc.blocks(heights[0], heights[-1])
-            proofs = [*map(last_commit_of, blocks[1:]), commit_of(commit)]
+            proofs = [*map(last_commit_of, blocks[1:]), parse_commit(commit)]
             for height, block, proof in zip(heights, blocks, proofs, strict=True):
                 await self._append(height, block, proof)
                 await asyncio.sleep(0)  # votes do not wait for the rest
 
     async def _append(self, height: Height, block: object, proof: Commit | None) -> None:
-        record, data = record_of(block, proof, await self._validators(block, height))
+        record, data = parse_record(block, proof, await self._validators(block, height))
         wrong = self._fault(record, height)
         if wrong:
             raise DecodeError(
@@ -195,19 +195,19 @@ class Follower:
             self._log.sync()
         self._seen(record)
 
-    async def _validators(self, block: object, height: Height) -> tuple[Validator, ...]:
+    async def _validators(self, block: object, height: Height) -> tuple[CometValidator, ...]:
         """The set of a block, which is nearly always that of the one before."""
         if self.last and self.last.header.validators_hash == validators_hash_of(block):
             return self.last.validators
-        return validators_of(await self._rpc.validators(height))
+        return parse_validators(await self._rpc.validators(height))
 
     def _fault(self, record: ChainRecord, height: int) -> str | None:
         if record.header.height != height:
             return f"is of height {record.header.height}"
-        wrong = record_fault(record, self._genesis.chain_id) or start_fault(record, self._genesis)
+        wrong = record_error(record, self._genesis.chain_id) or start_fault(record, self._genesis)
         if wrong or self.last is None or self.height + 1 != height:
             return wrong
-        return link_fault(self.last, record)
+        return link_error(self.last, record)
 
     async def close(self, seconds: float) -> None:
         """Fetch what is new, as far as ``seconds`` allow, and close the log. Before the engine is
@@ -229,4 +229,4 @@ def start_fault(record: ChainRecord, genesis: Genesis) -> str | None:
     if record.header.height > 1:
         return None
     expected = expected_at_start(genesis)
-    return first_fault(record, genesis) or application_fault(record, expected)
+    return first_block_error(record, genesis) or application_error(record, expected)

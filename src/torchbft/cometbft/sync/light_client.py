@@ -14,21 +14,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from torchbft.cometbft.rpc.client import Rpc, RpcError
-from torchbft.cometbft.sync.block_follower import Follower
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
+from torchbft.cometbft.sync.block_follower import BlockFollower
 from torchbft.cometbft.sync.rpc_relay import Forwarder
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.cometbft.evidence import misbehaviour_in
 from torchbft.protocols.cometbft.messages import ChainRecord, address_of, decode_record
 from torchbft.protocols.peer import CommitBlock
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 
 ASK_SECONDS = 0.1
 """Between questions while no member answers; else each waits at a member for the next block."""
 
 
-class NoEngine(Rpc):
+class NoEngine(RpcClient):
     """What there is to ask where no engine runs."""
 
     def __init__(self) -> None:
@@ -46,9 +46,9 @@ class LightClient:
 
     def __init__(
         self,
-        application: Application,
+        application: RoundApplication,
         feed: Callable[[object], None],
-        follower: Follower,
+        follower: BlockFollower,
         forward: Forwarder,
     ) -> None:
         self._application, self._feed = application, feed
@@ -71,11 +71,11 @@ class LightClient:
         await self._forward.close()
         self.failed.cancel()
 
-    def received(self, sender: PeerId, message: bytes) -> None:
+    def on_message(self, sender: PeerId, message: bytes) -> None:
         """A member asks for blocks, or gives some."""
         self._forward.received(sender, message)
 
-    def order(self) -> None:
+    def on_tx_admitted(self) -> None:
         """Nothing is proposed here, and its author has told the validators."""
 
     async def _run(self) -> None:

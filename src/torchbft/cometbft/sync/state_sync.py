@@ -20,19 +20,19 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from torchbft.cometbft.config import StateSync
-from torchbft.cometbft.genesis import POWER_OF_A_SEAT, chain_id
-from torchbft.cometbft.home import Home
+from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_id
+from torchbft.cometbft.home import CometBftHome
 from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.rpc.responses import heights_of, signed_header_of
+from torchbft.cometbft.rpc.responses import parse_heights, parse_signed_header
 from torchbft.cometbft.sync.rpc_proxy import LightServer
 from torchbft.cometbft.sync.rpc_relay import Forwarder
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.cometbft.checks import genesis_header_fault
+from torchbft.protocols.cometbft.checks import genesis_header_error
 from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.protocols.cometbft.messages import Validator
+from torchbft.protocols.cometbft.messages import CometValidator
 
 FAR_AHEAD = 2_000
 """Blocks. A snapshot takes 7 s or more, in which an engine fetches about as many."""
@@ -50,18 +50,18 @@ ATTEMPT_SECONDS = 45.0
 POLL_SECONDS = 0.1
 
 
-class Head(NamedTuple):
+class TrustedHead(NamedTuple):
     """A block that is trusted."""
 
     height: int
     hash: bytes
 
 
-def parse_head(text: str) -> Head:
+def parse_head(text: str) -> TrustedHead:
     """``HEIGHT:HASH`` with the hash in hexadecimal. Raises ConfigError."""
     height, _, digits = text.partition(":")
     with suppress(ValueError):
-        head = Head(int(height), bytes.fromhex(digits))
+        head = TrustedHead(int(height), bytes.fromhex(digits))
         if head.height > 0 and len(head.hash) == 32:
             return head
     raise ConfigError(
@@ -109,11 +109,11 @@ class Joining:
         self,
         run: RunSpec,
         me: PeerId,
-        home: Home,
+        home: CometBftHome,
         members: Members,
         notice: Callable[[str], None],
         pass_over: Callable[[int], None],
-        head: Head | None = None,
+        head: TrustedHead | None = None,
     ) -> None:
         self._run, self._home, self._members, self._notice = run, home, members, notice
         self._pass_over = pass_over
@@ -175,28 +175,28 @@ class Joining:
 
     async def _heights(self, name: PeerId) -> tuple[int, int] | None:
         try:
-            return heights_of(await self._members.forward.ask(name, "status"))
+            return parse_heights(await self._members.forward.ask(name, "status"))
         except (RpcError, DecodeError):
             return None
 
-    async def _first(self, names: Collection[PeerId]) -> Head | None:
+    async def _first(self, names: Collection[PeerId]) -> TrustedHead | None:
         """The second block, signed by a quorum of the run file's validators."""
         validators = [
-            Validator(bytes.fromhex(member.voting), POWER_OF_A_SEAT * member.power)
+            CometValidator(bytes.fromhex(member.voting), VOTING_POWER_SCALE * member.power)
             for member in self._run.validators
         ]
         for name in names:
             try:
                 answer = await self._members.forward.ask(name, "commit", ROOT_HEIGHT)
-                header, commit = signed_header_of(answer)
+                header, commit = parse_signed_header(answer)
             except (RpcError, DecodeError) as error:
                 self._notice(f"no block {ROOT_HEIGHT} from {name}: {error}")
                 continue
-            wrong = genesis_header_fault(
+            wrong = genesis_header_error(
                 header, commit, chain_id(self._run), validators, ROOT_HEIGHT
             )
             if wrong is None:
-                return Head(ROOT_HEIGHT, header_hash(header))
+                return TrustedHead(ROOT_HEIGHT, header_hash(header))
             self._notice(f"block {ROOT_HEIGHT} that {name} shows is not this run's: {wrong}")
         return None
 

@@ -46,31 +46,31 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from torchbft.distributed.process_group import strangers
+from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel.sharding import (
-    USUAL,
+    DEFAULT_PLAN,
     Column,
-    Division,
     Layer,
     Plan,
+    Sharding,
     heads_of,
     layers_of,
 )
 from torchbft.inference.tensor_parallel.thread_group import (
-    Lie,
-    Meeting,
+    Tamper,
+    ThreadGroup,
     as_digest,
     as_numbers,
     digest_of,
     told,
 )
-from torchbft.inference.user_code import called
+from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
-from torchbft.primitives.errors import ForeignError, HaltError, PreconditionError, TorchbftError
+from torchbft.primitives.errors import HaltError, PreconditionError, TorchbftError, UserCodeError
 from torchbft.primitives.faults import FaultModel
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.tensors.verification.freivalds import side_by_side
-from torchbft.tensors.workspace import fresh
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.tensors.verification.freivalds import concat_shards
+from torchbft.tensors.workspace import pooled_empty
 
 SAME_MODEL = 0.01
 """Largest difference to the undivided model, as a share of its largest output. Quantised products
@@ -79,7 +79,7 @@ stay far below it, and a model that does not follow the pattern is far beyond it
 RIGHT, WRONG, MISSING = range(3)
 """What a checker says of an author."""
 
-Pieces = dict[str, Tensor]
+NamedTensors = dict[str, Tensor]
 """Tensors of one dtype by what they are; everybody's have the same names and shapes."""
 
 
@@ -105,7 +105,7 @@ class Peers(Protocol):
         """Nobody needs what was shown so far."""
         ...
 
-    def gather(self, pieces: Pieces) -> tuple[dict[int, Pieces], dict[int, str]]:
+    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
         """Everybody's tensors by rank; and why others are missing."""
         ...
 
@@ -129,7 +129,7 @@ class _Growing:
     def with_(self, more: Tensor) -> _Growing:
         room, size = self.room, self.size + len(more)
         if size > len(room):
-            room = fresh(2 * size, more)
+            room = pooled_empty(2 * size, more)
             room[: self.size] = self.filled
         room[self.size : size] = more
         return _Growing(room, size)
@@ -143,13 +143,13 @@ def _together(rank: int, digests: Sequence[bytes]) -> bytes:
 class GroupPeers:
     """The ranks of a process group of the backend ``torchbft``."""
 
-    def __init__(self, group: dist.ProcessGroup | None, lies: Mapping[int, Lie]) -> None:
-        self._group = strangers(group)
+    def __init__(self, group: dist.ProcessGroup | None, lies: Mapping[int, Tamper]) -> None:
+        self._group = get_process_group(group)
         self.rank, self.size = self._group.rank(), self._group.size()
         self._lie = lies.get(self.rank)
         self._digests, self._shown = list[bytes](), _Growing()
 
-    def gather(self, pieces: Pieces) -> tuple[dict[int, Pieces], dict[int, str]]:
+    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
         said = told(pieces, self._lie)
         joined = torch.cat([piece.reshape(-1) for piece in (said or pieces).values()])
         spec = self._group.spec("all_gather", "gather", joined)
@@ -183,7 +183,7 @@ class GroupPeers:
         said = told({"verdict": verdict}, self._lie) or {"verdict": torch.ones(1)}
         complains = bool(said["verdict"].any())
         shape = (shown, 1) if complains else (shown,)
-        asked = Spec("barrier", "commitment", "gather", "uint8", shape)
+        asked = CallSpec("barrier", "commitment", "gather", "uint8", shape)
         try:
             outcome = self._group.call(asked, None, warn=False).result()
         except HaltError:  # too few called the same, or this rank did not
@@ -243,7 +243,7 @@ class _Segment:
     own: list[_Kept] = field(default_factory=list)
     units: int = 0
     tape: Tensor = field(default_factory=lambda: torch.empty(0))
-    rows: dict[int, Pieces] = field(default_factory=dict)
+    rows: dict[int, NamedTensors] = field(default_factory=dict)
     tapes: dict[int, Tensor] = field(default_factory=dict)
 
     def padded(self, most: int) -> Tensor:
@@ -255,10 +255,10 @@ class _Segment:
 class _Pass:
     """The forward pass of one peer; ``steps`` has what layers gave, in order."""
 
-    division: Division
+    division: Sharding
     heads: tuple[int, ...]
     peers: Peers
-    gather: Callable[[Pieces], dict[int, Pieces]]
+    gather: Callable[[NamedTensors], dict[int, NamedTensors]]
     checked: bool
     steps: list[Any] = field(default_factory=list)
     segments: list[_Segment] = field(default_factory=list)
@@ -276,7 +276,7 @@ class _Pass:
         self.steps.append((_Kept(x), self.segment, self.segment.units))
         self.segment.own.append(_Kept(sent))
         self.segment.units += sent.numel() // len(self.heads)
-        return layer.weight.read(sent)
+        return layer.weight.to_float(sent)
 
     def row(self, layer: Layer, x: Tensor) -> Tensor:
         segment, pieces = self.segment, {}
@@ -297,7 +297,7 @@ class _Pass:
         total = segment.rows[first]["partial"].clone()
         for worker in others:
             total += segment.rows[worker]["partial"]
-        result = layer.weight.read(total)
+        result = layer.weight.to_float(total)
         self.steps.append((segment.rows, _Kept(result)))
         return result
 
@@ -349,7 +349,7 @@ class _Replay:
     """The same pass for the heads of some authors, from what they sent. Raises _Wrong."""
 
     authors: tuple[int, ...]
-    division: Division
+    division: Sharding
     steps: Iterator[Any]
     accepts: Callable[[Sequence[Layer], tuple[int, ...], Tensor, Sequence[Tensor]], bool]
     inside: bool = False
@@ -361,12 +361,12 @@ class _Replay:
             raise _Over  # nobody has said anything of it
         x = kept.get()
         parts = [self._read(author, layer, x, segment, start) for author in self.authors]
-        sent = side_by_side(parts, layer.kind.fused if isinstance(layer.kind, Column) else 1)
+        sent = concat_shards(parts, layer.kind.fused if isinstance(layer.kind, Column) else 1)
         if self.waiting and self.waiting[0][1] is not x:
             self._settle()
         self.waiting.append((layer, x, sent))
         self.inside = True
-        return layer.weight.read(sent)
+        return layer.weight.to_float(sent)
 
     def _settle(self) -> None:
         """Check products of one input, such as query, key and value, together."""
@@ -402,7 +402,7 @@ class _Replay:
         return original(*args, **kwargs) if self.inside else next(self.steps)
 
 
-class Member:
+class TensorParallelRank:
     """One peer's side. ``excluded``: who lost its place, and why; the same at all honest peers."""
 
     def __init__(
@@ -410,7 +410,7 @@ class Member:
         module: nn.Module,
         peers: Peers,
         *,
-        plan: Plan = USUAL,
+        plan: Plan = DEFAULT_PLAN,
         heads: int = 0,
         exact: bool = False,
         checked: bool = True,
@@ -477,7 +477,7 @@ class Member:
     def _attempt(self, args: Any, kwargs: Any) -> tuple[Any] | None:
         """One pass; None if a part was wrong."""
         live = tuple(rank for rank in range(self._peers.size) if rank not in self.excluded)
-        division = Division(live, self._heads, self._f, self._disputes)
+        division = Sharding(live, self._heads, self._f, self._disputes)
         heads, checked = division.heads_of(self._peers.rank), self._checked
         gather = partial(self._gather, live)
         if checked:
@@ -485,8 +485,8 @@ class Member:
         self.running = done = _Pass(division, heads, self._peers, gather, checked)
         output, broke = None, None
         try:
-            output = called(partial(self._module, *args, **kwargs))
-        except ForeignError as error:  # perhaps by a lie, whose author is found first
+            output = call_user_code(partial(self._module, *args, **kwargs))
+        except UserCodeError as error:  # perhaps by a lie, whose author is found first
             broke = error.__cause__
         if checked and done.segments and not self._passes(division, done, args, kwargs):
             return None
@@ -494,7 +494,7 @@ class Member:
             raise broke
         return (output,)
 
-    def _gather(self, live: tuple[int, ...], pieces: Pieces) -> dict[int, Pieces]:
+    def _gather(self, live: tuple[int, ...], pieces: NamedTensors) -> dict[int, NamedTensors]:
         rows, missing = self._peers.gather(pieces)
         lost = {rank: missing[rank] for rank in live if rank not in rows}
         if lost:
@@ -509,16 +509,16 @@ class Member:
 
     # -- checks
 
-    def _passes(self, division: Division, done: _Pass, args: Any, kwargs: Any) -> bool:
+    def _passes(self, division: Sharding, done: _Pass, args: Any, kwargs: Any) -> bool:
         """Whether all parts of a pass are right, as far as anybody found; who lies is excluded."""
 
         def right(authors: tuple[int, ...], accepts: Callable[..., bool]) -> bool:
             self.running = replay = _Replay(authors, division, done.again(), accepts)
             try:
-                called(partial(self._module, *args, **kwargs))
+                call_user_code(partial(self._module, *args, **kwargs))
             except _Wrong:
                 return False
-            except ForeignError:
+            except UserCodeError:
                 # as in the pass, unless what these authors say makes it break down
                 return not replay.inside
             except _Over:
@@ -603,15 +603,17 @@ class Member:
         self._whole = None
 
 
-def _divided(member: ref[Member], kind: str, layer: Layer, x: Tensor) -> Tensor:
+def _divided(member: ref[TensorParallelRank], kind: str, layer: Layer, x: Tensor) -> Tensor:
     return getattr(_alive(member).running, kind)(layer, x)  # type: ignore[no-any-return]
 
 
-def _undivided(member: ref[Member], original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def _undivided(
+    member: ref[TensorParallelRank], original: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
     return _alive(member).running.other(original, *args, **kwargs)
 
 
-def _alive(member: ref[Member]) -> Member:
+def _alive(member: ref[TensorParallelRank]) -> TensorParallelRank:
     found = member()
     assert found is not None  # it holds the layers that ask
     return found
@@ -628,16 +630,18 @@ def _view(module: nn.Module) -> nn.Module:
 def _again(
     layers: Sequence[Layer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
 ) -> bool:
-    return all(layer.part(heads).confirms(x, y) for layer, y in zip(layers, ys, strict=True))
+    return all(layer.part(heads).is_product(x, y) for layer, y in zip(layers, ys, strict=True))
 
 
 class Parallel(nn.Module):
     """A model that several peers compute; see ``parallelize``."""
 
-    def __init__(self, members: tuple[Member, ...], meeting: Meeting | None = None) -> None:
+    def __init__(
+        self, members: tuple[TensorParallelRank, ...], meeting: ThreadGroup | None = None
+    ) -> None:
         super().__init__()
         self._members, self._meeting = members, meeting
-        self._answers = meeting.honest if meeting else 0
+        self._answers = meeting.first_honest_rank if meeting else 0
 
     @property
     def excluded(self) -> dict[int, str]:
@@ -656,7 +660,7 @@ class Parallel(nn.Module):
             raise error
         return jobs[self._answers].result()
 
-    def _sit(self, member: Member, args: Any, kwargs: Any) -> Any:
+    def _sit(self, member: TensorParallelRank, args: Any, kwargs: Any) -> Any:
         assert self._meeting is not None
         with ExitStack() as failed:
             failed.callback(self._meeting.leave)
@@ -667,13 +671,13 @@ class Parallel(nn.Module):
 
 def parallelize(
     module: nn.Module,
-    peers: int | Meeting | dist.ProcessGroup | None = None,
+    peers: int | ThreadGroup | dist.ProcessGroup | None = None,
     *,
     heads: int = 0,
-    plan: Plan = USUAL,
+    plan: Plan = DEFAULT_PLAN,
     exact: bool = False,
     checked: bool = True,
-    lies: Mapping[int, Lie] | None = None,
+    lies: Mapping[int, Tamper] | None = None,
 ) -> Parallel:
     """Divide a model's linear layers among peers; fewer than a third of them may lie.
 
@@ -689,8 +693,10 @@ def parallelize(
     """
     options: dict[str, Any] = {"plan": plan, "heads": heads, "exact": exact, "checked": checked}
     if isinstance(peers, int):
-        peers = Meeting(peers, lies)
-    if isinstance(peers, Meeting):
-        members = tuple(Member(module, peers.seat(rank), **options) for rank in range(peers.size))
+        peers = ThreadGroup(peers, lies)
+    if isinstance(peers, ThreadGroup):
+        members = tuple(
+            TensorParallelRank(module, peers.seat(rank), **options) for rank in range(peers.size)
+        )
         return Parallel(members, peers)
-    return Parallel((Member(module, GroupPeers(peers, lies or {}), **options),))
+    return Parallel((TensorParallelRank(module, GroupPeers(peers, lies or {}), **options),))

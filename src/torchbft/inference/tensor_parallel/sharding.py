@@ -18,8 +18,14 @@ import torch
 from torch import nn
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.protocols.allreduce.arithmetic import bounds
-from torchbft.tensors.verification.freivalds import Check, ExactWeight, FloatWeight, Weight, shares
+from torchbft.protocols.allreduce.arithmetic import part_bounds
+from torchbft.tensors.verification.freivalds import (
+    ExactWeight,
+    FloatWeight,
+    LinearWeight,
+    ProductVerifier,
+    head_columns,
+)
 
 
 @dataclass(frozen=True)
@@ -37,7 +43,7 @@ class Row:
 Plan = Mapping[str, Column | Row]
 """By pattern of a layer's name, as ``fnmatch`` reads it; the first that fits counts."""
 
-USUAL: Plan = {
+DEFAULT_PLAN: Plan = {
     **dict.fromkeys(("*.query", "*.key", "*.value", "*.intermediate.dense"), Column()),
     **dict.fromkeys(("*.q_proj", "*.k_proj", "*.v_proj", "*.gate_proj", "*.up_proj"), Column()),
     **dict.fromkeys(("*.fc1", "*.up"), Column()),
@@ -50,7 +56,7 @@ USUAL: Plan = {
 
 
 @dataclass(frozen=True)
-class Division:
+class Sharding:
     """Who computes which heads, and who checks whom: a function of who takes part.
 
     live: ranks in order, f: how many of all may lie. Ranks beyond the heads are spare. disputes:
@@ -70,7 +76,7 @@ class Division:
     def heads_of(self, rank: int) -> tuple[int, ...]:
         """A worker's heads. Who is none computes the first part for itself, and nobody reads it."""
         place = self.workers.index(rank) if rank in self.workers else 0
-        span = bounds(self.heads, len(self.workers))[place]
+        span = part_bounds(self.heads, len(self.workers))[place]
         return tuple(range(span.start, span.stop))
 
     @property
@@ -96,35 +102,35 @@ class Layer:
     """A linear layer in its arithmetic, with the parts and checks that were needed so far."""
 
     kind: Column | Row
-    weight: Weight
+    weight: LinearWeight
     outputs: int
     inputs: int
     heads: int
-    parts: dict[tuple[int, ...], Weight] = field(default_factory=dict)
-    checks: dict[tuple[Any, ...], Check] = field(default_factory=dict)
+    parts: dict[tuple[int, ...], LinearWeight] = field(default_factory=dict)
+    checks: dict[tuple[Any, ...], ProductVerifier] = field(default_factory=dict)
 
-    def part(self, heads: tuple[int, ...]) -> Weight:
+    def part(self, heads: tuple[int, ...]) -> LinearWeight:
         """The weight of these heads. Of a sum, the first head's part has the bias."""
         if heads not in self.parts:
             if isinstance(self.kind, Column):
-                columns = shares(self.outputs, self.heads, [*heads], self.kind.fused)
-                self.parts[heads] = self.weight.part(columns, None, bias=True)
+                columns = head_columns(self.outputs, self.heads, [*heads], self.kind.fused)
+                self.parts[heads] = self.weight.shard(columns, None, bias=True)
             else:
-                columns = shares(self.inputs, self.heads, [*heads])
-                self.parts[heads] = self.weight.part(None, columns, bias=0 in heads)
+                columns = head_columns(self.inputs, self.heads, [*heads])
+                self.parts[heads] = self.weight.shard(None, columns, bias=0 in heads)
         return self.parts[heads]
 
     def check(
         self, heads: tuple[int, ...], secret: np.random.Generator, beside: Sequence[Layer] = ()
-    ) -> Check:
+    ) -> ProductVerifier:
         """Of the products with these heads' weight, and with those of layers that take the same
         input. Its vectors never leave the process. A liar learns one bit of them by a lie that is
         found, and is out then, so they last."""
         key = heads, *map(id, beside)
         if key not in self.checks:
             others = [layer.part(heads) for layer in beside]
-            weight = self.part(heads).beside(others) if others else self.part(heads)
-            self.checks[key] = weight.check(secret)
+            weight = self.part(heads).concat(others) if others else self.part(heads)
+            self.checks[key] = weight.make_verifier(secret)
         return self.checks[key]
 
 
@@ -143,7 +149,7 @@ def layers_of(module: nn.Module, plan: Plan, heads: int, *, exact: bool) -> dict
                 hint="convert the model first: model.float()",
             )
         weight, bias = layer.weight.detach(), None if layer.bias is None else layer.bias.detach()
-        cut = ExactWeight.of(weight, bias) if exact else FloatWeight(weight, bias)
+        cut = ExactWeight.from_float(weight, bias) if exact else FloatWeight(weight, bias)
         found[name] = Layer(kind, cut, layer.out_features, layer.in_features, heads)
         found[name].part((0,))
     if {type(layer.kind) for layer in found.values()} != {Column, Row}:

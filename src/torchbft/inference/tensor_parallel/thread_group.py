@@ -9,17 +9,17 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.digests import DIGEST_BYTES, blake3_digest
-from torchbft.protocols.allreduce.arithmetic import raw
+from torchbft.protocols.allreduce.arithmetic import as_bytes
 
-Lie = Callable[[str, Tensor], Tensor | None]
+Tamper = Callable[[str, Tensor], Tensor | None]
 """What a liar says instead, from what it is asked for and the honest answer; None for nothing."""
 
 SILENT = "absent: did not deliver in time"
 
-Row = dict[str, Tensor]
+NamedTensors = dict[str, Tensor]
 
 
-def told(pieces: Row, lie: Lie | None) -> Row | None:
+def told(pieces: NamedTensors, lie: Tamper | None) -> NamedTensors | None:
     """What a peer says that may lie; None if it says nothing."""
     if lie is None:
         return pieces
@@ -30,7 +30,7 @@ def told(pieces: Row, lie: Lie | None) -> Row | None:
 
 def digest_of(tape: Tensor, author: int) -> bytes:
     """Of a flat tensor that a rank shows."""
-    return blake3_digest("parallel/tape", author.to_bytes(8, "big"), raw(tape))
+    return blake3_digest("parallel/tape", author.to_bytes(8, "big"), as_bytes(tape))
 
 
 def as_numbers(digest: bytes, like: Tensor) -> Tensor:
@@ -43,24 +43,24 @@ def as_digest(numbers: Tensor) -> bytes:
     return numbers.nan_to_num().clamp(0, 255).to(torch.uint8).numpy().tobytes()
 
 
-class Meeting:
+class ThreadGroup:
     """``size`` seats; every rank makes the same calls. ``lies``: by rank."""
 
-    def __init__(self, size: int, lies: Mapping[int, Lie] | None = None) -> None:
+    def __init__(self, size: int, lies: Mapping[int, Tamper] | None = None) -> None:
         self.size, self._lies = size, dict(lies or {})
         self._come, self._go = Barrier(size, self._meet), Barrier(size)
-        self._said: dict[int, Row] = {}
+        self._said: dict[int, NamedTensors] = {}
         self.shown: dict[tuple[int, bytes], Tensor] = {}
-        self._found: tuple[dict[int, Row], dict[int, str]] = {}, {}
+        self._found: tuple[dict[int, NamedTensors], dict[int, str]] = {}, {}
 
     @property
-    def honest(self) -> int:
+    def first_honest_rank(self) -> int:
         """The first rank that does not lie."""
         return next(rank for rank in range(self.size) if rank not in self._lies)
 
-    def seat(self, rank: int) -> Seat:
+    def seat(self, rank: int) -> ThreadRank:
         """One rank's place."""
-        return Seat(self, rank)
+        return ThreadRank(self, rank)
 
     def open(self) -> None:
         """Begin anew, whatever ended the last call."""
@@ -73,11 +73,13 @@ class Meeting:
         self._come.abort()
         self._go.abort()
 
-    def hears(self, rank: int, pieces: Row) -> Row | None:
+    def hears(self, rank: int, pieces: NamedTensors) -> NamedTensors | None:
         """What a rank says, which may be a lie."""
         return told(pieces, self._lies.get(rank))
 
-    def gather(self, rank: int, pieces: Row) -> tuple[dict[int, Row], dict[int, str]]:
+    def gather(
+        self, rank: int, pieces: NamedTensors
+    ) -> tuple[dict[int, NamedTensors], dict[int, str]]:
         """What everybody said, once all have; and why others are missing."""
         said = self.hears(rank, pieces)
         if said is not None:
@@ -92,18 +94,20 @@ class Meeting:
         said, self._said = self._said, {}
         self._found = self.exchange({rank: said[rank] for rank in sorted(said)})
 
-    def exchange(self, said: dict[int, Row]) -> tuple[dict[int, Row], dict[int, str]]:
+    def exchange(
+        self, said: dict[int, NamedTensors]
+    ) -> tuple[dict[int, NamedTensors], dict[int, str]]:
         """What comes of what ranks said: the same for everybody."""
         return said, {rank: SILENT for rank in range(self.size) if rank not in said}
 
 
-class Seat:
+class ThreadRank:
     """See ``torchbft.inference.tensor_parallel.module.Peers``."""
 
-    def __init__(self, meeting: Meeting, rank: int) -> None:
+    def __init__(self, meeting: ThreadGroup, rank: int) -> None:
         self._meeting, self.rank, self.size = meeting, rank, meeting.size
 
-    def gather(self, pieces: Row) -> tuple[dict[int, Row], dict[int, str]]:
+    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
         return self._meeting.gather(self.rank, pieces)
 
     def show(self, tape: Tensor) -> Tensor:

@@ -17,9 +17,9 @@ from functools import partial
 from typing import Protocol, cast
 
 from torchbft.net.aead import (
-    SEALED_CHUNK,
-    Keys,
-    Seal,
+    ENCRYPTED_CHUNK_BYTES,
+    RecordCipher,
+    SessionKeys,
     TamperedError,
     sealed_size,
 )
@@ -65,7 +65,7 @@ class Body:
     wire: memoryview
     size: int
     """Plain bytes."""
-    seal: Seal | None = None
+    seal: RecordCipher | None = None
 
     def pieces(self, room: memoryview) -> Iterator[memoryview]:
         """The plain bytes, some whole chunks at a time; ``room`` has room for a piece where they
@@ -76,8 +76,10 @@ class Body:
             return
         chunks = PIECE_BYTES // CHUNK_BYTES
         for index in range(0, chunk_count(self.size), chunks):
-            at = index * SEALED_CHUNK
-            yield self.seal.open(self.wire[at : at + chunks * SEALED_CHUNK], room, index)
+            at = index * ENCRYPTED_CHUNK_BYTES
+            yield self.seal.decrypt(
+                self.wire[at : at + chunks * ENCRYPTED_CHUNK_BYTES], room, index
+            )
 
     def copy(self) -> bytes:
         """The plain bytes of something small. TamperedError."""
@@ -115,7 +117,7 @@ class LinkOwner(Protocol):
 class PayloadLink(asyncio.BufferedProtocol):
     """An authenticated data connection to one peer; in clear without keys."""
 
-    def __init__(self, owner: LinkOwner, peer: PeerId, keys: Keys | None = None) -> None:
+    def __init__(self, owner: LinkOwner, peer: PeerId, keys: SessionKeys | None = None) -> None:
         self._owner, self.peer, self._keys = owner, peer, keys
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -225,7 +227,7 @@ class PayloadLink(asyncio.BufferedProtocol):
     def _expect(self, target: memoryview, size: int) -> None:
         """Receive so many plain bytes next, into this."""
         self._target, self._filled, self._size = target, 0, size
-        self._seal = self._keys.receiving.take(size) if self._keys is not None else None
+        self._seal = self._keys.receiving.reserve(size) if self._keys is not None else None
 
     def _begin(self, kind: int, length: int) -> None:
         """A head is complete: make room for its body."""
@@ -313,7 +315,7 @@ class PayloadLink(asyncio.BufferedProtocol):
             return 0
         if self._keys is None:
             return self._filled
-        whole, rest = divmod(self._filled, SEALED_CHUNK)
+        whole, rest = divmod(self._filled, ENCRYPTED_CHUNK_BYTES)
         return whole * CHUNK_BYTES + min(rest, CHUNK_BYTES)
 
     def partial_start(self) -> int:

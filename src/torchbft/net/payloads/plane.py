@@ -28,7 +28,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from torchbft.net.aead import Keys
+from torchbft.net.aead import SessionKeys
 from torchbft.net.endpoint import (
     PAYLOADS,
     PAYLOADS_CLEAR,
@@ -303,7 +303,7 @@ class DataPlane:
 
     # Connections
 
-    def _new_link(self, peer: PeerId, keys: Keys | None = None) -> PayloadLink | None:
+    def _new_link(self, peer: PeerId, keys: SessionKeys | None = None) -> PayloadLink | None:
         refused = self._closed or self._cooling.get(peer, 0.0) > self._loop.time()
         return None if refused else PayloadLink(self, peer, keys)
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, cast
 
-from torchbft.net.aead import TAG_BYTES, Direction, Seal
+from torchbft.net.aead import TAG_BYTES, RecordCipher, TrafficKey
 from torchbft.net.framing import HEAD, frame
 from torchbft.net.messages import DATA, SEGMENT_BYTES, START, Start
 from torchbft.net.payloads.buffer_pool import Buffers
@@ -89,7 +89,7 @@ class Outgoing:
     """
 
     def __init__(
-        self, owner: OutgoingOwner, socket: int, buffers: Buffers, sealing: Direction | None
+        self, owner: OutgoingOwner, socket: int, buffers: Buffers, sealing: TrafficKey | None
     ) -> None:
         self._owner, self._socket = owner, socket
         self._buffers, self._sealing = buffers, sealing
@@ -99,7 +99,7 @@ class Outgoing:
         self._active: Sending | None = None
         self._body = 0
         """Bytes of the active transfer's segment that are still to go from its file."""
-        self._seal: Seal | None = None
+        self._seal: RecordCipher | None = None
         self._sealed = 0
         """Chunks of that segment that went already."""
         self.writable, self._scheduled, self._closed = True, False, False
@@ -172,20 +172,20 @@ class Outgoing:
             frames.append(HEAD.pack(DATA, self._body))
         if self._sealing is not None:
             frames = [part for each in frames for part in self._sealed_frame(self._sealing, each)]
-            self._seal, self._sealed = self._sealing.take(self._body), 0
+            self._seal, self._sealed = self._sealing.reserve(self._body), 0
         if frames:
             self._owner.write(b"".join(frames))
 
-    def _sealed_frame(self, sealing: Direction, framed: bytes) -> list[bytes]:
+    def _sealed_frame(self, sealing: TrafficKey, framed: bytes) -> list[bytes]:
         """Its head and its body, if that is there, are sealed apart."""
-        return sealing.seal(framed[: HEAD.size]) + sealing.seal(framed[HEAD.size :])
+        return sealing.encrypt(framed[: HEAD.size]) + sealing.encrypt(framed[HEAD.size :])
 
     def _end(self) -> None:
         if self._active is not None:
             self._active.close()
         self._active = None
 
-    def _send_sealed(self, seal: Seal) -> bool:
+    def _send_sealed(self, seal: RecordCipher) -> bool:
         """Seal and send one piece of the segment; False when the connection must end."""
         room, wire, at = self._buffers.take(), self._buffers.take(), 0
         plain = room[: min(PIECE_BYTES, self._body)]
@@ -194,7 +194,7 @@ class Outgoing:
         for start in range(0, len(plain), CHUNK_BYTES):
             chunk = plain[start : start + CHUNK_BYTES]
             end = at + len(chunk) + TAG_BYTES
-            seal.close_into(self._sealed, chunk, wire[at:end])
+            seal.encrypt_into(self._sealed, chunk, wire[at:end])
             self._sealed, at = self._sealed + 1, end
         self._buffers.give(room)
         self._body -= len(plain)

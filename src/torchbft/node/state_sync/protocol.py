@@ -15,7 +15,7 @@ from typing import cast
 
 import torch
 
-from torchbft.node.model_store import ModelKeeper
+from torchbft.node.model_store import ModelStore
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
@@ -59,10 +59,10 @@ class _Want:
     each would take disk."""
 
 
-class StateCopies:
+class StateSyncProtocol:
     """Asks, answers and adopts. Works on the tensor thread where it touches states."""
 
-    def __init__(self, keeper: ModelKeeper, store: PayloadStore) -> None:
+    def __init__(self, keeper: ModelStore, store: PayloadStore) -> None:
         self._keeper, self._store = keeper, store
         self._want: _Want | None = None
         self._answers: dict[bytes, tuple[bytes, int]] = {}

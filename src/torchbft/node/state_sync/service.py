@@ -1,6 +1,6 @@
 """Brings copies of the agreed state to a peer that is behind or diverged, and gives them out.
 
-``StateCopies`` decides; here its messages travel over the control channel and its states over the
+``StateSyncProtocol`` decides; here its messages travel over the control channel and its states over the
 data plane, and what touches states runs on the tensor thread.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from torchbft.net.payloads.plane import DataPlane
-from torchbft.node.state_sync.protocol import RETRY_SECONDS, StateCopies, StateOffered
+from torchbft.node.state_sync.protocol import RETRY_SECONDS, StateOffered, StateSyncProtocol
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.interface import GENESIS_ROUND, CatchUp, Diverged
 
@@ -24,7 +24,7 @@ class InThread(Protocol):
         """Run ``work`` on the tensor thread, then ``then`` on the loop."""
 
 
-class Copying:
+class StateSyncService:
     """One per host, on its loop.
 
     send: hands a control message to a peer. adopted: called with None once a copy has become this
@@ -33,7 +33,7 @@ class Copying:
 
     def __init__(
         self,
-        copies: StateCopies,
+        copies: StateSyncProtocol,
         data: DataPlane,
         send: Callable[[PeerId, bytes], None],
         in_thread: InThread,

@@ -19,15 +19,15 @@ import msgspec
 from torchbft.net.metering import Meter, Plane, Traffic
 from torchbft.node.telemetry.prometheus import Metrics
 from torchbft.primitives import telemetry as trace
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.peer import BlockDone
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.events import (
     CommitmentsClosed,
     MemberOutcome,
-    OpeningsClosed,
-    RoundFixed,
+    RevealsClosed,
+    RoundDecided,
     RoundVoid,
     RunStopped,
 )
@@ -53,7 +53,7 @@ MARKS = ("start", "trained", "heard", "commit", "reveal", "decide", "fetch", "ag
 ``train`` (the trainer's own measure of its inner steps) and ``encode`` (the rest: state handed
 over, payload encoded and stored). ``wait`` ends when the last counted commitment was heard: any
 synchronous training waits for its slowest member, so it is no part of agreement."""
-AGREEMENT = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
+CONSENSUS_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 
 NOBODY_HERE = (
     "; they have not started, cannot be reached (torchbft doctor tells), or are done with the run:"
@@ -105,7 +105,7 @@ class _Result:
     reasons: Mapping[str, str]
 
 
-class Chronicle:
+class TelemetryRecorder:
     """Writes ``trace.jsonl`` and ``status.json`` of one peer."""
 
     def __init__(self, folder: Path, peer: str, meter: Meter) -> None:
@@ -145,7 +145,7 @@ class Chronicle:
         if away and not self.status.get("connected"):
             reachable += NOBODY_HERE
         quorum = current.voting.quorum
-        more = quorum - len(current.seats) + len(effect.for_whom)
+        more = quorum - len(current.members) + len(effect.for_whom)
         lead = f"waiting for {max(more, 1)} more of quorum {quorum}" if away else "waiting for"
         names = ", ".join(effect.for_whom) or "the ledger"
         self.notice(
@@ -234,7 +234,7 @@ class Chronicle:
             )
         )
 
-    def block(self, done: BlockDone, current: int, heard_at: float | None, now: float) -> None:
+    def block(self, done: BlockCommitted, current: int, heard_at: float | None, now: float) -> None:
         """A block was finalized while round ``current`` was being decided."""
         self.height = done.height
         self._account(current).blocks += done.txs > 0  # an engine outside makes empty ones, too
@@ -252,9 +252,9 @@ class Chronicle:
             if isinstance(event, CommitmentsClosed):
                 self.mark(event.round, "heard", heard_at if heard_at is not None else now)
                 self.mark(event.round, "commit", now)
-            elif isinstance(event, OpeningsClosed):
+            elif isinstance(event, RevealsClosed):
                 self.mark(event.round, "reveal", now)
-            elif isinstance(event, RoundFixed):
+            elif isinstance(event, RoundDecided):
                 self.mark(event.round, "decide", now)
                 account = self._account(event.round)
                 account.accepted = tuple(item.author for item in event.accepted)
@@ -317,7 +317,7 @@ class Chronicle:
         whole = account.measured(void=bool(void))
         phases = account.phases() if whole else {}
         for name, seconds in phases.items():
-            self.write(trace.Phase(at=time.time(), round=round_, name=name, seconds=seconds))
+            self.write(trace.PhaseTimed(at=time.time(), round=round_, name=name, seconds=seconds))
         control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
         was_control, was_data = self._before
         self._before = (control, data)
@@ -329,7 +329,7 @@ class Chronicle:
                 round=round_,
                 void=bool(void),
                 reason=void,
-                members=tuple(seat.name for seat in known.seats) if known else (),
+                members=tuple(seat.name for seat in known.members) if known else (),
                 contributors=len(known.contributors) if known else 0,
                 f=known.f if known else 0,
                 accepted=() if void else account.accepted,
@@ -343,7 +343,7 @@ class Chronicle:
                 received_payload=data.received - was_data.received,
                 payload_bytes=account.payload_bytes,
                 train_seconds=phases.get("train"),
-                consensus_seconds=sum(phases.get(name, 0.0) for name in AGREEMENT)
+                consensus_seconds=sum(phases.get(name, 0.0) for name in CONSENSUS_PHASES)
                 if whole
                 else None,
             )
@@ -374,22 +374,22 @@ class Chronicle:
 
 def _reason(known: RoundState | None, outcome: MemberOutcome) -> str:
     """Return an outcome's reason code; for an abstention, the reason that its author signed."""
-    if known is not None and outcome.outcome == Outcome.ABSTAINED:
+    if known is not None and outcome.outcome == ContributionOutcome.ABSTAINED:
         slot = known.slot(ABSTAIN_SLOT, outcome.peer)
         if slot is not None and isinstance(said := slot.first.statement, Abstention):
             return said.reason
     return outcome.reason
 
 
-def _refusals(account: _Account) -> tuple[trace.Refusal, ...]:
+def _refusals(account: _Account) -> tuple[trace.Exclusion, ...]:
     by_ledger = [
-        trace.Refusal(o.peer, str(o.outcome), _reason(account.known, o), o.proof)
+        trace.Exclusion(o.peer, str(o.outcome), _reason(account.known, o), o.proof)
         for o in account.outcomes
-        if o.outcome != Outcome.ACCEPTED
+        if o.outcome != ContributionOutcome.ACCEPTED
     ]
     refused: Sequence[str] = account.advanced.refused_by_norm if account.advanced else ()
     by_rule = [
-        trace.Refusal(peer, str(Outcome.REJECTED_BY_RULE), "norm-outlier", "rule")
+        trace.Exclusion(peer, str(ContributionOutcome.REJECTED_BY_RULE), "norm-outlier", "rule")
         for peer in refused
     ]
     return (*by_ledger, *by_rule)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchbft.primitives.abci import FinalizeResult, Info, Misbehaviour, Snapshot, TxResult
+from torchbft.primitives.abci import AppInfo, FinalizeResult, Misbehaviour, Snapshot, TxResult
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import Height, PeerId
-from torchbft.protocols.allreduce.interface import Advanced
-from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, Item, parse
+from torchbft.protocols.allreduce.interface import CallsAdvanced
+from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, CallItem, parse
 from torchbft.protocols.allreduce.state import Group, GroupState
 from torchbft.protocols.allreduce.transition import apply_block, expected, refusal
 
@@ -29,8 +29,8 @@ class CollectiveApplication:
         self._verdicts: dict[bytes, str | None] = {}
         self._remembered = 0
 
-    def info(self) -> Info:
-        return Info(self._height, self.state.digest)
+    def info(self) -> AppInfo:
+        return AppInfo(self._height, self.state.digest)
 
     def init_chain(self, genesis: bytes) -> bytes:
         return self.state.digest
@@ -73,9 +73,9 @@ class CollectiveApplication:
         convicted = apply_block(self.state, txs)
         self._height = height
         self._forget()
-        return FinalizeResult(results, self.state.digest, (), (Advanced(tuple(convicted)),))
+        return FinalizeResult(results, self.state.digest, (), (CallsAdvanced(tuple(convicted)),))
 
-    def complete(self, pending: Sequence[bytes]) -> bool:
+    def completes_window(self, pending: Sequence[bytes]) -> bool:
         """The ledger's gate: whether the current window of some call needs nothing more than what
         is pending."""
         waiting: dict[int, set[PeerId]] = {}
@@ -113,7 +113,7 @@ def _place(tx: bytes) -> tuple[int, int, PeerId] | None:
         statement, _, _ = parse(tx)
     except DecodeError:
         return None
-    if not isinstance(statement, Item):
+    if not isinstance(statement, CallItem):
         return None
     return statement.call, statement.window, PeerId(statement.author)
 

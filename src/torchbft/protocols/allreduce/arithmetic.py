@@ -19,10 +19,10 @@ from torchbft.primitives.digests import Buffer, blake3_digest
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.protocols.allreduce import reduction
-from torchbft.protocols.allreduce.messages import SLICED, Spec
+from torchbft.protocols.allreduce.messages import SLICED, CallSpec
 from torchbft.tensors.aggregation import check_updates
 from torchbft.tensors.exact import all_finite, spans
-from torchbft.tensors.workspace import fresh
+from torchbft.tensors.workspace import pooled_empty
 
 DTYPES = {
     str(dtype).removeprefix("torch."): dtype
@@ -54,7 +54,7 @@ def dtype_name(dtype: torch.dtype) -> str:
     return name
 
 
-def check(spec: Spec, members: int) -> None:
+def check_spec(spec: CallSpec, members: int) -> None:
     """Raise PreconditionError unless the operation has a meaning for dtype, mode and group."""
     dtype = DTYPES.get(spec.dtype)
     if dtype is None:
@@ -70,41 +70,41 @@ def check(spec: Spec, members: int) -> None:
         raise PreconditionError(f"{spec.logical_parts} parts need f+1 members each, of {members}")
 
 
-def numel(spec: Spec) -> int:
+def numel(spec: CallSpec) -> int:
     """Elements of the tensor."""
     return math.prod(spec.shape)
 
 
-def bounds(elements: int, parts: int) -> list[slice]:
+def part_bounds(elements: int, parts: int) -> list[slice]:
     """The parts of a flat tensor: consecutive, and as equal as whole elements allow."""
     ends = [elements * (part + 1) // parts for part in range(parts)]
     return [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
 
 
-def part_bytes(spec: Spec, parts: int, part: int) -> int:
+def part_bytes(spec: CallSpec, parts: int, part: int) -> int:
     """Bytes of one part."""
-    span = bounds(numel(spec), parts)[part]
+    span = part_bounds(numel(spec), parts)[part]
     return int(span.stop - span.start) * DTYPES[spec.dtype].itemsize
 
 
-def flat(tensor: Tensor) -> Tensor:
+def flatten_to_cpu(tensor: Tensor) -> Tensor:
     """The elements in order, detached, on the CPU: (D,); shares memory where it can."""
     return tensor.detach().to("cpu").contiguous().reshape(-1)
 
 
-def cut(vector_D: Tensor, parts: int) -> list[Tensor]:
+def split_parts(vector_D: Tensor, parts: int) -> list[Tensor]:
     """Views of the parts."""
-    return [vector_D[span] for span in bounds(len(vector_D), parts)]
+    return [vector_D[span] for span in part_bounds(len(vector_D), parts)]
 
 
-def raw(vector: Tensor) -> memoryview:
+def as_bytes(vector: Tensor) -> memoryview:
     """The bytes of a flat contiguous tensor, without a copy."""
     if not len(vector):
         return memoryview(b"")
     return vector.view(torch.uint8).numpy().data.cast("B")
 
 
-def from_raw(data: Buffer, spec: Spec) -> Tensor:
+def tensor_from_bytes(data: Buffer, spec: CallSpec) -> Tensor:
     """Elements from bytes, sharing memory where they are writable."""
     dtype = DTYPES[spec.dtype]
     if not memoryview(data).nbytes:
@@ -121,12 +121,14 @@ def part_digest(group: bytes, call: int, part: int, data: Buffer) -> bytes:
     return blake3_digest("allreduce/part", place, data)[:-1] + bytes([part])
 
 
-def leaves(group: bytes, call: int, pieces: Sequence[Tensor]) -> bytes:
+def part_digests(group: bytes, call: int, pieces: Sequence[Tensor]) -> bytes:
     """The digests of a contribution's parts, in order."""
-    return b"".join(part_digest(group, call, part, raw(piece)) for part, piece in enumerate(pieces))
+    return b"".join(
+        part_digest(group, call, part, as_bytes(piece)) for part, piece in enumerate(pieces)
+    )
 
 
-def unfit(spec: Spec, piece_B: Tensor) -> bool:
+def is_invalid_part(spec: CallSpec, piece_B: Tensor) -> bool:
     """Whether a part may not enter a sum: a NaN or an infinity would be everybody's. Nor may a
     float64 whose square overflows meet a rule."""
     if spec.op not in ("sum", "mean") or not piece_B.is_floating_point() or not len(piece_B):
@@ -137,7 +139,7 @@ def unfit(spec: Spec, piece_B: Tensor) -> bool:
 
 
 def combine(
-    spec: Spec, rows: Sequence[Tensor], members: int, out_B: Tensor | None = None
+    spec: CallSpec, rows: Sequence[Tensor], members: int, out_B: Tensor | None = None
 ) -> Tensor:
     """One part of the result from the same part of each contribution in S, in order.
 
@@ -146,7 +148,7 @@ def combine(
     if that is given.
     """
     members = len(rows) if spec.mode == "replicated" else members
-    result_B = fresh(len(rows[0]), rows[0]) if out_B is None else out_B
+    result_B = pooled_empty(len(rows[0]), rows[0]) if out_B is None else out_B
     wide = torch.float32 if result_B.dtype in (torch.float16, torch.bfloat16) else result_B.dtype
     for span in spans(len(result_B), COLUMNS):
         block = rows[0][span].to(wide, copy=wide != result_B.dtype)

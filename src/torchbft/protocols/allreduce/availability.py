@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.messages import Status
-from torchbft.protocols.allreduce.state import Call, GroupState, Kind, Pair
+from torchbft.protocols.allreduce.messages import HoldStatus
+from torchbft.protocols.allreduce.state import Call, GroupState, Pair, WindowKind
 
 ABSENT = "absent: no commitment in time"
 EQUIVOCATED = "equivocated: signed two different statements for one slot"
@@ -18,7 +18,7 @@ WITHHELD = "withheld: committed, and did not deliver what it committed to"
 UNFIT = "not finite: a NaN or an infinity in a sum"
 BAD_OPENING = "bad opening: it does not fit the commitment"
 
-_STATUS = tuple(Status)
+_STATUS = tuple(HoldStatus)
 
 
 def contributors(call: Call) -> tuple[PeerId, ...]:
@@ -30,7 +30,7 @@ def contributors(call: Call) -> tuple[PeerId, ...]:
     return tuple(call.commits)
 
 
-def words(state: GroupState, call: Call, index: int, places: int) -> dict[PeerId, list[Status]]:
+def words(state: GroupState, call: Call, index: int, places: int) -> dict[PeerId, list[HoldStatus]]:
     """By observer, what it said of each place in a hold window; a malformed word says nothing."""
     return {
         observer: [_STATUS[byte] for byte in body]
@@ -39,17 +39,17 @@ def words(state: GroupState, call: Call, index: int, places: int) -> dict[PeerId
     }
 
 
-def statuses(state: GroupState, call: Call, index: int) -> dict[PeerId, dict[PeerId, Status]]:
+def statuses(state: GroupState, call: Call, index: int) -> dict[PeerId, dict[PeerId, HoldStatus]]:
     """By observer and author, what was said in a hold window that is about authors."""
     names = state.group.names
     said = words(state, call, index, len(names))
     return {observer: dict(zip(names, word, strict=True)) for observer, word in said.items()}
 
 
-def reason(state: GroupState, said: Sequence[Status]) -> str:
+def reason(state: GroupState, said: Sequence[HoldStatus]) -> str:
     """Why a contribution does not count, from what observers said of it."""
     word, enough = Counter(said), state.group.faults.one_honest
-    seen = {Status.BAD: BAD_OPENING, Status.UNFIT: UNFIT}
+    seen = {HoldStatus.BAD: BAD_OPENING, HoldStatus.UNFIT: UNFIT}
     return next((why for status, why in seen.items() if word[status] >= enough), WITHHELD)
 
 
@@ -86,17 +86,17 @@ def holders(state: GroupState, call: Call, pair: Pair) -> tuple[PeerId, ...]:
     if call.spec is not None and call.spec.mode == "replicated":
         return same_part(call, author)
     for index, window in enumerate(call.windows if call.over else call.windows[:-1]):
-        if window.kind is not Kind.HOLD:
+        if window.kind is not WindowKind.HOLD:
             continue
         if pair in window.pairs:
             said = words(state, call, index, len(window.pairs))
             place = window.pairs.index(pair)
-            found += [peer for peer, each in said.items() if each[place] is Status.HELD]
+            found += [peer for peer, each in said.items() if each[place] is HoldStatus.HELD]
         elif not window.pairs:
             duties = window.duties
             found += [
                 peer
                 for peer, each in sorted(statuses(state, call, index).items())
-                if each[author] is Status.HELD and (not duties or part in duties.get(peer, ()))
+                if each[author] is HoldStatus.HELD and (not duties or part in duties.get(peer, ()))
             ]
     return tuple(dict.fromkeys(found))

@@ -19,21 +19,24 @@ from torchbft.protocols.allreduce.availability import (
     reason,
     statuses,
 )
-from torchbft.protocols.allreduce.messages import SLICED, Spec, Status, decode_commit
-from torchbft.protocols.allreduce.state import Call, GroupState, Kind, Window
+from torchbft.protocols.allreduce.messages import SLICED, CallSpec, HoldStatus, decode_commitment
+from torchbft.protocols.allreduce.state import Call, GroupState, Window, WindowKind
 
 
 def ends_by_quorum(call: Call) -> bool:
     """Whether a quorum of items ends the current window: one in which all do the same."""
-    return call.window.kind in (Kind.HOLD, Kind.GRAM, Kind.RESULT) and not call.window.duties
+    return (
+        call.window.kind in (WindowKind.HOLD, WindowKind.GRAM, WindowKind.RESULT)
+        and not call.window.duties
+    )
 
 
 def needed(state: GroupState, call: Call) -> set[PeerId]:
     """Members whose items end the current window when all are there."""
     waited = state.waited_for() - call.silent
-    if call.window.kind is Kind.OPEN:
+    if call.window.kind is WindowKind.OPEN:
         return waited & set(call.commits)
-    if call.window.kind is Kind.VERDICT:
+    if call.window.kind is WindowKind.VERDICT:
         return waited - set(state.idle)
     return waited & set(call.window.duties) if call.window.duties else waited
 
@@ -50,7 +53,7 @@ def decide(state: GroupState, call: Call) -> None:
             state.dispute_with_all(peer)
     if call.spec is not None and call.spec.mode in SLICED:
         slices.decide(state, call)
-    elif call.window.kind is Kind.OPEN:
+    elif call.window.kind is WindowKind.OPEN:
         replicas.after_open(state, call)
     else:
         _after_hold(state, call)
@@ -59,7 +62,7 @@ def decide(state: GroupState, call: Call) -> None:
 def _after_commit(state: GroupState, call: Call) -> None:
     out, found = state.out(), {}
     for author, body in sorted(call.bodies(0).items()):
-        commit = decode_commit(body)
+        commit = decode_commitment(body)
         if commit is None:
             call.exclude(author, "malformed commitment")
         elif author not in out:
@@ -84,7 +87,7 @@ def _after_commit(state: GroupState, call: Call) -> None:
     _begin(state, call, spec)
 
 
-def _agreed_spec(state: GroupState, call: Call, specs: list[Spec]) -> Spec | None:
+def _agreed_spec(state: GroupState, call: Call, specs: list[CallSpec]) -> CallSpec | None:
     """What a quorum called, so that honest peers that agree are never outvoted."""
     counted = Counter(encode(spec) for spec in specs)
     quorum = state.group.faults.quorum
@@ -97,7 +100,7 @@ def _agreed_spec(state: GroupState, call: Call, specs: list[Spec]) -> Spec | Non
     return None
 
 
-def _begin(state: GroupState, call: Call, spec: Spec) -> None:
+def _begin(state: GroupState, call: Call, spec: CallSpec) -> None:
     if spec.collective == "barrier":
         call.accepted, call.over = state.group.in_order(call.commits), True
     elif spec.root and PeerId(spec.root) not in call.commits:
@@ -106,9 +109,9 @@ def _begin(state: GroupState, call: Call, spec: Spec) -> None:
     elif spec.mode in SLICED:
         slices.begin(state, call)
     elif spec.mode == "replicated":
-        call.windows.append(Window(Kind.OPEN))
+        call.windows.append(Window(WindowKind.OPEN))
     else:
-        call.windows.append(Window(Kind.HOLD))
+        call.windows.append(Window(WindowKind.HOLD))
 
 
 def _after_hold(state: GroupState, call: Call) -> None:
@@ -118,12 +121,12 @@ def _after_hold(state: GroupState, call: Call) -> None:
         word = [each[author] for each in said.values()]
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
-        elif word.count(Status.HELD) < state.group.faults.one_honest:
+        elif word.count(HoldStatus.HELD) < state.group.faults.one_honest:
             call.exclude(author, reason(state, word))
     accept(state, call)
     call.over = True
 
 
-def parts_of(spec: Spec, members: int) -> int:
+def num_parts(spec: CallSpec, members: int) -> int:
     """How many parts a contribution has."""
     return members if spec.mode in SLICED else 1

@@ -6,12 +6,12 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce.messages import (
-    Closing,
-    Item,
-    Opening,
+    CallItem,
+    CallReveal,
+    CallWindowTimeout,
     Statement,
     commitment,
-    decode_commit,
+    decode_commitment,
     is_signed,
     parse,
 )
@@ -24,7 +24,7 @@ def bad_opening(commit_tx: bytes, opening: bytes) -> Evidence:
     return Evidence(Fault.BAD_OPENING, statement.author, statement.call, (commit_tx, opening))
 
 
-def fits(opening: Opening, digest: bytes) -> bool:
+def fits(opening: CallReveal, digest: bytes) -> bool:
     """Whether an opening is that of a commitment."""
     found = commitment(opening.group, opening.call, opening.author, opening.salt, opening.leaves)
     return found == digest
@@ -56,14 +56,14 @@ def _of(evidence: Evidence, group: Group, statement: Statement) -> bool:
 
 def _same_slot(first: Statement, second: Statement) -> bool:
     """Closings never convict."""
-    if isinstance(first, Closing) or isinstance(second, Closing):
+    if isinstance(first, CallWindowTimeout) or isinstance(second, CallWindowTimeout):
         return False
-    same = isinstance(first, Item) and isinstance(second, Item)
+    same = isinstance(first, CallItem) and isinstance(second, CallItem)
     return same and first.window == second.window  # type: ignore[union-attr]
 
 
 def _unfit(first: Statement, second: Statement) -> bool:
-    if not isinstance(first, Item) or not isinstance(second, Opening) or first.window != 0:
+    if not isinstance(first, CallItem) or not isinstance(second, CallReveal) or first.window != 0:
         return False
-    commit = decode_commit(first.body)
+    commit = decode_commitment(first.body)
     return commit is not None and not fits(second, commit.digest)

@@ -7,39 +7,39 @@ from dataclasses import dataclass, field
 
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.protocols.allreduce.state import Kind
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.protocols.allreduce.state import WindowKind
 
 
 @dataclass(frozen=True, slots=True)
-class Begin:
+class BeginCall:
     """Input: the caller makes its call number ``call``. ``leaves``: digests of its parts in order;
     empty for who contributes nothing (a barrier, a broadcast by another)."""
 
     call: int
-    spec: Spec
+    spec: CallSpec
     leaves: bytes
     fit: tuple[bool, ...]
-    """Of each own part: see ``Stored``."""
+    """Of each own part: see ``PartStored``."""
     logical_part: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class CallTxReceived:
     """Input: a transaction came over the control channel. The ledger has it as well."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Advanced:
+class CallsAdvanced:
     """Input: the ledger moved; the state that the machine reads is new."""
 
     convicted: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class PartStored:
     """Input: the part of this digest is held now. ``fit``: it may enter the result; a NaN in a sum
     may not. Every peer that looks at the same bytes says the same."""
 
@@ -49,15 +49,15 @@ class Stored:
 
 
 @dataclass(frozen=True, slots=True)
-class Reduce:
-    """Effect: work on a slice of which all rows are held. Ends with ``Reduced``.
+class ReduceSlice:
+    """Effect: work on a slice of which all rows are held. Ends with ``SliceReduced``.
 
     ``rows``: digests of the slice of each contribution in S, in order. ``kind``: *gram* wants the
     packed matrix, *result* the digest of the result, whose bytes the host then holds; for that
     ``matrices`` are those of all slices. See ``reduction``."""
 
     call: int
-    kind: Kind
+    kind: WindowKind
     part: int
     rows: tuple[bytes, ...]
     matrices: tuple[bytes, ...] = ()
@@ -65,24 +65,24 @@ class Reduce:
 
 
 @dataclass(frozen=True, slots=True)
-class Reduced:
-    """Input: what came of a ``Reduce``."""
+class SliceReduced:
+    """Input: what came of a ``ReduceSlice``."""
 
-    order: Reduce
+    order: ReduceSlice
     body: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Submit:
+class SubmitCallTx:
     """Effect: hand this transaction to the ledger and to all members. Repeated until final."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchPart:
     """Effect: get the bytes of a part, whose length the spec gives, from any of these holders.
-    Repeated when more holders are known. Ends with ``Stored``, or with the call. ``seconds``: of
+    Repeated when more holders are known. Ends with ``PartStored``, or with the call. ``seconds``: of
     the window in which they are needed."""
 
     call: int
@@ -93,14 +93,14 @@ class Fetch:
 
 
 @dataclass(frozen=True, slots=True)
-class Accuse:
+class CallAccusation:
     """Effect: evidence that ``evidence.check`` accepts; the accused is named."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class CallSuspicion:
     """Effect: a peer sent what no honest one sends, but which proves nothing to others."""
 
     peer: PeerId
@@ -108,7 +108,7 @@ class Suspect:
 
 
 @dataclass(frozen=True, slots=True)
-class Decided:
+class CallDecided:
     """Effect: the call is over, and everything that its result is made of is held.
 
     ``leaves``: for each contribution that counts, in order, the digests of its parts; not in the
@@ -127,8 +127,8 @@ class Decided:
     result: Mapping[int, bytes] = field(default_factory=dict)
     risk: float = 0.0
     disputed: tuple[int, ...] = ()
-    openings: Mapping[PeerId, bytes] = field(default_factory=dict)
+    reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
     """Signed, of those in ``leaves``: they show a third party who contributed what."""
 
 
-Input = Begin | Heard | Advanced | Stored | Reduced
+Input = BeginCall | CallTxReceived | CallsAdvanced | PartStored | SliceReduced

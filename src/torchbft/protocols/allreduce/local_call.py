@@ -6,16 +6,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.interface import Begin, Reduce
-from torchbft.protocols.allreduce.messages import Opening, Status, split_leaves
+from torchbft.protocols.allreduce.interface import BeginCall, ReduceSlice
+from torchbft.protocols.allreduce.messages import CallReveal, HoldStatus, split_leaves
 from torchbft.protocols.allreduce.state import Pair
 
 
 @dataclass(slots=True)
-class Own:
-    """What was heard may come before the caller's ``Begin``."""
+class LocalCall:
+    """What was heard may come before the caller's ``BeginCall``."""
 
-    begin: Begin | None = None
+    begin: BeginCall | None = None
     salt: bytes = b""
     moving: int = 0
     """Seconds that the tensor's bytes may take, for which each window is longer."""
@@ -28,7 +28,7 @@ class Own:
     heard: dict[tuple[int, PeerId], bytes] = field(default_factory=dict)
     """Others' items that are not on the ledger yet."""
     unread: dict[PeerId, list[bytes]] = field(default_factory=dict)
-    openings: dict[PeerId, tuple[Opening, bytes]] = field(default_factory=dict)
+    openings: dict[PeerId, tuple[CallReveal, bytes]] = field(default_factory=dict)
     leaves: dict[PeerId, list[bytes]] = field(default_factory=dict)
     """By author, the digests of its parts."""
     bad: set[PeerId] = field(default_factory=set)
@@ -40,7 +40,7 @@ class Own:
         default_factory=dict
     )
     """By digest, in which window it was asked for last, when how many named it, and of whom."""
-    reduced: dict[Reduce, bytes] = field(default_factory=dict)
+    reduced: dict[ReduceSlice, bytes] = field(default_factory=dict)
     """Slices worked on; empty while the host is at it."""
     drawn: dict[int, set[int]] = field(default_factory=dict)
     """By *verdict* window, the slices that this peer recomputes."""
@@ -51,7 +51,7 @@ class Own:
     answered: dict[PeerId, float] = field(default_factory=dict)
     over: bool = False
 
-    def opened(self, opening: Opening, data: bytes) -> None:
+    def opened(self, opening: CallReveal, data: bytes) -> None:
         """An author's opening fits its commitment."""
         author = PeerId(opening.author)
         self.openings[author] = opening, data
@@ -71,11 +71,13 @@ class Own:
         known = (self.leaves[author][part] for author, part in pairs if author in self.leaves)
         return not all(self.stored.get(digest, True) for digest in known)
 
-    def status(self, author: PeerId, parts: Iterable[int]) -> Status:
+    def status(self, author: PeerId, parts: Iterable[int]) -> HoldStatus:
         """What to say of an author's parts."""
         if author not in self.leaves:
-            return Status.BAD if author in self.bad else Status.NOTHING
+            return HoldStatus.BAD if author in self.bad else HoldStatus.NOTHING
         digests = [self.leaves[author][part] for part in parts]
         if not all(digest in self.stored for digest in digests):
-            return Status.OPENED
-        return Status.HELD if all(self.stored[digest] for digest in digests) else Status.UNFIT
+            return HoldStatus.OPENED
+        return (
+            HoldStatus.HELD if all(self.stored[digest] for digest in digests) else HoldStatus.UNFIT
+        )

@@ -82,21 +82,21 @@ from torchbft.protocols.allreduce import availability as holding
 from torchbft.protocols.allreduce import messages as m
 from torchbft.protocols.allreduce.application import CollectiveApplication
 from torchbft.protocols.allreduce.interface import (
-    Accuse,
-    Advanced,
-    Begin,
-    Decided,
-    Fetch,
-    Heard,
+    BeginCall,
+    CallAccusation,
+    CallDecided,
+    CallsAdvanced,
+    CallSuspicion,
+    CallTxReceived,
+    FetchPart,
     Input,
-    Reduce,
-    Reduced,
-    Stored,
-    Submit,
-    Suspect,
+    PartStored,
+    ReduceSlice,
+    SliceReduced,
+    SubmitCallTx,
 )
-from torchbft.protocols.allreduce.local_call import Own
-from torchbft.protocols.allreduce.state import CALLS_AHEAD, Call, GroupState, Kind, Pair
+from torchbft.protocols.allreduce.local_call import LocalCall
+from torchbft.protocols.allreduce.state import CALLS_AHEAD, Call, GroupState, Pair, WindowKind
 
 RESEND_SECONDS = 0.5
 """What is not final is sent again so often: above a block's time, below any deadline."""
@@ -144,7 +144,7 @@ class AllReduceMachine:
         self._group = application.state.group
         if self._group.publics.get(config.me) != key.public:
             raise MisuseError(f"{config.me} is not in the group with this key")
-        self._own: dict[int, Own] = {}
+        self._own: dict[int, LocalCall] = {}
         self._now = 0.0
 
     @property
@@ -165,16 +165,16 @@ class AllReduceMachine:
         effects: list[Effect] = []
         if isinstance(event, Received):
             effects += self._received(event)
-        elif isinstance(event, Begin):
+        elif isinstance(event, BeginCall):
             self._begin(event)
-        elif isinstance(event, Heard):
+        elif isinstance(event, CallTxReceived):
             self._heard(event.tx)
-        elif isinstance(event, Stored):
+        elif isinstance(event, PartStored):
             self._keep(event.call, event.digest, fit=event.fit)
-        elif isinstance(event, Reduced):
+        elif isinstance(event, SliceReduced):
             self._reduced(event)
-        elif isinstance(event, Advanced):
-            effects += [Accuse(self.state.convicted[peer]) for peer in event.convicted]
+        elif isinstance(event, CallsAdvanced):
+            effects += [CallAccusation(self.state.convicted[peer]) for peer in event.convicted]
             self._drop_old()
         elif not isinstance(event, Tick):
             raise MisuseError(f"{type(event).__name__} is not an input of an all-reduce")
@@ -192,11 +192,11 @@ class AllReduceMachine:
 
     # -- inputs
 
-    def _begin(self, begin: Begin) -> None:
+    def _begin(self, begin: BeginCall) -> None:
         own = self._local(begin.call)
         if own is None or own.begin is not None:
             raise MisuseError(f"call {begin.call} has begun, is forgotten, or is far ahead")
-        arithmetic.check(begin.spec, len(self._group.names))
+        arithmetic.check_spec(begin.spec, len(self._group.names))
         own.begin = begin
         own.salt = self._derived("salt", begin.call)
         own.moving = arithmetic.part_bytes(begin.spec, 1, 0) // SLOWEST_BYTES_PER_SECOND
@@ -207,18 +207,18 @@ class AllReduceMachine:
         if own is not None:
             own.stored[digest] = fit
 
-    def _reduced(self, event: Reduced) -> None:
+    def _reduced(self, event: SliceReduced) -> None:
         order, own = event.order, self._own.get(event.order.call)
         if own is not None:
             own.reduced[order] = event.body
-            if order.kind is Kind.RESULT:
+            if order.kind is WindowKind.RESULT:
                 own.stored.setdefault(event.body, True)
 
-    def _local(self, number: int) -> Own | None:
+    def _local(self, number: int) -> LocalCall | None:
         state = self.state
         if not state.oldest <= number <= state.newest + CALLS_AHEAD:
             return None
-        return self._own.setdefault(number, Own())
+        return self._own.setdefault(number, LocalCall())
 
     def _heard(self, tx: bytes) -> None:
         """Remember another's item until it is on the ledger: an own closing may list it."""
@@ -226,28 +226,28 @@ class AllReduceMachine:
             return
         statement, _, _ = m.parse(tx)
         own = self._local(statement.call)
-        if own is not None and isinstance(statement, m.Item):
+        if own is not None and isinstance(statement, m.CallItem):
             own.heard.setdefault((statement.window, PeerId(statement.author)), tx)
 
     def _received(self, event: Received) -> list[Effect]:
         try:
             statement, _, _ = m.parse(event.message)
         except DecodeError as error:
-            return [Suspect(event.sender, f"a malformed message: {error.what}")]
+            return [CallSuspicion(event.sender, f"a malformed message: {error.what}")]
         public = self._group.publics.get(PeerId(statement.author))
         if statement.group != self._group.id or public is None:
-            return [Suspect(event.sender, "a statement of another group")]
+            return [CallSuspicion(event.sender, "a statement of another group")]
         own = self._local(statement.call)
         if own is None:
             return []
-        if isinstance(statement, m.Ask):
+        if isinstance(statement, m.RevealRequest):
             return self._answer(own, event.sender, statement)
-        if not isinstance(statement, m.Opening):
-            return [Suspect(event.sender, "a transaction in the place of a message")]
+        if not isinstance(statement, m.CallReveal):
+            return [CallSuspicion(event.sender, "a transaction in the place of a message")]
         return self._opening(own, event, statement, public)
 
     def _opening(
-        self, own: Own, event: Received, opening: m.Opening, public: bytes
+        self, own: LocalCall, event: Received, opening: m.CallReveal, public: bytes
     ) -> list[Effect]:
         """An author's own, or one that another peer hands on."""
         author = PeerId(opening.author)
@@ -255,11 +255,11 @@ class AllReduceMachine:
         if author in own.openings or event.message in unread or len(unread) >= OPENINGS_KEPT:
             return []
         if not m.is_signed(event.message, public):
-            return [Suspect(event.sender, "an opening with a false signature")]
+            return [CallSuspicion(event.sender, "an opening with a false signature")]
         unread.append(event.message)
         return []
 
-    def _answer(self, own: Own, asker: PeerId, ask: m.Ask) -> list[Effect]:
+    def _answer(self, own: LocalCall, asker: PeerId, ask: m.RevealRequest) -> list[Effect]:
         """Hand on openings, at most once in a while: a liar asks as often as it likes."""
         if own.answered.get(asker, 0.0) > self._now:
             return []
@@ -285,7 +285,7 @@ class AllReduceMachine:
                 continue
             if number < self.state.oldest:  # the others went on without this member
                 own.over = True
-                effects.append(Decided(number, failure=TOO_LATE))
+                effects.append(CallDecided(number, failure=TOO_LATE))
                 continue
             call = self.state.call(number)
             own.since.setdefault(OVER if call.over else call.index, self._now)
@@ -293,7 +293,7 @@ class AllReduceMachine:
             effects += self._repeats(own)
         return effects
 
-    def _step(self, own: Own, call: Call) -> list[Effect]:
+    def _step(self, own: LocalCall, call: Call) -> list[Effect]:
         """Everything that this peer can do for a call now."""
         self._commit(own, call)
         effects: list[Effect] = []
@@ -302,31 +302,33 @@ class AllReduceMachine:
             effects += self._fetch(own, call)
         if call.over:
             return effects + self._conclude(own, call)
-        if call.window.kind is Kind.HOLD:
+        if call.window.kind is WindowKind.HOLD:
             effects += self._hold(own, call)
-        elif call.window.kind is Kind.OPEN:
+        elif call.window.kind is WindowKind.OPEN:
             assert own.begin is not None
             self._say(own, call, call.index, own.salt + own.begin.leaves)
-        elif call.window.kind is Kind.VERDICT:
+        elif call.window.kind is WindowKind.VERDICT:
             effects += self._verify(own, call)
         elif call.index > 0:
             effects += self._reduce(own, call)
         self._close(own, call)
         return effects
 
-    def _commit(self, own: Own, call: Call) -> None:
+    def _commit(self, own: LocalCall, call: Call) -> None:
         begin = own.begin
         assert begin is not None
         if (0, "item") in own.slots:
             return
         digest = m.commitment(self._group.id, call.number, self._me, own.salt, begin.leaves)
         done = min(n for n, other in self._own.items() if other.begin and not other.over) - 1
-        self._say(own, call, 0, encode(m.Commit(begin.spec, digest, begin.logical_part, done)))
+        self._say(
+            own, call, 0, encode(m.CallCommitment(begin.spec, digest, begin.logical_part, done))
+        )
 
-    def _read_openings(self, own: Own, call: Call) -> list[Effect]:
+    def _read_openings(self, own: LocalCall, call: Call) -> list[Effect]:
         """Look at openings once the commitments are fixed; in the replicated mode the ledger has
         them."""
-        if call.over and call.windows[-1].kind is Kind.OPEN:
+        if call.over and call.windows[-1].kind is WindowKind.OPEN:
             for author, leaf in replicas.opened(self.state, call).items():
                 own.leaves[author] = [leaf]
         return [
@@ -336,9 +338,11 @@ class AllReduceMachine:
             for effect in self._read_opening(own, call, author, data)
         ]
 
-    def _read_opening(self, own: Own, call: Call, author: PeerId, data: bytes) -> list[Effect]:
+    def _read_opening(
+        self, own: LocalCall, call: Call, author: PeerId, data: bytes
+    ) -> list[Effect]:
         opening, _, _ = m.parse(data)
-        assert isinstance(opening, m.Opening)
+        assert isinstance(opening, m.CallReveal)
         if evidence.fits(opening, call.commits[author].digest):
             own.bad.discard(author)
             whole = len(opening.leaves) == DIGEST_BYTES * self._parts(call)
@@ -349,26 +353,26 @@ class AllReduceMachine:
         if author in own.bad or author in own.openings:
             return []
         own.bad.add(author)
-        return [Accuse(evidence.bad_opening(call.slots[0, author, "item"][0], data))]
+        return [CallAccusation(evidence.bad_opening(call.slots[0, author, "item"][0], data))]
 
     def _parts(self, call: Call) -> int:
         assert call.spec is not None
-        return decisions.parts_of(call.spec, len(self._group.names))
+        return decisions.num_parts(call.spec, len(self._group.names))
 
     # -- holding parts
 
-    def _needs(self, own: Own, call: Call) -> Iterable[Pair]:
+    def _needs(self, own: LocalCall, call: Call) -> Iterable[Pair]:
         """Parts of contributions that this peer must hold for the current window."""
         window, parts = call.window, self._parts(call) if call.spec else 0
         if call.over:
             whole = parts == 1 and call.spec is not None and call.spec.collective != "barrier"
             return [(author, 0) for author in self._added(call)] if whole else []
-        if window.kind is Kind.HOLD and window.pairs:
+        if window.kind is WindowKind.HOLD and window.pairs:
             return window.pairs
-        authors = holding.contributors(call) if window.kind is Kind.HOLD else call.accepted
-        if window.kind is Kind.HOLD and not window.duties:
+        authors = holding.contributors(call) if window.kind is WindowKind.HOLD else call.accepted
+        if window.kind is WindowKind.HOLD and not window.duties:
             return [(author, part) for author in authors for part in range(parts)]
-        mine = self._drawn(own, call) if window.kind is Kind.VERDICT else self._duties(call)
+        mine = self._drawn(own, call) if window.kind is WindowKind.VERDICT else self._duties(call)
         return [(author, part) for part in mine for author in authors]
 
     def _added(self, call: Call) -> tuple[PeerId, ...]:
@@ -381,7 +385,7 @@ class AllReduceMachine:
         duties = call.window.duties
         return duties.get(self._me, ()) if duties else call.window.slices
 
-    def _fetch(self, own: Own, call: Call) -> list[Effect]:
+    def _fetch(self, own: LocalCall, call: Call) -> list[Effect]:
         """Ask for what is missing: of the author, and of those who said that they hold it. Who
         foresaw what another contributes may name the same bytes and not serve them: all authors
         that name them are asked."""
@@ -393,7 +397,7 @@ class AllReduceMachine:
                 effects += self._fetch_from(own, call, part, digest, chain(*found))
         return effects
 
-    def _lacks(self, own: Own, call: Call, digest: bytes) -> bool:
+    def _lacks(self, own: LocalCall, call: Call, digest: bytes) -> bool:
         """Whether bytes are missing that were not asked for in this window, and since the last
         opening that names them: each may show more holders."""
         asked = own.fetching.get(digest)
@@ -401,21 +405,21 @@ class AllReduceMachine:
             asked is None or asked[0] != self._known(own, call, digest)
         )
 
-    def _known(self, own: Own, call: Call, digest: bytes) -> tuple[int, bool, int]:
+    def _known(self, own: LocalCall, call: Call, digest: bytes) -> tuple[int, bool, int]:
         """What holders follow from."""
         return call.index, call.over, len(own.authors.get(digest, ()))
 
     def _fetch_from(
-        self, own: Own, call: Call, part: int, digest: bytes, holders: Iterable[PeerId]
+        self, own: LocalCall, call: Call, part: int, digest: bytes, holders: Iterable[PeerId]
     ) -> list[Effect]:
         others = tuple(dict.fromkeys(peer for peer in holders if peer != self._me))
         before = own.fetching.get(digest)
         own.fetching[digest] = self._known(own, call, digest), others
         if before is not None and before[1] == others:
             return []
-        return [Fetch(call.number, part, digest, others, self._timeout + own.moving)]
+        return [FetchPart(call.number, part, digest, others, self._timeout + own.moving)]
 
-    def _hold(self, own: Own, call: Call) -> list[Effect]:
+    def _hold(self, own: LocalCall, call: Call) -> list[Effect]:
         """Open, and say who delivered: when all have, or at the time-out."""
         effects, window = self._open(own, call), call.window
         authors = dict.fromkeys(author for author, _ in window.pairs)
@@ -432,7 +436,7 @@ class AllReduceMachine:
             self._say(own, call, call.index, body)
         return effects + self._ask(own, unopened)
 
-    def _is_enough(self, own: Own, call: Call, lacking: set[PeerId]) -> bool:
+    def _is_enough(self, own: LocalCall, call: Call, lacking: set[PeerId]) -> bool:
         """Whether to speak without what these members owe: at the time-out; if all others
         delivered, and these did not the last time, to anybody or to this member, after as long
         again."""
@@ -444,19 +448,19 @@ class AllReduceMachine:
         own.patience.setdefault(index, self._now + took + RESEND_SECONDS)
         return not lacking or self._now >= own.patience[index] or self._is_due(own, index)
 
-    def _open(self, own: Own, call: Call) -> list[Effect]:
+    def _open(self, own: LocalCall, call: Call) -> list[Effect]:
         if self._me not in holding.contributors(call) or own.open_again > self._now:
             return []
         assert own.begin is not None
         own.open_again = self._now + RESEND_SECONDS
         if self._me not in own.openings:
-            opening = m.Opening(
+            opening = m.CallReveal(
                 WIRE_VERSION, self._group.id, call.number, self._me, own.salt, own.begin.leaves
             )
             own.opened(opening, m.sign(opening, self._key))
         return [Broadcast(own.openings[self._me][1])]
 
-    def _ask(self, own: Own, authors: list[PeerId]) -> list[Effect]:
+    def _ask(self, own: LocalCall, authors: list[PeerId]) -> list[Effect]:
         """Openings may be lost, and only some may have got a liar's."""
         if not authors:
             return []
@@ -467,12 +471,12 @@ class AllReduceMachine:
         own.ask_again = self._now + RESEND_SECONDS
         assert own.begin is not None
         wanted = m.to_map({self._group.index(a) for a in authors}, len(self._group.names))
-        ask = m.Ask(WIRE_VERSION, self._group.id, own.begin.call, self._me, wanted)
+        ask = m.RevealRequest(WIRE_VERSION, self._group.id, own.begin.call, self._me, wanted)
         return [Broadcast(m.sign(ask, self._key))]
 
     # -- working on slices
 
-    def _reduce(self, own: Own, call: Call) -> list[Effect]:
+    def _reduce(self, own: LocalCall, call: Call) -> list[Effect]:
         """Give the word of each own slice, once all are worked out."""
         effects, words = self._openings_missing(own, call), []
         for part in self._duties(call):
@@ -483,23 +487,25 @@ class AllReduceMachine:
             self._say(own, call, call.index, b"".join(words))
         return effects
 
-    def _openings_missing(self, own: Own, call: Call) -> list[Effect]:
+    def _openings_missing(self, own: LocalCall, call: Call) -> list[Effect]:
         return self._ask(own, [author for author in call.accepted if author not in own.leaves])
 
-    def _word(self, own: Own, call: Call, kind: Kind, part: int) -> tuple[bytes, list[Effect]]:
+    def _word(
+        self, own: LocalCall, call: Call, kind: WindowKind, part: int
+    ) -> tuple[bytes, list[Effect]]:
         """What this peer finds for a slice; empty, and what it takes, until that is known."""
         if not own.holds((author, part) for author in call.accepted):
             return b"", []
         rows = tuple(own.leaves[author][part] for author in call.accepted)
-        order = Reduce(call.number, kind, part, rows)
-        if kind is Kind.RESULT:
+        order = ReduceSlice(call.number, kind, part, rows)
+        if kind is WindowKind.RESULT:
             order = replace(order, matrices=slices.matrices(call), f=call.f)
         if order in own.reduced:
             return own.reduced[order], []
         own.reduced[order] = b""
         return b"", [order]
 
-    def _drawn(self, own: Own, call: Call) -> set[int]:
+    def _drawn(self, own: LocalCall, call: Call) -> set[int]:
         """The slices to recompute: secret until their results are final, and new each time."""
         if call.index not in own.drawn:
             rate = slices.verifiers_rate(self.state, call)
@@ -507,7 +513,7 @@ class AllReduceMachine:
             own.drawn[call.index] = {
                 part
                 for part in slices.unproven(self.state, call)
-                if self._me not in call.words[Kind.RESULT, part].by
+                if self._me not in call.words[WindowKind.RESULT, part].by
                 and self._chance(call.number, place + part.to_bytes(4, "big")) < rate
             }
         return own.drawn[call.index]
@@ -516,40 +522,44 @@ class AllReduceMachine:
         drawn = sha256("allreduce/draw", self._derived("draw", call), place)
         return int.from_bytes(drawn[:6], "big") / 2**48
 
-    def _verify(self, own: Own, call: Call) -> list[Effect]:
+    def _verify(self, own: LocalCall, call: Call) -> list[Effect]:
         """Get the results, recompute what was drawn, and say what is wrong."""
         effects = self._openings_missing(own, call) + self._fetch_results(own, call)
-        flags: list[m.Flag | None] = [m.Flag.FINE] * len(self._group.names)
+        flags: list[m.SliceVerdict | None] = [m.SliceVerdict.FINE] * len(self._group.names)
         for part in slices.unproven(self.state, call):
             flags[part], wanted = self._flag(own, call, part)
             effects += wanted
         words = call.words
-        lacking = {words[at].by[0] for at in words if at[0] is Kind.RESULT and flags[at[1]] is None}
+        lacking = {
+            words[at].by[0] for at in words if at[0] is WindowKind.RESULT and flags[at[1]] is None
+        }
         if self._is_enough(own, call, lacking):
-            told = (m.Flag.MISSING if flag is None else flag for flag in flags)
+            told = (m.SliceVerdict.MISSING if flag is None else flag for flag in flags)
             self._say(own, call, call.index, bytes(told))
         return effects
 
-    def _flag(self, own: Own, call: Call, part: int) -> tuple[m.Flag | None, list[Effect]]:
+    def _flag(
+        self, own: LocalCall, call: Call, part: int
+    ) -> tuple[m.SliceVerdict | None, list[Effect]]:
         """What to say of a slice; None until that is known."""
-        result = call.words[Kind.RESULT, part].body
+        result = call.words[WindowKind.RESULT, part].body
         if part in self._wanted(call):
             if result not in own.stored:
                 return None, []
             if not own.stored[result]:  # no rule makes a NaN of numbers, but a sum may overflow
                 self._drawn(own, call).add(part)
         if part not in self._drawn(own, call):
-            return m.Flag.FINE, []
+            return m.SliceVerdict.FINE, []
         if own.lists_unfit((author, part) for author in call.accepted):
-            return m.Flag.WRONG, []  # only its reducer had seen that part
-        for kind in (Kind.GRAM, Kind.RESULT):
+            return m.SliceVerdict.WRONG, []  # only its reducer had seen that part
+        for kind in (WindowKind.GRAM, WindowKind.RESULT):
             if (kind, part) in call.words:
                 word, wanted = self._word(own, call, kind, part)
                 if not word:
                     return None, wanted
                 if word != call.words[kind, part].body:
-                    return m.Flag.WRONG, []
-        return m.Flag.FINE, []
+                    return m.SliceVerdict.WRONG, []
+        return m.SliceVerdict.FINE, []
 
     def _wanted(self, call: Call) -> Iterable[int]:
         """Slices of the result that this peer's caller gets."""
@@ -559,10 +569,10 @@ class AllReduceMachine:
         mine = self._group.index(self._me)
         return (mine,) if call.spec.collective == "reduce_scatter" else range(self._parts(call))
 
-    def _fetch_results(self, own: Own, call: Call) -> list[Effect]:
+    def _fetch_results(self, own: LocalCall, call: Call) -> list[Effect]:
         effects: list[Effect] = []
         for part in self._wanted(call):
-            digest = call.words[Kind.RESULT, part].body
+            digest = call.words[WindowKind.RESULT, part].body
             if self._lacks(own, call, digest):
                 holders = slices.result_holders(call, part)
                 effects += self._fetch_from(own, call, part, digest, holders)
@@ -570,7 +580,7 @@ class AllReduceMachine:
 
     # -- the end of a window, and of the call
 
-    def _close(self, own: Own, call: Call) -> None:
+    def _close(self, own: LocalCall, call: Call) -> None:
         """At the time-out: list whose items are here, and pass on those the ledger lacks."""
         index = call.index
         if not self._is_due(own, index) or (index, "close") in own.slots:
@@ -583,50 +593,52 @@ class AllReduceMachine:
             if (tx := own.heard.get((index, author))) is not None:
                 own.sent.setdefault(tx, self._now)
         listed = m.to_map({names.index(author) for author in known}, len(names))
-        closing = m.Closing(WIRE_VERSION, self._group.id, call.number, self._me, index, listed)
+        closing = m.CallWindowTimeout(
+            WIRE_VERSION, self._group.id, call.number, self._me, index, listed
+        )
         own.slots.add((index, "close"))
         own.sent[m.sign(closing, self._key)] = self._now
 
-    def _conclude(self, own: Own, call: Call) -> list[Effect]:
+    def _conclude(self, own: LocalCall, call: Call) -> list[Effect]:
         """The set is fixed: report it once all that the result is made of is held."""
         result: dict[int, bytes] = {}
         if not call.failure and call.spec is not None and call.spec.collective != "barrier":
             effects = self._fetch_results(own, call)
-            result = {part: call.words[Kind.RESULT, part].body for part in self._wanted(call)}
+            result = {part: call.words[WindowKind.RESULT, part].body for part in self._wanted(call)}
             here = all(digest in own.stored for digest in result.values())
             here = here and own.holds(self._needs(own, call))
             if not here and not self._is_due(own, OVER):
                 return effects + self._openings_missing(own, call)
             if not here:
                 own.over = True
-                return [Decided(call.number, failure=TOO_LATE)]
+                return [CallDecided(call.number, failure=TOO_LATE)]
         own.over = True
         leaves = {
             author: tuple(own.leaves[author])
             for author in self._added(call)
             if author in own.leaves and not result
         }
-        decided = Decided(
+        decided = CallDecided(
             call.number, call.accepted, leaves, dict(call.excluded), call.failure, result
         )
         risk = slices.risk(self.state, call)
         openings = {author: own.openings[author][1] for author in leaves if author in own.openings}
-        return [replace(decided, risk=risk, disputed=call.disputed, openings=openings)]
+        return [replace(decided, risk=risk, disputed=call.disputed, reveals=openings)]
 
     # -- speaking
 
     def _derived(self, purpose: str, call: int) -> bytes:
         return sha256(f"allreduce/{purpose}", self._secret, self._group.id, call.to_bytes(8, "big"))
 
-    def _say(self, own: Own, call: Call, window: int, body: bytes) -> None:
+    def _say(self, own: LocalCall, call: Call, window: int, body: bytes) -> None:
         """Sign an item, once per window."""
         if (window, "item") in own.slots:
             return
         own.slots.add((window, "item"))
-        item = m.Item(WIRE_VERSION, self._group.id, call.number, self._me, window, body)
+        item = m.CallItem(WIRE_VERSION, self._group.id, call.number, self._me, window, body)
         own.sent[m.sign(item, self._key)] = self._now
 
-    def _repeats(self, own: Own) -> list[Effect]:
+    def _repeats(self, own: LocalCall) -> list[Effect]:
         """Submit what is due and not final; drop what the ledger has, or takes no longer."""
         effects: list[Effect] = []
         for tx, again in list(own.sent.items()):
@@ -634,17 +646,17 @@ class AllReduceMachine:
                 del own.sent[tx]
             elif again <= self._now:
                 own.sent[tx] = self._now + RESEND_SECONDS
-                effects.append(Submit(tx))
+                effects.append(SubmitCallTx(tx))
         return effects
 
-    def _is_due(self, own: Own, index: int) -> bool:
+    def _is_due(self, own: LocalCall, index: int) -> bool:
         return self._now >= self._end(own, index)
 
-    def _end(self, own: Own, index: int) -> float:
+    def _end(self, own: LocalCall, index: int) -> float:
         """When a window times out."""
         return own.since.get(index, self._now) + self._timeout + own.moving
 
-    def _times(self, number: int, own: Own) -> list[float]:
+    def _times(self, number: int, own: LocalCall) -> list[float]:
         if own.begin is None or own.over:
             return []
         call = self.state.call(number)
@@ -658,11 +670,11 @@ class AllReduceMachine:
 def _about(event: Input | Received | Tick) -> int | None:
     """The call that an input can change; None for all of them. With dozens under way, a look at
     each for every message would take longer than the messages do to come."""
-    if isinstance(event, Begin | Stored):
+    if isinstance(event, BeginCall | PartStored):
         return event.call
-    if isinstance(event, Reduced):
+    if isinstance(event, SliceReduced):
         return event.order.call
-    if isinstance(event, Received | Heard):
+    if isinstance(event, Received | CallTxReceived):
         try:
             return m.parse(event.message if isinstance(event, Received) else event.tx)[0].call
         except DecodeError:

@@ -1,6 +1,6 @@
 """Statements of an all-reduce: what peers sign, what the ledger orders, what goes beside it.
 
-``Item`` and ``Closing`` are transactions; ``Opening`` and ``Ask`` go over the control channel.
+``CallItem`` and ``CallWindowTimeout`` are transactions; ``CallReveal`` and ``RevealRequest`` go over the control channel.
 Every statement begins with (kind, version, group, call, author), so that no signature can be shown
 in another place. Two transactions over equal statement bytes are one statement.
 
@@ -54,7 +54,7 @@ SLICED = frozenset({"robust", "strict"})
 """Modes in which a contribution has a part for each member, who reduces it."""
 
 
-class Spec(Wire, frozen=True):
+class CallSpec(Wire, frozen=True):
     """What all callers of one call must agree on. Part of each commitment, so that ranks with other
     shapes, dtypes or orders of calls are told apart before any tensor moves."""
 
@@ -86,47 +86,47 @@ class _Head(Wire, frozen=True):
     author: Name
 
 
-class Item(_Head, frozen=True, tag="allreduce.item"):
+class CallItem(_Head, frozen=True, tag="allreduce.item"):
     """An author's word in one window of a call; the window's kind says how the body reads."""
 
     window: Count
     body: Annotated[bytes, msgspec.Meta(max_length=MAX_BODY_BYTES)]
 
 
-class Closing(_Head, frozen=True, tag="allreduce.close"):
+class CallWindowTimeout(_Head, frozen=True, tag="allreduce.close"):
     """At its time-out a peer lists the authors whose items of a window it holds."""
 
     window: Count
     authors: MapOf
 
 
-class Opening(_Head, frozen=True, tag="allreduce.open"):
+class CallReveal(_Head, frozen=True, tag="allreduce.open"):
     """Opens the author's commitment. Control channel only; signed, so that a bad one convinces."""
 
     salt: Bytes32
     leaves: Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS * DIGEST_BYTES)]
 
 
-class Ask(_Head, frozen=True, tag="allreduce.ask"):
+class RevealRequest(_Head, frozen=True, tag="allreduce.ask"):
     """Whoever holds openings of these authors sends them again. Control channel only."""
 
     authors: MapOf
 
 
-Statement = Item | Closing | Opening | Ask
+Statement = CallItem | CallWindowTimeout | CallReveal | RevealRequest
 
 
-class Signed(Wire, frozen=True):
+class SignedCallStatement(Wire, frozen=True):
     """A statement's canonical bytes under its author's signature."""
 
     statement: Annotated[bytes, msgspec.Meta(max_length=MAX_STATEMENT_BYTES)]
     signature: Bytes64
 
 
-class Commit(Wire, frozen=True):
+class CallCommitment(Wire, frozen=True):
     """Body of an item in a *commit* window."""
 
-    spec: Spec
+    spec: CallSpec
     digest: Bytes32
     logical_part: Count = 0
     """Replicated mode: which value this is a replica of."""
@@ -134,7 +134,7 @@ class Commit(Wire, frozen=True):
     """The author's calls up to this number are over: it asks nobody for their bytes any more."""
 
 
-class Status(IntEnum):
+class HoldStatus(IntEnum):
     """What a peer says of a member's contribution in a *hold* window: one byte each."""
 
     NOTHING = 0
@@ -147,7 +147,7 @@ class Status(IntEnum):
     """Held, and not finite."""
 
 
-class Flag(IntEnum):
+class SliceVerdict(IntEnum):
     """What a peer says of a slice's result in a *verdict* window: one byte each."""
 
     FINE = 0
@@ -160,13 +160,13 @@ class Flag(IntEnum):
 def sign(statement: Statement, key: SigningKey) -> bytes:
     """The canonical bytes of a statement under its author's signature."""
     body = encode(statement)
-    return encode(Signed(body, key.sign(SIGN_DOMAIN, body)))
+    return encode(SignedCallStatement(body, key.sign(SIGN_DOMAIN, body)))
 
 
 @lru_cache(maxsize=PARSE_CACHE)
 def parse(data: bytes) -> tuple[Statement, bytes, bytes]:
     """Statement, its bytes and the signature, not yet verified. Raises DecodeError."""
-    signed = decode(data, Signed, limit=MAX_STATEMENT_BYTES + 256)
+    signed = decode(data, SignedCallStatement, limit=MAX_STATEMENT_BYTES + 256)
     statement: Statement = decode(signed.statement, Statement, limit=MAX_STATEMENT_BYTES)  # type: ignore[arg-type]
     if statement.version != WIRE_VERSION:
         raise DecodeError(f"version {statement.version} of a statement")
@@ -182,10 +182,10 @@ def is_signed(data: bytes, public: bytes) -> bool:
     return verify(public, SIGN_DOMAIN, body, signature)
 
 
-def decode_commit(body: bytes) -> Commit | None:
+def decode_commitment(body: bytes) -> CallCommitment | None:
     """The body of an item in a commit window, or None."""
     try:
-        return decode(body, Commit, limit=MAX_BODY_BYTES)
+        return decode(body, CallCommitment, limit=MAX_BODY_BYTES)
     except DecodeError:
         return None
 

@@ -16,12 +16,12 @@ from torch import Tensor
 
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
-from torchbft.protocols.allreduce.interface import Reduce
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.protocols.allreduce.state import Kind
+from torchbft.protocols.allreduce.interface import ReduceSlice
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.protocols.allreduce.state import WindowKind
 from torchbft.tensors.aggregation import Plan, Rule, get
-from torchbft.tensors.exact import MAX_MAGNITUDE, Apart, Float64s
-from torchbft.tensors.workspace import fresh
+from torchbft.tensors.exact import MAX_MAGNITUDE, Float64s, RowList
+from torchbft.tensors.workspace import pooled_empty
 
 LARGEST_PRODUCT = MAX_MAGNITUDE * MAX_MAGNITUDE * 2.0**40
 """Of two honest rows of at most 2^40 elements."""
@@ -38,7 +38,7 @@ def _rule(name: str) -> Rule:
     return get(name)
 
 
-def check(spec: Spec, members: int) -> None:
+def check(spec: CallSpec, members: int) -> None:
     """Raise PreconditionError unless the rule holds for every set that a call may end with."""
     if spec.collective not in ("all_reduce", "reduce_scatter") or spec.op not in ("sum", "mean"):
         raise PreconditionError(
@@ -65,9 +65,9 @@ def gram_bytes(rows: int) -> int:
     return (rows + 1) * (rows + 2) // 2 * 8
 
 
-def gram(spec: Spec, rows: Sequence[Tensor]) -> bytes:
+def gram(spec: CallSpec, rows: Sequence[Tensor]) -> bytes:
     """The packed Gram matrix of one slice: rows of shape (B,), finite and in range."""
-    gram_TT = _rule(spec.rule).partial_gram(Apart(rows))
+    gram_TT = _rule(spec.rule).partial_gram(RowList(rows))
     assert gram_TT is not None
     return gram_TT[np.tril_indices(len(gram_TT))].astype("<f8").tobytes()
 
@@ -106,7 +106,7 @@ def _plan(rule: str, matrices: tuple[bytes, ...], rows: int, f: int) -> Plan:
 
 
 def reduce(
-    spec: Spec, rows: Sequence[Tensor], matrices: tuple[bytes, ...], f: int, members: int
+    spec: CallSpec, rows: Sequence[Tensor], matrices: tuple[bytes, ...], f: int, members: int
 ) -> Tensor:
     """One slice of the result: rule(x) for a mean, P·rule(x) for a sum, of P members.
 
@@ -114,12 +114,14 @@ def reduce(
     by coordinate. f: how many of the rows may be liars'.
     """
     rule, plan = _rule(spec.rule), _plan(spec.rule, matrices, len(rows), f)
-    result_B = rule.combine_slice(plan, Apart(rows), out=fresh(len(rows[0]), rows[0]))
+    result_B = rule.combine_slice(plan, RowList(rows), out=pooled_empty(len(rows[0]), rows[0]))
     return result_B.mul_(members) if spec.op == "sum" else result_B
 
 
-def work(spec: Spec, order: Reduce, rows: Sequence[Tensor], members: int) -> bytes | Tensor:
+def compute_slice(
+    spec: CallSpec, order: ReduceSlice, rows: Sequence[Tensor], members: int
+) -> bytes | Tensor:
     """Carry out an order: the packed Gram matrix, or the slice of the result."""
-    if order.kind is Kind.GRAM:
+    if order.kind is WindowKind.GRAM:
         return gram(spec, rows)
     return reduce(spec, rows, order.matrices, order.f, members)

@@ -21,8 +21,8 @@ from torchbft.protocols.allreduce.availability import (
     statuses,
     words,
 )
-from torchbft.protocols.allreduce.messages import MAX_BODY_BYTES, Flag, Status
-from torchbft.protocols.allreduce.state import Call, GroupState, Kind, Window, Word
+from torchbft.protocols.allreduce.messages import MAX_BODY_BYTES, HoldStatus, SliceVerdict
+from torchbft.protocols.allreduce.state import Call, GroupState, SliceClaim, Window, WindowKind
 
 LIED = "lied about a slice: more than f members found another result"
 ACCUSED_FALSELY = "accused falsely: more than f members found the result right"
@@ -31,7 +31,7 @@ ACCUSED_FALSELY = "accused falsely: more than f members found the result right"
 def begin(state: GroupState, call: Call) -> None:
     """After the commitments: reducers get their slices of all contributions."""
     duties = reducers(state, call, range(len(state.group.names)))
-    call.windows.append(Window(Kind.HOLD, duties=duties))
+    call.windows.append(Window(WindowKind.HOLD, duties=duties))
 
 
 def reducers(state: GroupState, call: Call, slices: range | list[int]) -> dict[PeerId, list[int]]:
@@ -54,9 +54,9 @@ def reducers(state: GroupState, call: Call, slices: range | list[int]) -> dict[P
 def decide(state: GroupState, call: Call) -> None:
     """The current window is complete."""
     window = call.window
-    if window.kind is Kind.VERDICT:
+    if window.kind is WindowKind.VERDICT:
         _after_verdicts(state, call)
-    elif window.kind is not Kind.HOLD:
+    elif window.kind is not WindowKind.HOLD:
         _after_words(state, call)
     elif window.pairs:
         _after_sharing(state, call)
@@ -69,7 +69,9 @@ def _after_hold(state: GroupState, call: Call) -> None:
     or reducer may be the liar: the author has to give that slice to everybody."""
     said, duties = statuses(state, call, call.index), call.window.duties
     for author in contributors(call):
-        lacking = [peer for peer in duties if peer in said and said[peer][author] != Status.HELD]
+        lacking = [
+            peer for peer in duties if peer in said and said[peer][author] != HoldStatus.HELD
+        ]
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
         elif len(lacking) >= state.group.faults.one_honest:
@@ -90,7 +92,7 @@ def _after_sharing(state: GroupState, call: Call) -> None:
     said = words(state, call, call.index, len(pairs))
     for place, (author, _) in enumerate(pairs):
         word = [each[place] for each in said.values()]
-        if word.count(Status.HELD) < state.group.faults.one_honest:
+        if word.count(HoldStatus.HELD) < state.group.faults.one_honest:
             call.exclude(author, reason(state, word))
     call.held |= set(pairs)
     accept(state, call)
@@ -112,11 +114,13 @@ def _advance(state: GroupState, call: Call) -> None:
     shared = call.shared | {(author, part) for part in call.public for author in call.accepted}
     pairs = [pair for pair in sorted(shared - call.held) if pair[0] in call.accepted]
     if pairs:
-        call.windows.append(Window(Kind.HOLD, pairs=tuple(pairs)))
+        call.windows.append(Window(WindowKind.HOLD, pairs=tuple(pairs)))
         return
     assert call.spec is not None
     for kind in (
-        (Kind.GRAM, Kind.RESULT) if reduction.reads_gram(call.spec.rule) else (Kind.RESULT,)
+        (WindowKind.GRAM, WindowKind.RESULT)
+        if reduction.reads_gram(call.spec.rule)
+        else (WindowKind.RESULT,)
     ):
         missing = [part for part in parts if (kind, part) not in call.words]
         if public := [part for part in missing if part in call.public]:
@@ -132,7 +136,7 @@ def _advance(state: GroupState, call: Call) -> None:
         call.windows.append(window)
         return
     if unproven(state, call):
-        call.windows.append(Window(Kind.VERDICT))
+        call.windows.append(Window(WindowKind.VERDICT))
     else:
         call.over = True
 
@@ -143,17 +147,17 @@ def unproven(state: GroupState, call: Call) -> list[int]:
     return [
         part
         for (kind, part), word in sorted(call.words.items())
-        if kind is Kind.RESULT and len(word.by) < enough
+        if kind is WindowKind.RESULT and len(word.by) < enough
     ]
 
 
-def word_bytes(call: Call, kind: Kind) -> int:
+def word_bytes(call: Call, kind: WindowKind) -> int:
     """Length of one slice's word."""
     assert call.spec is not None
-    return reduction.gram_bytes(len(call.accepted)) if kind is Kind.GRAM else DIGEST_BYTES
+    return reduction.gram_bytes(len(call.accepted)) if kind is WindowKind.GRAM else DIGEST_BYTES
 
 
-def _most(call: Call, kind: Kind) -> int:
+def _most(call: Call, kind: WindowKind) -> int:
     """Words that fit into one item."""
     return MAX_BODY_BYTES // word_bytes(call, kind)
 
@@ -175,7 +179,7 @@ def _said(state: GroupState, call: Call) -> dict[int, dict[PeerId, bytes]]:
 
 def _is_word(call: Call, part: int, word: bytes) -> bool:
     """Whether it could be true of this slice."""
-    if call.window.kind is Kind.RESULT:
+    if call.window.kind is WindowKind.RESULT:
         return word[-1] == part  # as ``part_digest`` ends
     return reduction.is_gram(word, len(call.accepted))
 
@@ -190,17 +194,17 @@ def _after_words(state: GroupState, call: Call) -> None:
             call.fail(f"no {state.group.faults.one_honest} members agree on slice {part}")
             return
         if not duties:
-            call.words[kind, part] = Word(body, by)
+            call.words[kind, part] = SliceClaim(body, by)
             _judge(state, call, kind, part, body)
         elif count == sum(part in own for own in duties.values()):
-            call.words[kind, part] = Word(body, by)
+            call.words[kind, part] = SliceClaim(body, by)
         else:
             _publish(call, part, ())
             call.claims[kind, part] = said
     _advance(state, call)
 
 
-def _judge(state: GroupState, call: Call, kind: Kind, part: int, truth: bytes) -> None:
+def _judge(state: GroupState, call: Call, kind: WindowKind, part: int, truth: bytes) -> None:
     """What a slice's word is has become known: ban who said otherwise, or who accused falsely."""
     claims = call.claims.pop((kind, part), {})
     liars = [peer for peer, word in claims.items() if word != truth]
@@ -208,11 +212,11 @@ def _judge(state: GroupState, call: Call, kind: Kind, part: int, truth: bytes) -
         state.banned.setdefault(peer, LIED)
     if liars:
         call.accusers.pop(part, None)  # with right
-    if liars and kind is Kind.GRAM:  # every result was made with a wrong matrix
-        call.words = {at: word for at, word in call.words.items() if at[0] is Kind.GRAM}
-        call.claims = {at: said for at, said in call.claims.items() if at[0] is Kind.GRAM}
+    if liars and kind is WindowKind.GRAM:  # every result was made with a wrong matrix
+        call.words = {at: word for at, word in call.words.items() if at[0] is WindowKind.GRAM}
+        call.claims = {at: said for at, said in call.claims.items() if at[0] is WindowKind.GRAM}
         call.accusers.clear()
-    if kind is Kind.RESULT:
+    if kind is WindowKind.RESULT:
         for peer in call.accusers.pop(part, ()):
             state.banned.setdefault(peer, ACCUSED_FALSELY)
 
@@ -227,9 +231,9 @@ def _after_verdicts(state: GroupState, call: Call) -> None:
     }
     accused: dict[int, list[PeerId]] = {}
     for part in unproven(state, call):
-        reducer = call.words[Kind.RESULT, part].by[0]
-        missing = [peer for peer, body in flags.items() if body[part] == Flag.MISSING]
-        wrong = [peer for peer, body in flags.items() if body[part] == Flag.WRONG]
+        reducer = call.words[WindowKind.RESULT, part].by[0]
+        missing = [peer for peer, body in flags.items() if body[part] == SliceVerdict.MISSING]
+        wrong = [peer for peer, body in flags.items() if body[part] == SliceVerdict.WRONG]
         wrong = [peer for peer in wrong if not any(peer in heard for heard in accused.values())]
         new = [peer for peer in missing if state.may_dispute(peer, reducer)]
         if wrong or new or len(missing) >= state.group.faults.one_honest:
@@ -250,7 +254,7 @@ def _publish(call: Call, part: int, accusers: Iterable[PeerId]) -> None:
     """Everybody is to work on this slice; what its reducer said becomes a claim."""
     call.public.add(part)
     call.accusers[part] = tuple(accusers)
-    for kind in (Kind.GRAM, Kind.RESULT):
+    for kind in (WindowKind.GRAM, WindowKind.RESULT):
         if word := call.words.pop((kind, part), None):
             call.claims[kind, part] = dict.fromkeys(word.by, word.body)
 
@@ -265,17 +269,21 @@ def verifiers_rate(state: GroupState, call: Call) -> float:
 
 def result_holders(call: Call, part: int) -> tuple[PeerId, ...]:
     """Who may have a slice's result: whose word it is, and who said of it that it is fine."""
-    found = list(call.words[Kind.RESULT, part].by)
+    found = list(call.words[WindowKind.RESULT, part].by)
     for index, window in enumerate(call.windows if call.over else call.windows[:-1]):
-        if window.kind is Kind.VERDICT:
+        if window.kind is WindowKind.VERDICT:
             said = sorted(call.bodies(index).items())
-            found += [peer for peer, body in said if body[part : part + 1] == bytes([Flag.FINE])]
+            found += [
+                peer for peer, body in said if body[part : part + 1] == bytes([SliceVerdict.FINE])
+            ]
     return tuple(dict.fromkeys(found))
 
 
 def matrices(call: Call) -> tuple[bytes, ...]:
     """The Gram matrices of all slices in order; none if the rule needs none."""
-    return tuple(word.body for (kind, _), word in sorted(call.words.items()) if kind is Kind.GRAM)
+    return tuple(
+        word.body for (kind, _), word in sorted(call.words.items()) if kind is WindowKind.GRAM
+    )
 
 
 def risk(state: GroupState, call: Call) -> float:

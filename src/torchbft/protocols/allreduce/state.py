@@ -11,7 +11,7 @@ from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.messages import MAX_MEMBERS, Commit, Spec
+from torchbft.protocols.allreduce.messages import MAX_MEMBERS, CallCommitment, CallSpec
 
 CALLS_AHEAD = 64
 """Calls after the newest that is known whose items are taken: buckets of one backward pass."""
@@ -23,7 +23,7 @@ WINDOWS_AHEAD = 2
 """Windows after the current one whose items are kept: a peer one block behind meets them."""
 
 
-class Kind(StrEnum):
+class WindowKind(StrEnum):
     """What a window's items say."""
 
     COMMIT = "commit"
@@ -71,14 +71,14 @@ class Window:
     """One step of a call. ``pairs``: parts that it is about, ``slices``: slices that it is about.
     ``duties``: the slices of each member that has any to work on; empty where all do the same."""
 
-    kind: Kind
+    kind: WindowKind
     pairs: tuple[Pair, ...] = ()
     slices: tuple[int, ...] = ()
     duties: dict[PeerId, list[int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Word:
+class SliceClaim:
     """What counts as said of a slice, and who said so."""
 
     body: bytes
@@ -90,15 +90,15 @@ class Call:
     """One collective call, as far as the ledger has it."""
 
     number: int
-    windows: list[Window] = field(default_factory=lambda: [Window(Kind.COMMIT)])
+    windows: list[Window] = field(default_factory=lambda: [Window(WindowKind.COMMIT)])
     items: dict[tuple[int, PeerId], bytes] = field(default_factory=dict)
     """First body by window and author."""
     closings: dict[tuple[int, PeerId], frozenset[int]] = field(default_factory=dict)
     slots: dict[tuple[int, PeerId, str], list[bytes]] = field(default_factory=dict)
     """Up to two transactions by window, author and kind of statement."""
 
-    spec: Spec | None = None
-    commits: dict[PeerId, Commit] = field(default_factory=dict)
+    spec: CallSpec | None = None
+    commits: dict[PeerId, CallCommitment] = field(default_factory=dict)
     """Of members whose contribution may count."""
     excluded: dict[PeerId, str] = field(default_factory=dict)
     accepted: tuple[PeerId, ...] = ()
@@ -108,7 +108,7 @@ class Call:
     silent: set[PeerId] = field(default_factory=set)
     """Who did not speak in a window of this call; it is not waited for again."""
 
-    words: dict[tuple[Kind, int], Word] = field(default_factory=dict)
+    words: dict[tuple[WindowKind, int], SliceClaim] = field(default_factory=dict)
     """Sliced modes: of each slice its Gram matrix, and the digest of its result."""
     public: set[int] = field(default_factory=set)
     """Slices on which every member works."""
@@ -116,7 +116,7 @@ class Call:
     """Parts that every member is to hold, beside those of public slices."""
     held: set[Pair] = field(default_factory=set)
     """Those of them that were asked for."""
-    claims: dict[tuple[Kind, int], dict[PeerId, bytes]] = field(default_factory=dict)
+    claims: dict[tuple[WindowKind, int], dict[PeerId, bytes]] = field(default_factory=dict)
     """What reducers had said of slices that are public now."""
     accusers: dict[int, tuple[PeerId, ...]] = field(default_factory=dict)
     """Who said that a slice is wrong."""
@@ -213,7 +213,7 @@ class GroupState:
             if other != peer:
                 self.dispute(peer, other)
 
-    def settled(self, but: int = 0) -> int:
+    def released_through(self, but: int = 0) -> int:
         """All members that count, but so many, say that they need nothing of calls up to this."""
         done = sorted(self.done.get(peer, 0) for peer in {*self.group.names} - self.out())
         return done[but] if but < len(done) else self.newest

@@ -13,8 +13,8 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import decisions
 from torchbft.protocols.allreduce.messages import (
-    Closing,
-    Item,
+    CallItem,
+    CallWindowTimeout,
     from_map,
     is_signed,
     parse,
@@ -24,7 +24,7 @@ from torchbft.protocols.allreduce.state import (
     WINDOWS_AHEAD,
     Call,
     GroupState,
-    Kind,
+    WindowKind,
 )
 
 STATEMENTS_PER_SLOT = 2
@@ -56,7 +56,7 @@ def refusal(state: GroupState, tx: bytes) -> str | None:
     except DecodeError as error:
         return error.what
     group = state.group
-    if not isinstance(statement, Item | Closing) or statement.group != group.id:
+    if not isinstance(statement, CallItem | CallWindowTimeout) or statement.group != group.id:
         return "not a transaction of this group"
     public = group.publics.get(PeerId(statement.author))
     if public is None or statement.author in state.convicted:
@@ -67,45 +67,45 @@ def refusal(state: GroupState, tx: bytes) -> str | None:
     return None if is_signed(tx, public) else "its signature is false"
 
 
-def _misplaced(state: GroupState, statement: Item | Closing) -> str | None:
+def _misplaced(state: GroupState, statement: CallItem | CallWindowTimeout) -> str | None:
     if not state.oldest <= statement.call <= state.newest + CALLS_AHEAD:
         return "of a call that is forgotten, or far ahead"
     call, window = state.call(statement.call), statement.window
     if (
-        isinstance(statement, Closing)
+        isinstance(statement, CallWindowTimeout)
         and from_map(statement.authors, len(state.group.names)) is None
     ):
         return "not a map of the members"
-    if window == 0 and isinstance(statement, Item):
+    if window == 0 and isinstance(statement, CallItem):
         return None  # a late one shows that its author is back
     if call.over or not call.index <= window <= call.index + WINDOWS_AHEAD:
         return "of a window that is closed, or far ahead"
     return None
 
 
-def _slot(statement: Item | Closing) -> tuple[int, PeerId, str]:
-    kind = "close" if isinstance(statement, Closing) else "item"
+def _slot(statement: CallItem | CallWindowTimeout) -> tuple[int, PeerId, str]:
+    kind = "close" if isinstance(statement, CallWindowTimeout) else "item"
     return statement.window, PeerId(statement.author), kind
 
 
-def _surplus(state: GroupState, statement: Item | Closing, body: bytes) -> str | None:
+def _surplus(state: GroupState, statement: CallItem | CallWindowTimeout, body: bytes) -> str | None:
     taken = state.call(statement.call).slots.get(_slot(statement), ())
     if any(parse(tx)[1] == body for tx in taken):
         return "already on the ledger"
-    most = 1 if isinstance(statement, Closing) else STATEMENTS_PER_SLOT
+    most = 1 if isinstance(statement, CallWindowTimeout) else STATEMENTS_PER_SLOT
     return "too many for its slot" if len(taken) >= most else None
 
 
 def _take(state: GroupState, tx: bytes) -> Call:
     statement, _, _ = parse(tx)
-    assert isinstance(statement, Item | Closing)
+    assert isinstance(statement, CallItem | CallWindowTimeout)
     call = state.calls.setdefault(statement.call, Call(statement.call))
     author, slot = PeerId(statement.author), _slot(statement)
     state.reached[author] = max(state.reached.get(author, 0), statement.call)
     taken = call.slots.setdefault(slot, [])
     taken.append(tx)
     place = (statement.window, author)
-    if isinstance(statement, Closing):
+    if isinstance(statement, CallWindowTimeout):
         listed = from_map(statement.authors, len(state.group.names))
         call.closings[place] = listed if listed is not None else frozenset()
     elif len(taken) == 1:
@@ -132,7 +132,9 @@ def closes(state: GroupState, call: Call) -> bool:
     enough = len(there - set(state.convicted)) >= quorum
     if decisions.ends_by_quorum(call):
         return enough
-    if decisions.needed(state, call) <= there and (enough or call.window.kind is not Kind.COMMIT):
+    if decisions.needed(state, call) <= there and (
+        enough or call.window.kind is not WindowKind.COMMIT
+    ):
         return True
     there |= set(state.convicted)  # what was listed of them is refused by now
     listed = [closing for (at, _), closing in call.closings.items() if at == call.index]

@@ -3,11 +3,11 @@
 Source: CometBFT v0.40.0, ``types/validation.go`` (``VerifyCommit``) and ``state/validation.go``;
 Buchman, Kwon and Milosevic, "The latest gossip on BFT consensus" (2018).
 
-A *record* is checked by itself (``record_fault``: hashes, and the commit against the validators
-that it brings along), against the one before (``link_fault``: the chain and the succession of
+A *record* is checked by itself (``record_error``: hashes, and the commit against the validators
+that it brings along), against the one before (``link_error``: the chain and the succession of
 validators, which makes of a self-consistent record a proven one), and the first one against
 ``Genesis``. What only the application knows (its hash, its results, changes of validators) is in
-``Expected``.
+``ExpectedHeader``.
 
 Stricter than the engine's light client, which stops at the first two thirds and skips votes for no
 block: every signature of a commit must hold, surplus and nil ones included, and every place must be
@@ -41,14 +41,14 @@ from torchbft.protocols.cometbft.hashes import (
 from torchbft.protocols.cometbft.messages import (
     MAX_POWER,
     NO_TIME,
+    BlockHeader,
+    BlockIdFlag,
     ChainRecord,
+    CometValidator,
     Commit,
     CommitSig,
-    Flag,
-    Header,
+    SignedMsgType,
     Timestamp,
-    Validator,
-    VoteKind,
 )
 
 BLOCK_VERSION = 11
@@ -61,50 +61,52 @@ class Genesis:
 
     chain_id: str
     time: Timestamp
-    validators: tuple[Validator, ...]
+    validators: tuple[CometValidator, ...]
     consensus_hash: bytes
     app_hash: bytes
     app_version: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class ExpectedHeader:
     """What the header after a block must carry, as the application computed it."""
 
     app_hash: bytes
     results_hash: bytes
-    next_validators: tuple[Validator, ...]
+    next_validators: tuple[CometValidator, ...]
 
 
-def in_order(validators: Sequence[Validator]) -> tuple[Validator, ...]:
+def in_order(validators: Sequence[CometValidator]) -> tuple[CometValidator, ...]:
     """The engine's order: by falling power, then by address."""
     return tuple(sorted(validators, key=lambda v: (-v.power, v.address)))
 
 
-def updated(
-    validators: Sequence[Validator], updates: Sequence[ValidatorUpdate]
-) -> tuple[Validator, ...]:
+def apply_validator_updates(
+    validators: Sequence[CometValidator], updates: Sequence[ValidatorUpdate]
+) -> tuple[CometValidator, ...]:
     """The set after an application's updates; power 0 removes."""
     powers = {v.public: v.power for v in validators}
     powers.update({update.public: update.power for update in updates})
-    return in_order([Validator(public, power) for public, power in powers.items() if power > 0])
-
-
-def expected_at_start(genesis: Genesis) -> Expected:
-    return Expected(genesis.app_hash, results_hash(()), in_order(genesis.validators))
-
-
-def expected_after(before: Expected, result: FinalizeResult) -> Expected:
-    """What the header after a block carries: updates of the block at h show in the
-    ``next_validators_hash`` of h+1, and vote from h+2 on."""
-    return Expected(
-        result.app_hash,
-        results_hash(result.tx_results),
-        updated(before.next_validators, result.validator_updates),
+    return in_order(
+        [CometValidator(public, power) for public, power in powers.items() if power > 0]
     )
 
 
-def set_fault(validators: Sequence[Validator]) -> str | None:
+def expected_at_start(genesis: Genesis) -> ExpectedHeader:
+    return ExpectedHeader(genesis.app_hash, results_hash(()), in_order(genesis.validators))
+
+
+def expected_after(before: ExpectedHeader, result: FinalizeResult) -> ExpectedHeader:
+    """What the header after a block carries: updates of the block at h show in the
+    ``next_validators_hash`` of h+1, and vote from h+2 on."""
+    return ExpectedHeader(
+        result.app_hash,
+        results_hash(result.tx_results),
+        apply_validator_updates(before.next_validators, result.validator_updates),
+    )
+
+
+def set_fault(validators: Sequence[CometValidator]) -> str | None:
     """Why these are no set of validators as the engine keeps it."""
     if len({v.public for v in validators}) != len(validators):
         return "two validators share a key"
@@ -116,7 +118,7 @@ def set_fault(validators: Sequence[Validator]) -> str | None:
 
 
 def commit_fault(
-    commit: Commit, validators: Sequence[Validator], chain_id: str, height: int, hash_: bytes
+    commit: Commit, validators: Sequence[CometValidator], chain_id: str, height: int, hash_: bytes
 ) -> str | None:
     """Why this commit does not prove that a quorum of the set signed this block."""
     if commit.height != height:
@@ -132,26 +134,28 @@ def commit_fault(
     power = sum(
         validator.power
         for validator, one in zip(validators, commit.signatures, strict=True)
-        if one.flag == Flag.COMMIT
+        if one.flag == BlockIdFlag.COMMIT
     )
     need = FaultModel(sum(validator.power for validator in validators)).quorum
     return None if power >= need else f"power {power} signed the block where {need} is needed"
 
 
-def _place_fault(commit: Commit, one: CommitSig, validator: Validator, chain_id: str) -> str | None:
-    if one.flag == Flag.ABSENT:
+def _place_fault(
+    commit: Commit, one: CommitSig, validator: CometValidator, chain_id: str
+) -> str | None:
+    if one.flag == BlockIdFlag.ABSENT:
         blank = (one.address, one.time, one.signature) == (b"", NO_TIME, b"")
         return None if blank else "an absent vote in the commit is not blank"
     if one.address != validator.address:
         return f"a vote of {one.address.hex()} stands in the place of {validator.address.hex()}"
-    id_ = commit.block_id if one.flag == Flag.COMMIT else None
-    text = sign_bytes(chain_id, VoteKind.PRECOMMIT, commit.height, commit.round, id_, one.time)
+    id_ = commit.block_id if one.flag == BlockIdFlag.COMMIT else None
+    text = sign_bytes(chain_id, SignedMsgType.PRECOMMIT, commit.height, commit.round, id_, one.time)
     if not verify_zip215(validator.public, text, one.signature):
         return f"the signature of {validator.address.hex()} is false"
     return None
 
 
-def record_fault(record: ChainRecord, chain_id: str) -> str | None:
+def record_error(record: ChainRecord, chain_id: str) -> str | None:
     """Why a record does not hold by itself, with the validators that it brings along."""
     header = record.header
     if header.chain_id != chain_id:
@@ -181,7 +185,7 @@ def _hash_fault(record: ChainRecord) -> str | None:
     return None
 
 
-def first_fault(record: ChainRecord, genesis: Genesis) -> str | None:
+def first_block_error(record: ChainRecord, genesis: Genesis) -> str | None:
     """Why a record that holds by itself is not the first block of this genesis."""
     header = record.header
     if header.height != 1 or header.last_block_id is not None or record.last_commit is not None:
@@ -196,8 +200,12 @@ def first_fault(record: ChainRecord, genesis: Genesis) -> str | None:
     return None if same else "its validators are not the genesis file's"
 
 
-def genesis_header_fault(
-    header: Header, commit: Commit, chain_id: str, validators: Sequence[Validator], height: int
+def genesis_header_error(
+    header: BlockHeader,
+    commit: Commit,
+    chain_id: str,
+    validators: Sequence[CometValidator],
+    height: int,
 ) -> str | None:
     """Why a header and its commit do not prove block ``height`` of a chain, 1 or 2, at which the
     validators of its genesis vote."""
@@ -209,7 +217,7 @@ def genesis_header_fault(
     return commit_fault(commit, ordered, chain_id, height, header_hash(header))
 
 
-def link_fault(before: ChainRecord, record: ChainRecord) -> str | None:
+def link_error(before: ChainRecord, record: ChainRecord) -> str | None:
     """Why a record that holds by itself does not follow another that does."""
     old, new = before.header, record.header
     if new.height != old.height + 1:
@@ -229,11 +237,11 @@ def link_fault(before: ChainRecord, record: ChainRecord) -> str | None:
     return _time_fault(record.last_commit, before, new.time)
 
 
-def median_time(commit: Commit, validators: Sequence[Validator]) -> Timestamp:
+def median_time(commit: Commit, validators: Sequence[CometValidator]) -> Timestamp:
     """The median of the times at which a checked commit's signers voted for its block, weighted by
     power: the time of the next block (``types/time.WeightedMedian``)."""
     places = zip(validators, commit.signatures, strict=True)
-    votes = sorted((one.time, v.power) for v, one in places if one.flag == Flag.COMMIT)
+    votes = sorted((one.time, v.power) for v, one in places if one.flag == BlockIdFlag.COMMIT)
     left = sum(power for _, power in votes) // 2
     for time, power in votes:
         if left <= power:
@@ -249,7 +257,7 @@ def _time_fault(last_commit: Commit, before: ChainRecord, time: Timestamp) -> st
     return None if time == median else "its time is not the median of its last commit's"
 
 
-def application_fault(record: ChainRecord, expected: Expected) -> str | None:
+def application_error(record: ChainRecord, expected: ExpectedHeader) -> str | None:
     """Why a header does not carry what the application computed from the blocks before."""
     header = record.header
     if header.app_hash != expected.app_hash:

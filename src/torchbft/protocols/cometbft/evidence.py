@@ -21,54 +21,56 @@ from torchbft.primitives.wire import Wire, decode, encode
 from torchbft.primitives.zip215 import verify_zip215
 from torchbft.protocols.cometbft.hashes import sign_bytes
 from torchbft.protocols.cometbft.messages import (
+    BlockIdFlag,
     ChainId,
     ChainRecord,
+    CometVote,
     Commit,
     DuplicateVote,
-    Flag,
-    Vote,
-    VoteKind,
+    SignedMsgType,
     address_of,
 )
 
 
-class SignedVote(Wire, frozen=True):
+class CometSignedVote(Wire, frozen=True):
     """A vote with the chain it counts on: one statement of an ``Evidence``. What is not signed
     (``index``, extensions) is blank, so that equal votes are equal bytes."""
 
     chain_id: ChainId
-    vote: Vote
+    vote: CometVote
 
 
-def _bare(vote: Vote) -> Vote:
+def _bare(vote: CometVote) -> CometVote:
     return msgspec.structs.replace(vote, index=0, extension=b"", extension_signature=b"")
 
 
-def vote_is_signed(vote: Vote, public: bytes, chain_id: str) -> bool:
+def vote_is_signed(vote: CometVote, public: bytes, chain_id: str) -> bool:
     """Whether the key signed this vote on this chain, by the engine's rule (ZIP-215)."""
-    kind = VoteKind(vote.kind)
+    kind = SignedMsgType(vote.kind)
     text = sign_bytes(chain_id, kind, vote.height, vote.round, vote.block_id, vote.time)
     return verify_zip215(public, text, vote.signature)
 
 
-def contradict(one: Vote, two: Vote) -> bool:
+def contradict(one: CometVote, two: CometVote) -> bool:
     """Whether these fill one slot of one validator with different blocks."""
     slots = [(vote.address, vote.kind, vote.height, vote.round) for vote in (one, two)]
     return slots[0] == slots[1] and one.block_id != two.block_id
 
 
-def double_vote(chain_id: str, accused: PeerId, one: Vote, two: Vote) -> Evidence:
+def double_vote_evidence(
+    chain_id: str, accused: PeerId, one: CometVote, two: CometVote
+) -> Evidence:
     """Evidence of two contradicting votes, in the one order that all finders write."""
-    statements = sorted(encode(SignedVote(chain_id, _bare(vote))) for vote in (one, two))
+    statements = sorted(encode(CometSignedVote(chain_id, _bare(vote))) for vote in (one, two))
     return Evidence(Fault.DOUBLE_VOTE, accused, one.height, tuple(statements))
 
 
-def check_double_vote(evidence: Evidence, public: bytes, chain_id: str) -> bool:
+def is_double_vote_proof(evidence: Evidence, public: bytes, chain_id: str) -> bool:
     """Whether this proves that the key signed two votes of one slot on this chain. Total."""
     if evidence.fault != Fault.DOUBLE_VOTE or len(evidence.statements) != 2:
         return False
     try:
-        one, two = (decode(data, SignedVote) for data in evidence.statements)
+        one, two = (decode(data, CometSignedVote) for data in evidence.statements)
     except DecodeError:
         return False
     return (
@@ -81,7 +83,7 @@ def check_double_vote(evidence: Evidence, public: bytes, chain_id: str) -> bool:
     )
 
 
-def evidence_fault(duplicate: DuplicateVote, at: ChainRecord) -> str | None:
+def duplicate_vote_error(duplicate: DuplicateVote, at: ChainRecord) -> str | None:
     """Why evidence in a block is not two votes of one slot, exactly as it says. ``at``: the checked
     record of the height of these votes."""
     one, two = duplicate.first, duplicate.second
@@ -98,9 +100,11 @@ def evidence_fault(duplicate: DuplicateVote, at: ChainRecord) -> str | None:
 
 def evidence_in(record: ChainRecord, names: Mapping[bytes, PeerId]) -> list[Evidence]:
     """The double votes in a block as evidence of ours, against members that ``names`` knows by the
-    address of their key. To be checked like any other (``check_double_vote``)."""
+    address of their key. To be checked like any other (``is_double_vote_proof``)."""
     return [
-        double_vote(record.header.chain_id, names[one.first.address], one.first, one.second)
+        double_vote_evidence(
+            record.header.chain_id, names[one.first.address], one.first, one.second
+        )
         for one in record.evidence
         if one.first.address in names
     ]
@@ -116,25 +120,25 @@ def misbehaviour_in(record: ChainRecord, keys: Mapping[bytes, bytes]) -> tuple[M
     )
 
 
-def votes_of(commit: Commit) -> list[Vote]:
+def votes_of(commit: Commit) -> list[CometVote]:
     """The votes that a commit holds, those for no block included."""
     return [
-        Vote(
-            VoteKind.PRECOMMIT,
+        CometVote(
+            SignedMsgType.PRECOMMIT,
             commit.height,
             commit.round,
-            commit.block_id if one.flag == Flag.COMMIT else None,
+            commit.block_id if one.flag == BlockIdFlag.COMMIT else None,
             one.time,
             one.address,
             index,
             one.signature,
         )
         for index, one in enumerate(commit.signatures)
-        if one.flag != Flag.ABSENT
+        if one.flag != BlockIdFlag.ABSENT
     ]
 
 
-def convict(
+def find_fork_evidence(
     first: ChainRecord, second: ChainRecord, names: Mapping[bytes, PeerId]
 ) -> list[Evidence]:
     """Evidence from two checked records of one height that differ. Commits of one round convict
@@ -143,12 +147,15 @@ def convict(
 
 
 def _contradictions(
-    some: Iterable[Vote], others: Iterable[Vote], at: ChainRecord, names: Mapping[bytes, PeerId]
+    some: Iterable[CometVote],
+    others: Iterable[CometVote],
+    at: ChainRecord,
+    names: Mapping[bytes, PeerId],
 ) -> list[Evidence]:
     theirs = {vote.address: vote for vote in others}
     found = []
     for vote in some:
         other, name = theirs.get(vote.address), names.get(vote.address)
         if other is not None and name is not None and contradict(vote, other):
-            found.append(double_vote(at.header.chain_id, name, vote, other))
+            found.append(double_vote_evidence(at.header.chain_id, name, vote, other))
     return found

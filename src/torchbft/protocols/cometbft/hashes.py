@@ -13,15 +13,15 @@ from collections.abc import Sequence
 
 from torchbft.primitives.abci import TxResult
 from torchbft.protocols.cometbft.messages import (
+    BlockHeader,
     BlockId,
+    CometValidator,
+    CometVote,
     Commit,
     CommitSig,
     DuplicateVote,
-    Header,
+    SignedMsgType,
     Timestamp,
-    Validator,
-    Vote,
-    VoteKind,
 )
 
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
@@ -79,7 +79,7 @@ def block_id(id_: BlockId | None) -> bytes:
     return some(1, id_.hash) + message(2, integer(1, id_.parts) + some(2, id_.parts_hash))
 
 
-def header_hash(header: Header) -> bytes:
+def header_hash(header: BlockHeader) -> bytes:
     """The hash of a block: the root of its header's fields, each as a protobuf value."""
     h = header
     return merkle(
@@ -116,7 +116,7 @@ def _commit_sig(one: CommitSig) -> bytes:
     )
 
 
-def validators_hash(validators: Sequence[Validator]) -> bytes:
+def validators_hash(validators: Sequence[CometValidator]) -> bytes:
     return merkle([message(1, some(1, v.public)) + integer(2, v.power) for v in validators])
 
 
@@ -138,7 +138,7 @@ def _duplicate(evidence: DuplicateVote) -> bytes:
     )
 
 
-def _vote(vote: Vote) -> bytes:
+def _vote(vote: CometVote) -> bytes:
     return (
         integer(1, vote.kind)
         + integer(2, vote.height)
@@ -165,7 +165,12 @@ def consensus_hash(max_bytes: int, max_gas: int) -> bytes:
 
 
 def sign_bytes(
-    chain_id: str, kind: VoteKind, height: int, round_: int, id_: BlockId | None, time: Timestamp
+    chain_id: str,
+    kind: SignedMsgType,
+    height: int,
+    round_: int,
+    id_: BlockId | None,
+    time: Timestamp,
 ) -> bytes:
     """What a validator signs to vote: a length-delimited ``CanonicalVote``. A vote for no block has
     no block ID at all."""

@@ -48,7 +48,7 @@ def address_of(public: bytes) -> bytes:
     return hashlib.sha256(public).digest()[:ADDRESS_BYTES]
 
 
-class Flag(IntEnum):
+class BlockIdFlag(IntEnum):
     """What a validator's place in a commit holds (``BlockIDFlag``)."""
 
     ABSENT = 1
@@ -56,7 +56,7 @@ class Flag(IntEnum):
     NIL = 3
 
 
-class VoteKind(IntEnum):
+class SignedMsgType(IntEnum):
     """The kinds of votes (``SignedMsgType``)."""
 
     PREVOTE = 1
@@ -82,7 +82,7 @@ class BlockId(Wire, frozen=True):
     parts_hash: Bytes32
 
 
-class Header(Wire, frozen=True):
+class BlockHeader(Wire, frozen=True):
     """The header of a block; its hash is signed by the commit."""
 
     block_version: Count
@@ -120,7 +120,7 @@ class Commit(Wire, frozen=True):
     signatures: Annotated[tuple[CommitSig, ...], msgspec.Meta(max_length=MAX_MEMBERS)]
 
 
-class Validator(Wire, frozen=True):
+class CometValidator(Wire, frozen=True):
     """An Ed25519 key and its power."""
 
     public: Bytes32
@@ -132,7 +132,7 @@ class Validator(Wire, frozen=True):
         return address_of(self.public)
 
 
-class Vote(Wire, frozen=True):
+class CometVote(Wire, frozen=True):
     """A signed vote as evidence holds it. ``index`` and what comes after ``signature`` are not
     signed; they stand here because the hash of the evidence covers them."""
 
@@ -153,8 +153,8 @@ class DuplicateVote(Wire, frozen=True):
     ``time`` is that of its header. The engine's other kind, an attack on light clients, takes more
     than f liars; no record can hold it."""
 
-    first: Vote
-    second: Vote
+    first: CometVote
+    second: CometVote
     total_power: Count
     power: Count
     time: Timestamp
@@ -168,12 +168,14 @@ class ChainRecord(Wire, frozen=True):
     had come in time.
     """
 
-    header: Header
+    header: BlockHeader
     txs: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_TXS)]
     evidence: Annotated[tuple[DuplicateVote, ...], msgspec.Meta(max_length=MAX_EVIDENCE)]
     last_commit: Commit | None
     commit: Commit
-    validators: Annotated[tuple[Validator, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
+    validators: Annotated[
+        tuple[CometValidator, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)
+    ]
 
 
 def decode_record(data: bytes) -> ChainRecord:

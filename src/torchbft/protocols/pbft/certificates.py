@@ -19,10 +19,10 @@ from torchbft.protocols.pbft.messages import (
     Block,
     Certificate,
     FinalizedBlock,
-    Kind,
     SignedVote,
     TimeoutCertificate,
     Vote,
+    VoteKind,
     block_digest,
     vote_is_signed,
 )
@@ -130,8 +130,8 @@ def _unsigned(votes: Iterable[Vote], validators: ValidatorSet, run_id: bytes) ->
     return None
 
 
-def check_certificate(
-    certificate: Certificate, kind: Kind, validators: ValidatorSet, run_id: bytes
+def certificate_error(
+    certificate: Certificate, kind: VoteKind, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
     """Why this is not a quorum's certificate of this kind; None if it is."""
     if certificate.kind is not kind:
@@ -155,7 +155,7 @@ def timeouts_of(certificate: TimeoutCertificate, validators: ValidatorSet) -> li
     """The time-out votes that a certificate holds."""
     c = certificate
     return [
-        Vote(Kind.TIME_OUT, c.height, c.view, high, NO_DIGEST, validators.names[i], signature)
+        Vote(VoteKind.TIME_OUT, c.height, c.view, high, NO_DIGEST, validators.names[i], signature)
         for i, high, signature in zip(c.signers, c.highs, c.signatures, strict=True)
     ]
 
@@ -173,10 +173,10 @@ def check_high(
         return None if high == 0 else "lacks the prepare certificate it speaks of"
     if prepared.height != height or not high <= prepared.view + 1 <= view + 1:
         return "carries a lower prepare certificate than it speaks of, or one of another height"
-    return check_certificate(prepared, Kind.PREPARE, validators, run_id)
+    return certificate_error(prepared, VoteKind.PREPARE, validators, run_id)
 
 
-def check_timeouts(
+def timeout_certificate_error(
     certificate: TimeoutCertificate, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
     """Why this is not a quorum's time-outs with their highest prepare certificate."""
@@ -197,7 +197,7 @@ def check_block(block: Block, run_id: bytes, height: Height) -> str | None:
     return None if block.height == height else f"of height {block.height}, not {height}"
 
 
-def verify_finalized(
+def finalized_block_error(
     finalized: FinalizedBlock, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
     """Why a quorum did not finalize this block; None if it did. Pure: used offline.
@@ -211,16 +211,16 @@ def verify_finalized(
         return wrong
     if certificate.digest != block_digest(block):
         return "the certificate is for another block"
-    return check_certificate(certificate, Kind.FINALIZE, validators, run_id)
+    return certificate_error(certificate, VoteKind.FINALIZE, validators, run_id)
 
 
-def double_vote(run_id: bytes, first: Vote, second: Vote) -> Evidence:
+def double_vote_evidence(run_id: bytes, first: Vote, second: Vote) -> Evidence:
     """Evidence of two contradicting votes, in the one order that both finders write."""
     statements = sorted(encode(SignedVote(run_id, vote)) for vote in (first, second))
     return Evidence(Fault.DOUBLE_VOTE, first.author, first.height, tuple(statements))
 
 
-def check_double_vote(evidence: Evidence, public: bytes, run_id: bytes | None = None) -> bool:
+def is_double_vote_proof(evidence: Evidence, public: bytes, run_id: bytes | None = None) -> bool:
     """Whether this proves that the key signed two votes that contradict each other. Total.
 
     ``run_id``: the run it must be of; None accepts any run, the same in both votes.
@@ -241,7 +241,7 @@ def check_double_vote(evidence: Evidence, public: bytes, run_id: bytes | None = 
     )
 
 
-def convict(
+def find_fork_evidence(
     first: FinalizedBlock,
     second: FinalizedBlock,
     timeouts: Sequence[TimeoutCertificate],
@@ -263,7 +263,7 @@ def convict(
     for i, one in enumerate(votes):
         other = next((o for o in votes[i + 1 :] if contradict(one, o)), None)
         if other is not None and one.author not in found:
-            found[one.author] = double_vote(run_id, one, other)
+            found[one.author] = double_vote_evidence(run_id, one, other)
     return [found[name] for name in sorted(found)]
 
 

@@ -28,11 +28,11 @@ Deviations, and why
     - Votes go to all instead of to the next leader: three hops instead of five at n² messages,
       which at n ≤ 64 and two blocks a second are few.
     - No empty blocks, and no view timer without work: an idle ledger is silent but for a
-      ``Status``. A timer starts with a pending transaction, a leader's signed proposal, or messages
+      ``HeightStatus``. A timer starts with a pending transaction, a leader's signed proposal, or messages
       of more than f power; one liar alone cannot make an idle swarm change views.
     - Leaders that fail are skipped for a while (``leaders.py``).
     - A finalize vote needs the certificate, not the block: more than f honest validators made the
-      block durable before the certificate existed, and hand it out on ``Want``.
+      block durable before the certificate existed, and hand it out on ``BlockRequest``.
 
 Properties
     *Safety* (``safety.py``), at any delay and loss, with up to f Byzantine and any number of
@@ -60,11 +60,11 @@ from torchbft.protocols.pbft.catchup import EarlyMessages, History, Limits
 from torchbft.protocols.pbft.certificates import (
     ValidatorSet,
     check_high,
-    check_timeouts,
     encoded_finalized,
+    finalized_block_error,
     make_certificate,
     make_timeout_certificate,
-    verify_finalized,
+    timeout_certificate_error,
 )
 from torchbft.protocols.pbft.leaders import LeaderSchedule
 from torchbft.protocols.pbft.mempool import Mempool
@@ -72,19 +72,19 @@ from torchbft.protocols.pbft.messages import (
     MAX_BLOCK_TXS,
     NO_DIGEST,
     Block,
-    Blocks,
-    Body,
+    BlockBatch,
+    BlockRequest,
+    BlockResponse,
     Certificate,
     FinalizedBlock,
-    Kind,
-    Prepared,
+    HeightStatus,
+    PreparedRecord,
     Proposal,
-    Status,
     Timeout,
     TimeoutCertificate,
     Transaction,
     Vote,
-    Want,
+    VoteKind,
     block_digest,
     decode_finalized,
     decode_message,
@@ -92,12 +92,12 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.outbox import Accusations, Outbox
 from torchbft.protocols.pbft.recovery import check_own_vote, check_signers, read_votes, restore
-from torchbft.protocols.pbft.signer import Signer
+from torchbft.protocols.pbft.signer import VoteSigner
 from torchbft.protocols.pbft.state import (
     GENESIS_DIGEST,
     Finalized,
     HeightState,
-    LedgerConfig,
+    PbftConfig,
     Tip,
 )
 
@@ -112,7 +112,7 @@ NO_VIEW = View(0)
 Gate = Callable[[Sequence[bytes]], bool]
 
 
-class LedgerMachine:
+class PbftMachine:
     """One validator, or an observer at heights whose set has none of its keys under its name.
     Sans-I/O; see the module's head. ``key``: one, or a ring, of which the set's is used.
 
@@ -125,7 +125,7 @@ class LedgerMachine:
 
     def __init__(
         self,
-        config: LedgerConfig,
+        config: PbftConfig,
         key: SigningKey | KeyRing,
         validators: ValidatorSet,
         application: Application,
@@ -150,7 +150,7 @@ class LedgerMachine:
         self._recorded = read_votes(votes, config.run_id, config.me, blocks=len(blocks))
         keys, signers = KeyRing.of(key), self._recorded.signers
         check_signers(signers, keys.publics, blocks=len(blocks))
-        self._signer = Signer(config.run_id, config.me, keys, signers)
+        self._signer = VoteSigner(config.run_id, config.me, keys, signers)
         info = application.info()
         if info.last_height != 0:
             raise MisuseError("the application must start from genesis: blocks are replayed")
@@ -234,13 +234,13 @@ class LedgerMachine:
         except DecodeError as error:
             self._accusations.suspect(sender, "malformed-message", str(error))
             return
-        if isinstance(message, Status):
+        if isinstance(message, HeightStatus):
             self._on_status(sender, message)
-        elif isinstance(message, Want):
+        elif isinstance(message, BlockRequest):
             self._on_want(sender, message)
-        elif isinstance(message, Blocks):
+        elif isinstance(message, BlockBatch):
             self._on_blocks(sender, message)
-        elif isinstance(message, Body):
+        elif isinstance(message, BlockResponse):
             self._on_body(message)
         elif self._is_current(sender, message, data):
             self._on_agreement(sender, message, data)
@@ -268,7 +268,7 @@ class LedgerMachine:
         if height == self._state.height + 1 and sender in self._upcoming.powers:
             self._early.hold(sender, data)
         elif height > self._state.height and self._limits.may_ask(self._now):
-            self._out.send(sender, Status(self._state.height))
+            self._out.send(sender, HeightStatus(self._state.height))
         return False
 
     def _add(self, event: Transaction) -> None:
@@ -276,9 +276,9 @@ class LedgerMachine:
             self._await_block()
 
     def _on_vote(self, sender: PeerId, vote: Vote) -> None:
-        if vote.kind is Kind.PROPOSE:
+        if vote.kind is VoteKind.PROPOSE:
             self._on_shown(sender, vote)
-        elif vote.kind is Kind.TIME_OUT or vote.high != 0:
+        elif vote.kind is VoteKind.TIME_OUT or vote.high != 0:
             self._accusations.suspect(sender, "malformed-message", "a time-out without its form")
         elif self._is_own(sender, vote) and self._admit(sender, vote):
             self._show_leader(sender, vote)
@@ -292,7 +292,7 @@ class LedgerMachine:
 
     def _on_proposal(self, sender: PeerId, proposal: Proposal, data: bytes) -> None:
         state, vote = self._state, proposal.vote
-        if vote.kind is not Kind.PROPOSE or vote.high != 0 or vote.view < state.view:
+        if vote.kind is not VoteKind.PROPOSE or vote.high != 0 or vote.view < state.view:
             return
         if vote.author != sender or sender != self._schedule.leader(vote.height, vote.view):
             self._accusations.suspect(sender, "bad-proposal", "is not the leader of this view")
@@ -312,13 +312,13 @@ class LedgerMachine:
         if state.final is not None and state.final.digest == vote.digest:
             self._finalize(state.final)
             return
-        for other in state.slot(Kind.PREPARE, vote.view).values():
+        for other in state.slot(VoteKind.PREPARE, vote.view).values():
             self._show_leader(PeerId(other.author), other)
         self._prepare(proposal, data)
 
     def _on_timeout(self, sender: PeerId, message: Timeout) -> None:
         vote, state = message.vote, self._state
-        if vote.kind is not Kind.TIME_OUT or vote.digest != NO_DIGEST:
+        if vote.kind is not VoteKind.TIME_OUT or vote.digest != NO_DIGEST:
             self._accusations.suspect(sender, "malformed-message", "a time-out without its form")
             return
         repeated = state.votes.get(vote.slot, {}).get(sender) == vote
@@ -339,26 +339,26 @@ class LedgerMachine:
     def _on_timeout_certificate(self, sender: PeerId, message: TimeoutCertificate) -> None:
         if message.view < self._state.view:
             return
-        wrong = check_timeouts(message, self._validators, self._config.run_id)
+        wrong = timeout_certificate_error(message, self._validators, self._config.run_id)
         if wrong:
             self._accusations.suspect(sender, "bad-certificate", wrong)
         else:
             self._enter_by(message)
 
-    def _on_status(self, sender: PeerId, message: Status) -> None:
+    def _on_status(self, sender: PeerId, message: HeightStatus) -> None:
         if message.height < self._state.height:
             self._serve(sender, message.height)
         elif message.height > self._state.height and self._limits.may_ask(self._now):
-            self._out.send(sender, Status(self._state.height))
+            self._out.send(sender, HeightStatus(self._state.height))
 
-    def _on_want(self, sender: PeerId, message: Want) -> None:
+    def _on_want(self, sender: PeerId, message: BlockRequest) -> None:
         body = self._state.bodies.get(message.digest)
         if message.height < self._state.height:
             self._serve(sender, message.height)
         elif body is not None and self._limits.may_serve(sender, self._now):
-            self._out.send(sender, Body(body))
+            self._out.send(sender, BlockResponse(body))
 
-    def _on_body(self, message: Body) -> None:
+    def _on_body(self, message: BlockResponse) -> None:
         state = self._state
         if state.wanted is None or block_digest(message.block) != state.wanted:
             return
@@ -367,14 +367,14 @@ class LedgerMachine:
         if state.final is not None:
             self._finalize(state.final)
 
-    def _on_blocks(self, sender: PeerId, message: Blocks) -> None:
+    def _on_blocks(self, sender: PeerId, message: BlockBatch) -> None:
         for data in message.blocks:
             wrong = self._take_block(data)
             if wrong:
                 self._accusations.suspect(sender, "bad-block", wrong)
                 return
         if message.height > self._state.height and message.blocks:
-            self._out.send(sender, Status(self._state.height))
+            self._out.send(sender, HeightStatus(self._state.height))
 
     def _take_block(self, data: bytes) -> str | None:
         """Verify and execute a finalized block of this height; why it cannot be, or None."""
@@ -384,8 +384,8 @@ class LedgerMachine:
             return str(error)
         if finalized.block.height != self._state.height:
             return None
-        wrong = self._tip.refuses(finalized.block, self._config.run_id)
-        wrong = wrong or verify_finalized(finalized, self._validators, self._config.run_id)
+        wrong = self._tip.successor_error(finalized.block, self._config.run_id)
+        wrong = wrong or finalized_block_error(finalized, self._validators, self._config.run_id)
         if not wrong and self._may_vote:
             check_own_vote(finalized.certificate, self._state, self._config.me)
         if not wrong:
@@ -427,8 +427,8 @@ class LedgerMachine:
 
     def _check_denial(self, sender: PeerId, vote: Vote) -> None:
         """A finalize vote and a time-out that denies its certificate contradict across slots."""
-        other = Kind.TIME_OUT if vote.kind is Kind.FINALIZE else Kind.FINALIZE
-        if vote.kind not in (Kind.FINALIZE, Kind.TIME_OUT):
+        other = VoteKind.TIME_OUT if vote.kind is VoteKind.FINALIZE else VoteKind.FINALIZE
+        if vote.kind not in (VoteKind.FINALIZE, VoteKind.TIME_OUT):
             return
         for (kind, _), votes in list(self._state.votes.items()):
             if kind is other and sender in votes and safety.contradict(vote, votes[sender]):
@@ -452,13 +452,13 @@ class LedgerMachine:
     def _show_leader(self, voter: PeerId, vote: Vote) -> None:
         """Send the leader's signed proposal to one who prepared another block, once a view."""
         leader = self._schedule.leader(vote.height, vote.view)
-        proposed = self._state.votes.get((Kind.PROPOSE, vote.view), {}).get(leader)
-        if vote.kind is not Kind.PREPARE or proposed is None or voter == self._config.me:
+        proposed = self._state.votes.get((VoteKind.PROPOSE, vote.view), {}).get(leader)
+        if vote.kind is not VoteKind.PREPARE or proposed is None or voter == self._config.me:
             return
         if proposed.digest != vote.digest:
             self._accusations.show(voter, proposed)
 
-    def _tally(self, kind: Kind, view: View, digest: bytes) -> None:
+    def _tally(self, kind: VoteKind, view: View, digest: bytes) -> None:
         state = self._state
         if (kind, view) in state.certified:
             return
@@ -467,7 +467,7 @@ class LedgerMachine:
         votes = {a: v for a, v in state.slot(kind, view).items() if v.digest == digest}
         certificate = make_certificate(votes, self._validators)
         state.certified[kind, view] = certificate
-        if kind is Kind.PREPARE:
+        if kind is VoteKind.PREPARE:
             self._learn(certificate)
         else:
             self._finalize(certificate)
@@ -483,10 +483,10 @@ class LedgerMachine:
             and prepared.view == state.view
             and safety.may_finalize(state.signed, prepared)
         ):
-            self._out.persist("votes", encode(Prepared(prepared)))
-            vote = self._vote(Kind.FINALIZE, prepared.view, prepared.digest)
+            self._out.persist("votes", encode(PreparedRecord(prepared)))
+            vote = self._vote(VoteKind.FINALIZE, prepared.view, prepared.digest)
             self._publish(vote, vote)
-            self._tally(Kind.FINALIZE, prepared.view, prepared.digest)
+            self._tally(VoteKind.FINALIZE, prepared.view, prepared.digest)
 
     def _prepare(self, proposal: Proposal, data: bytes) -> None:
         """Vote for a valid block of the current view, after making it durable."""
@@ -496,11 +496,11 @@ class LedgerMachine:
             return
         if vote.author != self._config.me:
             self._out.persist("votes", data)
-        mine = self._vote(Kind.PREPARE, vote.view, vote.digest)
+        mine = self._vote(VoteKind.PREPARE, vote.view, vote.digest)
         self._publish(mine, mine)
-        self._tally(Kind.PREPARE, vote.view, vote.digest)
+        self._tally(VoteKind.PREPARE, vote.view, vote.digest)
 
-    def _vote(self, kind: Kind, view: View, digest: bytes, high: View = NO_VIEW) -> Vote:
+    def _vote(self, kind: VoteKind, view: View, digest: bytes, high: View = NO_VIEW) -> Vote:
         return self._signer.vote(self._validators, kind, self._state.height, view, digest, high)
 
     def _publish(self, vote: Vote, message: Vote | Proposal | Timeout) -> None:
@@ -526,14 +526,14 @@ class LedgerMachine:
             return wrong
         if justification.height != vote.height:
             return "carries time-outs of another height"
-        return check_timeouts(justification, self._validators, self._config.run_id)
+        return timeout_certificate_error(justification, self._validators, self._config.run_id)
 
     def _refuses(self, proposal: Proposal) -> str | None:
         """Why a proposed block is not valid. The application's word on a certified one is known."""
         block, vote = proposal.block, proposal.vote
         if block_digest(block) != vote.digest:
             return "carries another block than it signs"
-        wrong = self._tip.refuses(block, self._config.run_id)
+        wrong = self._tip.successor_error(block, self._config.run_id)
         if wrong or safety.required_digest(proposal.justification) is not None:
             return wrong
         if block.proposer != vote.author:
@@ -568,7 +568,7 @@ class LedgerMachine:
         block = self._fresh_block() if required is None else state.bodies.get(required)
         if block is None:
             return False
-        vote = self._vote(Kind.PROPOSE, state.view, block_digest(block))
+        vote = self._vote(VoteKind.PROPOSE, state.view, block_digest(block))
         state.keep_body(vote.digest, block)
         state.propose_at = None
         proposal = Proposal(vote, block, state.entered)
@@ -601,7 +601,7 @@ class LedgerMachine:
             return None
         if len(txs) > MAX_BLOCK_TXS or sum(map(len, txs)) > config.max_block_bytes:
             raise MisuseError("the application proposes more than fits into a block")
-        return self._tip.block(config.run_id, config.me, txs)
+        return self._tip.make_block(config.run_id, config.me, txs)
 
     def _finalize(self, certificate: Certificate) -> None:
         """A quorum voted to finalize: execute the block, or ask for it. With more than f liars it
@@ -611,7 +611,7 @@ class LedgerMachine:
         if block is None:
             state.final = certificate
             self._want(certificate.digest)
-        elif self._tip.refuses(block, self._config.run_id) is None:
+        elif self._tip.successor_error(block, self._config.run_id) is None:
             finalized = FinalizedBlock(block, certificate)
             self._advance(finalized, encoded_finalized(block, certificate))
 
@@ -642,7 +642,7 @@ class LedgerMachine:
                 finalized = decode_finalized(data)
             except DecodeError as error:
                 raise StorageError(f"a block is unreadable: {error}", where="blocks") from None
-            wrong = self._tip.refuses(finalized.block, self._config.run_id)
+            wrong = self._tip.successor_error(finalized.block, self._config.run_id)
             if wrong:
                 raise HaltError(
                     f"block {finalized.block.height} {wrong}",
@@ -709,7 +709,7 @@ class LedgerMachine:
                 self._out.broadcast(encode(state.entered))
             if state.wanted is not None:
                 self._want(state.wanted)
-        status = Status(state.height)
+        status = HeightStatus(state.height)
         for peer in dict.fromkeys([*self._early.senders(), *self._next_peers()]):
             self._out.send(peer, status)
         self._ticks += 1
@@ -738,7 +738,7 @@ class LedgerMachine:
             return
         if self._state.entered is not None:
             self._out.persist("votes", encode(self._state.entered))
-        vote = self._vote(Kind.TIME_OUT, view, NO_DIGEST, signed.high_mark)
+        vote = self._vote(VoteKind.TIME_OUT, view, NO_DIGEST, signed.high_mark)
         self._publish(vote, Timeout(vote, signed.high))
         self._state.timeouts[self._config.me] = view
         self._tally_timeouts(view)
@@ -756,7 +756,7 @@ class LedgerMachine:
 
     def _tally_timeouts(self, view: View) -> None:
         state = self._state
-        votes = state.votes.get((Kind.TIME_OUT, view), {})
+        votes = state.votes.get((VoteKind.TIME_OUT, view), {})
         if view < state.view or self._validators.power_of(votes) < self._validators.faults.quorum:
             return
         high = state.signed.high
@@ -783,10 +783,10 @@ class LedgerMachine:
 
     def _want(self, digest: bytes) -> None:
         self._state.wanted = digest
-        self._out.broadcast(encode(Want(self._state.height, digest)))
+        self._out.broadcast(encode(BlockRequest(self._state.height, digest)))
 
     def _serve(self, peer: PeerId, start: Height) -> None:
         if self._limits.may_serve(peer, self._now):
             blocks = self._history.batch(start, self._state.height)
             if blocks:
-                self._out.send(peer, Blocks(self._state.height, blocks))
+                self._out.send(peer, BlockBatch(self._state.height, blocks))

@@ -62,7 +62,7 @@ NO_DIGEST = bytes(32)
 VOTE_DOMAIN = "ledger/vote"
 
 
-class Kind(IntEnum):
+class VoteKind(IntEnum):
     """What a vote says; with height and view it is the vote's *slot*."""
 
     PROPOSE = 0
@@ -75,7 +75,7 @@ class Vote(Wire, frozen=True, tag="ledger.vote"):
     """One signed vote. ``high`` is 0 except in a time-out: 1 + the view of the highest prepare
     certificate that the author holds, 0 if it holds none."""
 
-    kind: Kind
+    kind: VoteKind
     height: WireHeight
     view: WireView
     high: WireView
@@ -84,7 +84,7 @@ class Vote(Wire, frozen=True, tag="ledger.vote"):
     signature: Bytes64
 
     @property
-    def slot(self) -> tuple[Kind, View]:
+    def slot(self) -> tuple[VoteKind, View]:
         return self.kind, self.view
 
 
@@ -105,7 +105,7 @@ class Block(Wire, frozen=True):
 class Certificate(Wire, frozen=True):
     """Prepare or finalize votes of a quorum for one block in one view."""
 
-    kind: Kind
+    kind: VoteKind
     height: WireHeight
     view: WireView
     digest: Bytes32
@@ -147,40 +147,40 @@ class Timeout(Wire, frozen=True, tag="ledger.timeout"):
     prepared: Certificate | None
 
 
-class Status(Wire, frozen=True, tag="ledger.status"):
+class HeightStatus(Wire, frozen=True, tag="ledger.status"):
     """The height that the sender works on: who is ahead answers with blocks, who is behind asks."""
 
     height: WireHeight
 
 
-class Want(Wire, frozen=True, tag="ledger.want"):
+class BlockRequest(Wire, frozen=True, tag="ledger.want"):
     """A request for the block with a certified digest."""
 
     height: WireHeight
     digest: Bytes32
 
 
-class Body(Wire, frozen=True, tag="ledger.body"):
-    """The answer to ``Want``."""
+class BlockResponse(Wire, frozen=True, tag="ledger.body"):
+    """The answer to ``BlockRequest``."""
 
     block: Block
 
 
-class Blocks(Wire, frozen=True, tag="ledger.blocks"):
+class BlockBatch(Wire, frozen=True, tag="ledger.blocks"):
     """Encoded ``FinalizedBlock`` of consecutive heights, and the height the sender works on."""
 
     height: WireHeight
     blocks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=BATCH_BLOCKS)]
 
 
-class SignerState(Wire, frozen=True, tag="ledger.signer"):
+class SignerRecord(Wire, frozen=True, tag="ledger.signer"):
     """First record of log ``votes``: a missing log is told from a new one."""
 
     run_id: Bytes32
     public: Bytes32
 
 
-class Prepared(Wire, frozen=True, tag="ledger.prepared"):
+class PreparedRecord(Wire, frozen=True, tag="ledger.prepared"):
     """Record of log ``votes``: the certificate by which the finalize vote after it is bound."""
 
     certificate: Certificate
@@ -193,8 +193,17 @@ class SignedVote(Wire, frozen=True):
     vote: Vote
 
 
-Message = Vote | Proposal | Timeout | TimeoutCertificate | Status | Want | Body | Blocks
-VoteRecord = SignerState | Proposal | Prepared | Vote | Timeout | TimeoutCertificate
+Message = (
+    Vote
+    | Proposal
+    | Timeout
+    | TimeoutCertificate
+    | HeightStatus
+    | BlockRequest
+    | BlockResponse
+    | BlockBatch
+)
+VoteRecord = SignerRecord | Proposal | PreparedRecord | Vote | Timeout | TimeoutCertificate
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +250,7 @@ def sign_vote(
     key: SigningKey,
     run_id: bytes,
     author: PeerId,
-    kind: Kind,
+    kind: VoteKind,
     height: Height,
     view: View,
     digest: bytes,

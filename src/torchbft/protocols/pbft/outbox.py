@@ -5,9 +5,9 @@ from __future__ import annotations
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Send
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.wire import Wire, encode
-from torchbft.protocols.pbft.certificates import double_vote
+from torchbft.protocols.pbft.certificates import double_vote_evidence
 from torchbft.protocols.pbft.messages import Vote
-from torchbft.protocols.pbft.state import Accuse, Suspect
+from torchbft.protocols.pbft.state import PbftAccusation, PbftSuspicion
 
 
 class Outbox:
@@ -54,13 +54,13 @@ class Accusations:
         """Give evidence of two signed votes that contradict each other; once per author."""
         if first.author not in self._accused:
             self._accused.add(first.author)
-            self._out.apply(Accuse(double_vote(self._run_id, first, second)))
+            self._out.apply(PbftAccusation(double_vote_evidence(self._run_id, first, second)))
 
     def suspect(self, peer: PeerId, fault: str, reason: str) -> None:
         """Report a fault that only we saw; once per peer and kind."""
         if (peer, fault) not in self._suspected:
             self._suspected.add((peer, fault))
-            self._out.apply(Suspect(peer, str(fault), reason))
+            self._out.apply(PbftSuspicion(peer, str(fault), reason))
 
     def show(self, voter: PeerId, proposed: Vote) -> None:
         """Send a leader's vote to one who prepared another block; once per voter and view."""

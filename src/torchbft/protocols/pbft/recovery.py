@@ -9,9 +9,9 @@ from torchbft.primitives.errors import DecodeError, HaltError, StorageError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.protocols.pbft.messages import (
     Certificate,
-    Prepared,
+    PreparedRecord,
     Proposal,
-    SignerState,
+    SignerRecord,
     Timeout,
     TimeoutCertificate,
     Vote,
@@ -42,15 +42,18 @@ def read_votes(records: Sequence[bytes], run_id: bytes, me: PeerId, *, blocks: i
             record = decode_vote_record(data)
         except DecodeError as error:
             raise StorageError(f"record {index} is unreadable: {error}", where="votes") from None
-        if index == 0 and not isinstance(record, SignerState):
+        if index == 0 and not isinstance(record, SignerRecord):
             raise lost("the log of signed votes does not begin with its signer")
-        if isinstance(record, SignerState):
+        if isinstance(record, SignerRecord):
             if record.run_id != run_id:
                 raise lost("the log of signed votes belongs to another key or run")
             recorded.signers.add(record.public)
         elif _height(record) > blocks:
             recorded.by_height.setdefault(_height(record), []).append((record, data))
-        elif not isinstance(record, Prepared | TimeoutCertificate) and _vote(record).author == me:
+        elif (
+            not isinstance(record, PreparedRecord | TimeoutCertificate)
+            and _vote(record).author == me
+        ):
             recorded.by_height.setdefault(_height(record), []).append((_vote(record), b""))
     return recorded
 
@@ -68,10 +71,10 @@ def lost(what: str) -> HaltError:
     return HaltError(what, where="votes", hint="restore it, or have this voting key rotated")
 
 
-def _height(record: Proposal | Prepared | Vote | Timeout | TimeoutCertificate) -> Height:
+def _height(record: Proposal | PreparedRecord | Vote | Timeout | TimeoutCertificate) -> Height:
     if isinstance(record, TimeoutCertificate):
         return record.height
-    return record.certificate.height if isinstance(record, Prepared) else _vote(record).height
+    return record.certificate.height if isinstance(record, PreparedRecord) else _vote(record).height
 
 
 def _vote(record: Proposal | Vote | Timeout) -> Vote:
@@ -81,7 +84,7 @@ def _vote(record: Proposal | Vote | Timeout) -> Vote:
 def restore(state: HeightState, recorded: Records, me: PeerId) -> None:
     """Put back what this validator signed and knew at the height that begins; drop older ones."""
     for record, data in recorded.get(state.height, ()):
-        if isinstance(record, Prepared):
+        if isinstance(record, PreparedRecord):
             state.signed.learn(record.certificate)
             _reach(state, record.certificate.view)
         elif isinstance(record, TimeoutCertificate):

@@ -16,14 +16,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from torchbft.primitives.ids import View
-from torchbft.protocols.pbft.messages import Certificate, Kind, TimeoutCertificate, Vote
+from torchbft.protocols.pbft.messages import Certificate, TimeoutCertificate, Vote, VoteKind
 
 
 @dataclass(slots=True)
-class Signed:
+class VotingRecord:
     """What this validator has signed at one height, and the certificate that binds it."""
 
-    votes: dict[tuple[Kind, View], Vote] = field(default_factory=dict)
+    votes: dict[tuple[VoteKind, View], Vote] = field(default_factory=dict)
     high: Certificate | None = None
     closed: int = 0
     """Views below this number are timed out of: nothing is signed in them any more."""
@@ -31,7 +31,7 @@ class Signed:
     def record(self, vote: Vote) -> None:
         """Remember a vote that is about to be made durable, or was before a restart."""
         self.votes[vote.slot] = vote
-        if vote.kind is Kind.TIME_OUT:
+        if vote.kind is VoteKind.TIME_OUT:
             self.closed = max(self.closed, vote.view + 1)
 
     def learn(self, certificate: Certificate) -> None:
@@ -45,32 +45,34 @@ class Signed:
         return View(0) if self.high is None else View(self.high.view + 1)
 
 
-def _open(signed: Signed, kind: Kind, view: View) -> bool:
+def _open(signed: VotingRecord, kind: VoteKind, view: View) -> bool:
     return view >= signed.closed and (kind, view) not in signed.votes
 
 
-def may_propose(signed: Signed, view: View) -> bool:
+def may_propose(signed: VotingRecord, view: View) -> bool:
     """Rule 1a: one proposal per view."""
-    return _open(signed, Kind.PROPOSE, view)
+    return _open(signed, VoteKind.PROPOSE, view)
 
 
 def may_prepare(
-    signed: Signed, view: View, digest: bytes, justification: TimeoutCertificate | None
+    signed: VotingRecord, view: View, digest: bytes, justification: TimeoutCertificate | None
 ) -> bool:
     """Rules 1b and 2: one prepare vote per view, for a justified block only."""
-    return _open(signed, Kind.PREPARE, view) and unjustified(view, digest, justification) is None
+    return (
+        _open(signed, VoteKind.PREPARE, view) and unjustified(view, digest, justification) is None
+    )
 
 
-def may_finalize(signed: Signed, prepared: Certificate) -> bool:
+def may_finalize(signed: VotingRecord, prepared: Certificate) -> bool:
     """Rules 1c and 3: one finalize vote per view, with a prepare certificate of that view, and not
     after timing out of it."""
-    return prepared.kind is Kind.PREPARE and _open(signed, Kind.FINALIZE, prepared.view)
+    return prepared.kind is VoteKind.PREPARE and _open(signed, VoteKind.FINALIZE, prepared.view)
 
 
-def may_time_out(signed: Signed, view: View) -> bool:
+def may_time_out(signed: VotingRecord, view: View) -> bool:
     """Rules 1d and 4: views are timed out of in increasing order, each once; the vote carries
     ``high_mark``, the highest prepare certificate held."""
-    return _open(signed, Kind.TIME_OUT, view) and signed.high_mark <= view + 1
+    return _open(signed, VoteKind.TIME_OUT, view) and signed.high_mark <= view + 1
 
 
 def required_digest(justification: TimeoutCertificate | None) -> bytes | None:
@@ -105,8 +107,8 @@ def contradict(first: Vote, second: Vote) -> bool:
 
 def _denies(vote: Vote, timeout: Vote) -> bool:
     return (
-        vote.kind is Kind.FINALIZE
-        and timeout.kind is Kind.TIME_OUT
+        vote.kind is VoteKind.FINALIZE
+        and timeout.kind is VoteKind.TIME_OUT
         and timeout.view >= vote.view
         and timeout.high <= vote.view
     )

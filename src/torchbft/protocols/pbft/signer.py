@@ -6,12 +6,12 @@ from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import ValidatorSet
-from torchbft.protocols.pbft.messages import Kind, SignerState, Vote, sign_vote
+from torchbft.protocols.pbft.messages import SignerRecord, Vote, VoteKind, sign_vote
 from torchbft.protocols.pbft.outbox import Outbox
 from torchbft.protocols.pbft.recovery import lost
 
 
-class Signer:
+class VoteSigner:
     """Signs with the key that a height's set lists for us. ``recorded``: the keys that the log
     ``votes`` knows; each must be there before it is in force."""
 
@@ -33,7 +33,7 @@ class Signer:
         for public in self._keys.publics:
             if public not in self._recorded:
                 self._recorded.add(public)
-                out.persist("votes", encode(SignerState(self._run_id, public)))
+                out.persist("votes", encode(SignerRecord(self._run_id, public)))
 
     def check(self, validators: ValidatorSet) -> None:
         """Raise HaltError if our key in this set is not in the log: nobody knows what it signed."""
@@ -45,7 +45,7 @@ class Signer:
     def vote(
         self,
         validators: ValidatorSet,
-        kind: Kind,
+        kind: VoteKind,
         height: Height,
         view: View,
         digest: bytes,

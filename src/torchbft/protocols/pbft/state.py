@@ -17,11 +17,11 @@ from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
     Block,
     Certificate,
-    Kind,
     TimeoutCertificate,
     Vote,
+    VoteKind,
 )
-from torchbft.protocols.pbft.safety import Signed
+from torchbft.protocols.pbft.safety import VotingRecord
 
 VIEWS_BEHIND = 2
 """Views before the current one whose votes still count: late finalize votes end a height."""
@@ -38,7 +38,7 @@ MAX_VIEW_DOUBLINGS = 5
 
 
 @dataclass(frozen=True, slots=True)
-class LedgerConfig:
+class PbftConfig:
     """Settings of one validator. Seconds; ``view_timeout`` must exceed ``proposal_wait`` by three
     message delays, or healthy leaders are replaced."""
 
@@ -79,14 +79,14 @@ class Finalized:
 
 
 @dataclass(frozen=True, slots=True)
-class Accuse:
+class PbftAccusation:
     """Apply effect: evidence that ``check_double_vote`` accepts, once per author."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class PbftSuspicion:
     """Apply effect: a peer sent what no honest one sends, but which proves nothing to others."""
 
     peer: PeerId
@@ -110,7 +110,7 @@ class Tip:
         if len(self.app_hash) != DIGEST_BYTES:
             raise MisuseError(f"an application hash has {DIGEST_BYTES} bytes")
 
-    def block(self, run_id: bytes, proposer: PeerId, txs: Sequence[bytes]) -> Block:
+    def make_block(self, run_id: bytes, proposer: PeerId, txs: Sequence[bytes]) -> Block:
         """A block on this tip."""
         return Block(
             WIRE_VERSION,
@@ -122,7 +122,7 @@ class Tip:
             tuple(txs),
         )
 
-    def refuses(self, block: Block, run_id: bytes) -> str | None:
+    def successor_error(self, block: Block, run_id: bytes) -> str | None:
         """Why a block does not follow this tip; None if it does."""
         wrong = check_block(block, run_id, self.next_height)
         if wrong:
@@ -142,18 +142,18 @@ class HeightState:
 
     height: Height
     validators: ValidatorSet
-    signed: Signed = field(default_factory=Signed)
+    signed: VotingRecord = field(default_factory=VotingRecord)
     view: View = View(0)  # noqa: RUF009 - an int
     entered: TimeoutCertificate | None = None
     """The time-outs by which ``view`` was entered."""
 
-    votes: dict[tuple[Kind, View], dict[PeerId, Vote]] = field(default_factory=dict)
+    votes: dict[tuple[VoteKind, View], dict[PeerId, Vote]] = field(default_factory=dict)
     """First vote of each author in each slot. Surplus votes for a certified block are unchecked."""
-    certified: dict[tuple[Kind, View], Certificate] = field(default_factory=dict)
+    certified: dict[tuple[VoteKind, View], Certificate] = field(default_factory=dict)
     timeouts: dict[PeerId, View] = field(default_factory=dict)
     """Highest view that each author timed out of."""
     bodies: dict[bytes, Block] = field(default_factory=dict)
-    mine: dict[tuple[Kind, View], bytes] = field(default_factory=dict)
+    mine: dict[tuple[VoteKind, View], bytes] = field(default_factory=dict)
     """Encoded messages of this validator, to be sent again as the same bytes."""
     heard: set[PeerId] = field(default_factory=set)
     wanted: bytes | None = None
@@ -176,20 +176,20 @@ class HeightState:
         that a validator far behind sees that the others left."""
         if self.in_window(vote.view):
             return True
-        if vote.kind is not Kind.TIME_OUT or vote.view < self.view:
+        if vote.kind is not VoteKind.TIME_OUT or vote.view < self.view:
             return False
         for (kind, view), votes in list(self.votes.items()):
-            if kind is Kind.TIME_OUT and not self.in_window(view):
+            if kind is VoteKind.TIME_OUT and not self.in_window(view):
                 votes.pop(PeerId(vote.author), None)
                 if not votes:
                     del self.votes[kind, view]
         return True
 
-    def slot(self, kind: Kind, view: View) -> dict[PeerId, Vote]:
+    def slot(self, kind: VoteKind, view: View) -> dict[PeerId, Vote]:
         """First votes by author in this slot."""
         return self.votes.setdefault((kind, view), {})
 
-    def power_for(self, kind: Kind, view: View, digest: bytes) -> int:
+    def power_for(self, kind: VoteKind, view: View, digest: bytes) -> int:
         """Power of the votes for one block in one slot."""
         votes = self.slot(kind, view).values()
         return self.validators.power_of(v.author for v in votes if v.digest == digest)
@@ -212,9 +212,9 @@ class HeightState:
     def repeatable(self) -> list[bytes]:
         """Own messages that others may still need: of the current view and of a later time-out,
         and the last finalize vote."""
-        last = max((v for kind, v in self.mine if kind is Kind.FINALIZE), default=-1)
+        last = max((v for kind, v in self.mine if kind is VoteKind.FINALIZE), default=-1)
         return [
             message
             for (kind, view), message in sorted(self.mine.items())
-            if view >= self.view or (kind is Kind.FINALIZE and view == last)
+            if view >= self.view or (kind is VoteKind.FINALIZE and view == last)
         ]

@@ -11,7 +11,7 @@ from torchbft.primitives.ids import PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class Begin:
+class BeginVote:
     """Input: the request is fixed. ``beacon``: randomness that nobody knew before it was.
 
     ``last``: workers to be asked only when the others do not suffice, such as earlier outliers.
@@ -22,7 +22,7 @@ class Begin:
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class WorkerAnswered:
     """Input: what a worker found."""
 
     worker: PeerId
@@ -30,7 +30,7 @@ class Answered:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class WorkerFailed:
     """Input: a worker will give no answer, and why."""
 
     worker: PeerId
@@ -41,12 +41,12 @@ class Failed:
 class Together:
     """Input: what several workers said at one time; it is judged as a whole."""
 
-    heard: tuple[Answered | Failed, ...]
+    heard: tuple[WorkerAnswered | WorkerFailed, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
-    """Effect: let these workers answer the request. Ends with ``Answered`` or ``Failed`` for each.
+class AskWorkers:
+    """Effect: let these workers answer the request. Ends with ``WorkerAnswered`` or ``WorkerFailed`` for each.
 
     The host promises that no worker sees another's answer before its own is fixed: it hands none
     on, or it has all commit before any opens."""
@@ -55,7 +55,7 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class Decided:
+class VoteResult:
     """Effect: the vote is over."""
 
     answer: Any = None
@@ -92,4 +92,4 @@ class Decided:
         return "; ".join(told)
 
 
-Input = Begin | Answered | Failed | Together
+Input = BeginVote | WorkerAnswered | WorkerFailed | Together

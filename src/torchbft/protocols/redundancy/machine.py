@@ -37,17 +37,17 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from torchbft.primitives.effects import Effect, Tick
-from torchbft.primitives.errors import CANNOT_TAKE, MisuseError
+from torchbft.primitives.errors import INPUT_ERRORS, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.redundancy.committee import Committee
 from torchbft.protocols.redundancy.interface import (
-    Answered,
-    Ask,
-    Begin,
-    Decided,
-    Failed,
+    AskWorkers,
+    BeginVote,
     Input,
     Together,
+    VoteResult,
+    WorkerAnswered,
+    WorkerFailed,
 )
 
 LATE = "no answer in time"
@@ -71,7 +71,7 @@ class VotingMachine:
     ) -> None:
         self.committee, self._distance, self._epsilon = committee, distance, epsilon
         self._timeout, self._combine = timeout, combine
-        self._begin: Begin | None = None
+        self._begin: BeginVote | None = None
         self._order: tuple[PeerId, ...] = ()
         self._due: dict[PeerId, float] = {}
         """Who was asked and has not answered, and until when it may."""
@@ -94,23 +94,23 @@ class VotingMachine:
         """Take in one input; after the decision nothing counts."""
         if self._over:
             return []
-        if isinstance(event, Begin):
+        if isinstance(event, BeginVote):
             if self._begin is not None:
                 raise MisuseError("a machine is for one request", where="voting")
             self._begin, self._order = event, self.committee.drawn(event.beacon, event.last)
-        elif not isinstance(event, Answered | Failed | Together | Tick):
+        elif not isinstance(event, WorkerAnswered | WorkerFailed | Together | Tick):
             raise MisuseError(f"{type(event).__name__} is not an input of a vote", where="voting")
         heard = event.heard if isinstance(event, Together) else (event,)
         for said in heard:
-            if isinstance(said, Answered):
+            if isinstance(said, WorkerAnswered):
                 self._take(said)
-            elif isinstance(said, Failed):
+            elif isinstance(said, WorkerFailed):
                 self._fail(said.worker, said.reason)
         for worker in [worker for worker, due in self._due.items() if due <= now]:
             self._fail(worker, LATE)
         return [] if self._begin is None else self._step(now)
 
-    def _take(self, event: Answered) -> None:
+    def _take(self, event: WorkerAnswered) -> None:
         """A late answer counts as long as the vote is open; a second one never does."""
         worker = event.worker
         if worker not in self._order[: self._asked] or worker in self._answers:
@@ -126,7 +126,7 @@ class VotingMachine:
     def _between(self, one: Any, other: Any) -> float:
         try:
             return self._distance(one, other)
-        except CANNOT_TAKE:
+        except INPUT_ERRORS:
             return math.inf
 
     def _fail(self, worker: PeerId, reason: str) -> None:
@@ -146,7 +146,7 @@ class VotingMachine:
         if asked:
             self._asked += len(asked)
             self._due.update(dict.fromkeys(asked, now + self._timeout))
-            return [Ask(asked)]
+            return [AskWorkers(asked)]
         return [] if self._due else self._undecided()
 
     def _largest_ball(self) -> tuple[PeerId, tuple[PeerId, ...]]:
@@ -177,7 +177,9 @@ class VotingMachine:
         asked = self._order[: self._asked]
         last = len(self._begin.last.difference(asked))
         risk = self.committee.risk(len(ball), len(asked), last) if ball else 0.0
-        return [Decided(answer, ball, asked, self._outliers(), dict(self._failed), risk, failure)]
+        return [
+            VoteResult(answer, ball, asked, self._outliers(), dict(self._failed), risk, failure)
+        ]
 
     def _outliers(self) -> tuple[PeerId, ...]:
         """Whom more than f others contradict."""

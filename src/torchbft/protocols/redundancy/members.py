@@ -17,11 +17,18 @@ from collections.abc import Callable, Collection, Generator, Mapping
 from dataclasses import dataclass, replace
 
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
-from torchbft.primitives.errors import DecodeError, ForeignError, PreconditionError
+from torchbft.primitives.errors import DecodeError, PreconditionError, UserCodeError
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.redundancy.interface import Answered, Ask, Begin, Decided, Failed, Together
+from torchbft.protocols.redundancy.interface import (
+    AskWorkers,
+    BeginVote,
+    Together,
+    VoteResult,
+    WorkerAnswered,
+    WorkerFailed,
+)
 from torchbft.protocols.redundancy.machine import VotingMachine
-from torchbft.tensors.verification.output_codec import decode_answer, encode_answer
+from torchbft.tensors.verification.output_codec import decode_output, encode_output
 
 LENGTH_BYTES = 8
 EXACT, NEAR = b"\x01", b"\x00"
@@ -45,16 +52,16 @@ class Gather:
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class GatherResult:
     """What came of it: the same at all honest members."""
 
     rows: Mapping[PeerId, bytes]
     excluded: Mapping[PeerId, str]
     openings: Mapping[PeerId, bytes]
-    """What the authors signed; see ``Decided.signed``."""
+    """What the authors signed; see ``VoteResult.signed``."""
 
 
-Steps = Generator[Gather, Gathered, Decided]
+VoteSteps = Generator[Gather, GatherResult, VoteResult]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +73,7 @@ class Ballot:
 
     def filled(self, answer: object) -> bytes:
         """The row of an answer. Raises PreconditionError if it takes more room."""
-        data = encode_answer(answer)
+        data = encode_output(answer)
         if HEAD_BYTES + len(data) > self.room:
             raise PreconditionError(
                 f"an answer of {len(data)} bytes where {self.room - HEAD_BYTES} fit",
@@ -80,29 +87,31 @@ class Ballot:
         held against anyone."""
         try:
             return self.filled(answer())
-        except ForeignError:
+        except UserCodeError:
             return bytes(self.room)
 
-    def heard(self, worker: PeerId, gathered: Gathered) -> Answered | Failed:
+    def heard(self, worker: PeerId, gathered: GatherResult) -> WorkerAnswered | WorkerFailed:
         """What a worker's row says. Equal answers have equal rows."""
         row = gathered.rows.get(worker)
         if row is None:
-            return Failed(worker, gathered.excluded.get(worker, "did not contribute"))
+            return WorkerFailed(worker, gathered.excluded.get(worker, "did not contribute"))
         if not any(row):
-            return Failed(worker, BROKE_DOWN)
+            return WorkerFailed(worker, BROKE_DOWN)
         if not row.startswith(self.subject):
-            return Failed(worker, "answered something else than it was asked")
+            return WorkerFailed(worker, "answered something else than it was asked")
         end = HEAD_BYTES + int.from_bytes(row[SUBJECT_BYTES:HEAD_BYTES], "big")
         try:
-            answer = decode_answer(row[HEAD_BYTES:end])
+            answer = decode_output(row[HEAD_BYTES:end])
         except DecodeError as error:
-            return Failed(worker, error.what)
+            return WorkerFailed(worker, error.what)
         return (
-            Failed(worker, "bytes after its answer") if any(row[end:]) else Answered(worker, answer)
+            WorkerFailed(worker, "bytes after its answer")
+            if any(row[end:])
+            else WorkerAnswered(worker, answer)
         )
 
 
-def steps(
+def vote_steps(
     machine: VotingMachine,
     me: PeerId,
     request: bytes,
@@ -112,7 +121,7 @@ def steps(
     room: int,
     exact: bool,
     last: Collection[PeerId] = (),
-) -> Steps:
+) -> VoteSteps:
     """request: its digest; secret: 32 bytes known to nobody else; answer: the own worker, which may
     raise ForeignError; room: bytes that the largest answer takes with its head; exact: honest
     answers have equal bits."""
@@ -126,15 +135,15 @@ def steps(
 
     workers = {*machine.committee.workers}
     there = {peer for peer, row in begun.rows.items() if row[:DIGEST_BYTES] == asked}
-    effects = machine.handle(Begin(beacon, frozenset(workers - there | {*last})), 0.0)
+    effects = machine.handle(BeginVote(beacon, frozenset(workers - there | {*last})), 0.0)
     signed: dict[PeerId, tuple[bytes, bytes]] = {}
-    while isinstance(effect := effects[0], Ask):
+    while isinstance(effect := effects[0], AskWorkers):
         row = ballot(request).own(answer) if me in effect.workers else None
         gathered = yield Gather(effect.workers, room, row)
         signed |= {peer: (row, gathered.openings[peer]) for peer, row in gathered.rows.items()}
         heard = [ballot(asked).heard(worker, gathered) for worker in effect.workers]
         effects = machine.handle(Together(tuple(heard)), 0.0)
-    assert isinstance(effect, Decided)
+    assert isinstance(effect, VoteResult)
     draws = 2 ** len(workers - {*begun.rows})
     decided = replace(effect, risk=1 - (1 - effect.risk) ** draws, signed=signed)
     return decided if asked == request else replace(decided, answer=None, failure=OTHER_REQUEST)

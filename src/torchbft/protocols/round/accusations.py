@@ -5,44 +5,44 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from torchbft.primitives.effects import Effect
-from torchbft.primitives.evidence import NAMES, Fault, Outcome
+from torchbft.primitives.evidence import PROVABLE_FAULTS, ContributionOutcome, Fault
 from torchbft.primitives.ids import Round as RoundNumber
-from torchbft.protocols.round.events import Convicted, MemberOutcome, RoundFixed, RoundVoid
-from torchbft.protocols.round.interface import Accuse
+from torchbft.protocols.round.events import Convicted, MemberOutcome, RoundDecided, RoundVoid
+from torchbft.protocols.round.interface import ReportFault
 from torchbft.protocols.round.roots import RootVotes
 from torchbft.protocols.round.state import LedgerState, RoundState
 from torchbft.protocols.round.transition import closings_that_count
 
 _FAULT_OF = {
-    Outcome.ABSENT: Fault.ABSENT,
-    Outcome.LATE: Fault.LATE,
-    Outcome.UNOPENED: Fault.UNOPENED,
-    Outcome.MISSING: Fault.WITHHELD,
-    Outcome.MALFORMED: Fault.MALFORMED_PAYLOAD,
+    ContributionOutcome.ABSENT: Fault.ABSENT,
+    ContributionOutcome.LATE: Fault.LATE,
+    ContributionOutcome.UNOPENED: Fault.UNOPENED,
+    ContributionOutcome.MISSING: Fault.WITHHELD,
+    ContributionOutcome.MALFORMED: Fault.MALFORMED_PAYLOAD,
 }
 """Equivocation is left out: its conviction is an event of its own."""
 
 
-def accusations(event: RoundFixed | RoundVoid) -> list[Effect]:
+def accusations(event: RoundDecided | RoundVoid) -> list[Effect]:
     """Named with evidence, suspected without."""
     found = [_accusation(event.round, outcome) for outcome in event.outcomes]
     return [accusation for accusation in found if accusation is not None]
 
 
-def _accusation(number: RoundNumber, outcome: MemberOutcome) -> Accuse | None:
+def _accusation(number: RoundNumber, outcome: MemberOutcome) -> ReportFault | None:
     fault = _FAULT_OF.get(outcome.outcome)
     if fault is None:
         return None
     if outcome.reason == "bad-opening":
         fault = Fault.BAD_OPENING
-    named = fault in NAMES
-    return Accuse(outcome.peer, number, fault, named, outcome.reason, outcome.evidence)
+    named = fault in PROVABLE_FAULTS
+    return ReportFault(outcome.peer, number, fault, named, outcome.reason, outcome.evidence)
 
 
-def conviction(event: Convicted) -> Accuse:
+def conviction(event: Convicted) -> ReportFault:
     evidence = event.evidence
     fault, number = Fault(evidence.fault), RoundNumber(evidence.round)
-    return Accuse(event.peer, number, fault, True, "signed twice", evidence)
+    return ReportFault(event.peer, number, fault, True, "signed twice", evidence)
 
 
 def too_many_convicts(state: LedgerState) -> str | None:
@@ -52,11 +52,11 @@ def too_many_convicts(state: LedgerState) -> str | None:
     for known in (state.previous, state.current):
         if known is None:
             continue
-        found = {seat.name for seat in known.seats} & convicted
+        found = {seat.name for seat in known.members} & convicted
         giving = found & {seat.name for seat in known.contributors}
         if known.power(found) > known.voting.f or len(giving) > known.f:
             return (
-                f"{', '.join(sorted(found))} of {len(known.seats)} members in round {known.number}"
+                f"{', '.join(sorted(found))} of {len(known.members)} members in round {known.number}"
                 f" are convicted: more than f = {known.f}; what was agreed since they began to lie"
                 " may be wrong"
             )

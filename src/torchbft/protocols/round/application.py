@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from torchbft.primitives.abci import (
+    AppInfo,
     FinalizeResult,
-    Info,
     Misbehaviour,
     Snapshot,
     TxResult,
@@ -33,21 +33,21 @@ from torchbft.protocols.round.state import (
     QUOTA,
     GenesisConfig,
     LedgerState,
-    Phase,
+    RoundPhase,
     RoundState,
     decode_genesis,
     decode_state,
     genesis_state,
     state_digest,
 )
-from torchbft.protocols.round.transition import CODE_REFUSED, Applied, apply_block, record
+from torchbft.protocols.round.transition import CODE_REFUSED, AppliedBlock, apply_block, record
 from torchbft.protocols.round.validation import (
     OWN_CHECKS,
     UNCONVINCING,
     EvidenceChecks,
-    admissible,
-    crowded,
-    unconvincing,
+    evidence_error,
+    slot_conflict,
+    tx_error,
 )
 
 SNAPSHOTS_KEPT = 2
@@ -74,7 +74,7 @@ MAX_SEEN = 4096
 """Transactions remembered for proposals: those of 64 members."""
 
 
-class Saved(Wire, frozen=True):
+class SavedApplication(Wire, frozen=True):
     """What a commit leaves behind, for an engine that does not hand every block over again."""
 
     height: Count
@@ -87,7 +87,7 @@ class _Computed:
     """A finalized block that is still to be committed."""
 
     height: Height
-    applied: Applied
+    applied: AppliedBlock
     encoded: bytes
     app_hash: bytes
 
@@ -99,7 +99,7 @@ class _Restoring:
     chunks: dict[int, bytes] = field(default_factory=dict)
 
 
-class Application:
+class RoundApplication:
     """``abci.Application`` of rounds. ``state`` is what the last committed block left."""
 
     def __init__(self, genesis: GenesisConfig, checks: EvidenceChecks = OWN_CHECKS) -> None:
@@ -126,8 +126,8 @@ class Application:
         self.names.update({key.voting: PeerId(key.name) for key in state.retired})
         self.names.update({seat.voting: PeerId(seat.name) for seat in state.current.validators})
 
-    def info(self) -> Info:
-        return Info(self._height, self._hash)
+    def info(self) -> AppInfo:
+        return AppInfo(self._height, self._hash)
 
     def init_chain(self, genesis: bytes) -> bytes:
         """Check that the engine's genesis is ours; returns the first application hash."""
@@ -135,36 +135,36 @@ class Application:
             raise MisuseError("the engine was started with another genesis", where="init_chain")
         return self._hash
 
-    def refusal(self, tx: bytes) -> str | None:
+    def validation_error(self, tx: bytes) -> str | None:
         """``admissible`` against the committed state, remembered until the next block, but for what
         is too large to be kept."""
         if len(tx) > MAX_ITEM_BYTES:
-            return admissible(tx, self.state, self._checks)
+            return tx_error(tx, self.state, self._checks)
         if tx not in self._verdicts:
             if len(self._verdicts) >= MAX_SEEN:
                 self._verdicts.clear()
-            self._verdicts[tx] = admissible(tx, self.state, self._checks)
+            self._verdicts[tx] = tx_error(tx, self.state, self._checks)
         return self._verdicts[tx]
 
-    def unwelcome(self, tx: bytes) -> str | None:
+    def mempool_error(self, tx: bytes) -> str | None:
         """Why not to look at a transaction that somebody sent, or what is wrong with it. Of blocks
         this is never asked: they are judged by what all know alike."""
         accuser = _accuser(tx) if tx not in self._verdicts else ""
         if self._misled[accuser] >= MAX_UNCONVINCING:
             return f"{accuser} has shown too much false evidence"
-        reason = self.refusal(tx)
+        reason = self.validation_error(tx)
         if accuser and reason == UNCONVINCING:
             self._misled[accuser] += 1
         return reason
 
-    def doubts(self, evidence: Evidence) -> str | None:
+    def evidence_error(self, evidence: Evidence) -> str | None:
         """Why evidence would convict nobody, or nobody anew."""
-        return unconvincing(evidence, self.state, self._checks)
+        return evidence_error(evidence, self.state, self._checks)
 
     def check_tx(self, tx: bytes) -> TxResult:
         """Whether to keep a transaction for a block: admissible, and not one more where two of the
         slot, or many of the author, wait already (17). Remembered for the next proposal (19)."""
-        reason = self.unwelcome(tx) or self._crowd(tx)
+        reason = self.mempool_error(tx) or self._crowd(tx)
         if reason is not None:
             return TxResult(CODE_REFUSED, reason)
         self._remember(tx)
@@ -191,7 +191,7 @@ class Application:
         state, size, chosen = self.state, 0, []
         for tx in dict.fromkeys((*self._seen, *txs)):
             framed = len(tx) + TX_FRAME_BYTES
-            if size + framed > max_bytes or self.refusal(tx) or crowded(tx, state):
+            if size + framed > max_bytes or self.validation_error(tx) or slot_conflict(tx, state):
                 continue
             state, size = record(state, tx), size + framed
             chosen.append(tx)
@@ -201,7 +201,7 @@ class Application:
         """Whether every transaction is admissible beside the others, in whatever order."""
         state = self.state
         for tx in txs:
-            if self.refusal(tx) or crowded(tx, state):
+            if self.validation_error(tx) or slot_conflict(tx, state):
                 return False
             state = record(state, tx)
         return True
@@ -229,7 +229,7 @@ class Application:
         if state.epoch == self.state.epoch:
             return ()
         self._learn_names(state)
-        return validator_updates(self.state.current.seats, state.current.seats)
+        return validator_updates(self.state.current.members, state.current.members)
 
     def commit(self) -> Height:
         """Make the finalized block's state visible. Raises MisuseError if there is none."""
@@ -247,17 +247,17 @@ class Application:
         waited, self._seen = self._seen, {}
         self._waiting.clear()
         for tx in waited:
-            if self.refusal(tx) is None:
+            if self.validation_error(tx) is None:
                 self._remember(tx)
         return self._height
 
     def saved(self) -> bytes:
         """The last committed state, for ``resume``."""
-        return encode(Saved(self._height, self._hash, self._encoded))
+        return encode(SavedApplication(self._height, self._hash, self._encoded))
 
     def resume(self, saved: bytes) -> None:
         """Go on after a restart. Raises DecodeError if this is no saved state of this run."""
-        found = decode(saved, Saved, limit=MAX_SAVED_BYTES)
+        found = decode(saved, SavedApplication, limit=MAX_SAVED_BYTES)
         state = decode_state(found.state)
         if state.genesis != self.state.genesis:
             raise DecodeError("a saved state of another run")
@@ -366,14 +366,14 @@ def _authors(state: LedgerState, pending: Sequence[bytes]) -> dict[str, set[str]
     return found
 
 
-def proposal_complete(state: LedgerState, pending: Sequence[bytes]) -> bool:
+def is_proposal_complete(state: LedgerState, pending: Sequence[bytes]) -> bool:
     """Whether a leader need not wait: with ``pending`` the current phase has all it waits for (19).
 
     Members waited for count, and validators that attested to the round before; a quorum of closings
     ends the wait as well. Signatures are not looked at: pending transactions were admitted.
     """
     current, found = state.current, _authors(state, pending)
-    return _COMPLETE[Phase(state.phase)](state, current, found)
+    return _COMPLETE[RoundPhase(state.phase)](state, current, found)
 
 
 _Authors = dict[str, set[str]]
@@ -388,7 +388,7 @@ def _closed(current: RoundState, found: _Authors, window: str) -> bool:
 
 
 def _commit_complete(state: LedgerState, current: RoundState, found: _Authors) -> bool:
-    if state.unsigned is not None and not found.get("rooted"):
+    if state.unsigned_round is not None and not found.get("rooted"):
         return False
     here = found.get("commit", set())
     abstained = found.get(ABSTAIN_SLOT, set()) - here
@@ -421,10 +421,10 @@ def _never(state: LedgerState, current: RoundState, found: _Authors) -> bool:
 
 
 _COMPLETE = {
-    Phase.READY: _ready_complete,
-    Phase.COMMIT: _commit_complete,
-    Phase.OPEN: _open_complete,
-    Phase.ATTEST: _attest_complete,
-    Phase.ROOT: _root_complete,
-    Phase.FINISHED: _never,
+    RoundPhase.READY: _ready_complete,
+    RoundPhase.COMMIT: _commit_complete,
+    RoundPhase.REVEAL: _open_complete,
+    RoundPhase.ATTEST: _attest_complete,
+    RoundPhase.ROOT: _root_complete,
+    RoundPhase.FINISHED: _never,
 }

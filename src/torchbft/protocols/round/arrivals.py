@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from torchbft.protocols.round.interface import PayloadRefused, PayloadStored
-from torchbft.protocols.round.messages import ABSTAIN_SLOT, Parsed, Status
-from torchbft.protocols.round.state import QUOTA, Accepted, LedgerState
+from torchbft.protocols.round.interface import PayloadRejected, PayloadStored
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, ParsedTx, PayloadStatus
+from torchbft.protocols.round.state import QUOTA, LedgerState, PayloadRef
 
 MAX_HEARD = 4096
 """Items of others held in memory: 64 members × 2 rounds × 7 slots × 2, rounded up."""
 
 
-class Sightings:
+class ArrivalLog:
     """Times are the host's clock. Kinds are slots, and ``payload``."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Sightings:
                 if known is not None:
                     self.note(known.number, slot.kind, slot.author, now)
 
-    def note_item(self, parsed: Parsed, tx: bytes, now: float) -> None:
+    def note_item(self, parsed: ParsedTx, tx: bytes, now: float) -> None:
         """Hold an admissible item: it may have to be passed on."""
         place = (parsed.statement.round, parsed.slot, parsed.statement.author)
         self.note(*place, now)
@@ -40,7 +40,7 @@ class Sightings:
         if len(held) < QUOTA and tx not in held and len(self._heard) < MAX_HEARD:
             self._heard[place] = (*held, tx)
 
-    def note_payload(self, event: PayloadStored | PayloadRefused, now: float) -> None:
+    def note_payload(self, event: PayloadStored | PayloadRejected, now: float) -> None:
         place = (event.round, event.author, event.payload_root)
         (self._stored if isinstance(event, PayloadStored) else self._refused).add(place)
         self.note(event.round, "payload", event.author, now)
@@ -64,20 +64,20 @@ class Sightings:
     def silent(self, number: int, kind: str, expected: set[str]) -> list[str]:
         return sorted(name for name in expected if (number, kind, name) not in self._seen)
 
-    def stored(self, number: int, item: Accepted) -> bool:
+    def stored(self, number: int, item: PayloadRef) -> bool:
         return (number, item.author, item.payload_root) in self._stored
 
-    def decided(self, number: int, item: Accepted) -> bool:
+    def decided(self, number: int, item: PayloadRef) -> bool:
         refused = (number, item.author, item.payload_root) in self._refused
         return refused or self.stored(number, item)
 
-    def status(self, number: int, item: Accepted | None) -> int:
+    def status(self, number: int, item: PayloadRef | None) -> int:
         """What to attest of an opening."""
         if item is None:
-            return Status.NONE
+            return PayloadStatus.NONE
         if self.stored(number, item):
-            return Status.HELD
-        return Status.MALFORMED if self.decided(number, item) else Status.MISSING
+            return PayloadStatus.HELD
+        return PayloadStatus.MALFORMED if self.decided(number, item) else PayloadStatus.MISSING
 
     def forget(self, oldest: int) -> None:
         """Drop all of rounds before ``oldest``."""

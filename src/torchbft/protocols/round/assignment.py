@@ -41,7 +41,7 @@ class Slice(Wire, frozen=True):
     count: Count
 
 
-Share = tuple[Slice, ...]
+Assignment = tuple[Slice, ...]
 """A contributor's samples in a round; more than one slice where a pass ends inside."""
 
 
@@ -56,9 +56,9 @@ class Cursor(Wire, frozen=True):
 class Deal(Wire, frozen=True):
     """The outcome of ``deal``: who trains on what, and what is left."""
 
-    shares: tuple[tuple[Name, Share], ...]
+    shares: tuple[tuple[Name, Assignment], ...]
     cursor: Cursor
-    requeue: tuple[Share, ...]
+    requeue: tuple[Assignment, ...]
 
 
 def _mixed(words: Words, key: int) -> Words:
@@ -83,7 +83,7 @@ def _round_keys(pass_key: bytes) -> list[int]:
     return [word for digest in material for word in struct.unpack(">4Q", digest)]
 
 
-def positions(part: Slice) -> list[int]:
+def sample_indices(part: Slice) -> list[int]:
     """Sample indices in [0, samples) of a slice, in order; distinct for distinct positions."""
     side = math.isqrt(part.samples - 1) + 1
     sides, keys = (side, -(-part.samples // side)), _round_keys(part.pass_key)
@@ -117,7 +117,7 @@ def mix_beacon(previous: bytes, secrets: Iterable[tuple[str, bytes]], need: int)
 
 def _take(
     cursor: Cursor, size: int, samples: int, beacon: bytes, run_id: bytes
-) -> tuple[Share, Cursor]:
+) -> tuple[Assignment, Cursor]:
     slices: list[Slice] = []
     while size > 0:
         count = min(size, samples - cursor.start)
@@ -130,10 +130,10 @@ def _take(
     return tuple(slices), cursor
 
 
-def deal(
+def assign_samples(
     names: Sequence[str],
     cursor: Cursor,
-    requeue: Sequence[Share],
+    requeue: Sequence[Assignment],
     *,
     share_size: int,
     samples: int,

@@ -57,7 +57,7 @@ def is_certified(run_id: bytes, identity: bytes, change: Admit | Rotate) -> bool
     return verify(identity, VOTED_DOMAIN, body, change.certificate)
 
 
-def described(change: Change) -> str:
+def describe_change(change: Change) -> str:
     """The change in a few words, for people."""
     if isinstance(change, Admit):
         roles = [role for role in ("contributor", "validator") if getattr(change, role)]

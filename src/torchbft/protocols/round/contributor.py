@@ -8,11 +8,11 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.arrivals import Sightings
+from torchbft.protocols.round.arrivals import ArrivalLog
 from torchbft.protocols.round.interface import Abstained, PayloadStored, Trained
 from torchbft.protocols.round.progress import stop_voters
-from torchbft.protocols.round.signed_log import Statements
-from torchbft.protocols.round.state import LedgerState, Phase, fits, opening_of
+from torchbft.protocols.round.signed_log import SignedLog
+from torchbft.protocols.round.state import LedgerState, RoundPhase, fits, opening_of
 
 Head = Callable[[int], tuple[int, bytes, int, int, str]]
 """Returns the fields that this peer's statements for a round begin with."""
@@ -30,7 +30,7 @@ class Contributor:
     """
 
     def __init__(
-        self, me: PeerId, secret: bytes, own: Statements, seen: Sightings, head: Head
+        self, me: PeerId, secret: bytes, own: SignedLog, seen: ArrivalLog, head: Head
     ) -> None:
         self._me, self._secret, self._own, self._seen, self._head = me, secret, own, seen, head
         self._wants_stop = own.has_slot(m.STOP_SLOT)
@@ -40,7 +40,7 @@ class Contributor:
         effects = []
         for known in (state.previous, state.current):
             opening = known and self._own.statement(known.number, "open")
-            if isinstance(opening, m.Opening):
+            if isinstance(opening, m.Reveal):
                 effects += self._commit(opening, state, now)
         return effects
 
@@ -73,7 +73,7 @@ class Contributor:
     def vote_stop(self, state: LedgerState, now: float) -> list[Effect]:
         """Sign a stop vote in each round until one is on the ledger: a vote that a lagging peer
         signs for an old round is no longer admissible."""
-        if not self._wants_stop or state.genesis.version == 1 or state.phase == Phase.FINISHED:
+        if not self._wants_stop or state.genesis.version == 1 or state.phase == RoundPhase.FINISHED:
             return []
         number = state.current.number
         if self._me in stop_voters(state) or not self._contributes(state, number):
@@ -82,13 +82,13 @@ class Contributor:
 
     def _contributes(self, state: LedgerState, number: int) -> bool:
         known = state.round_of(number)
-        seat = known.seat(self._me) if known is not None else None
+        seat = known.member(self._me) if known is not None else None
         return seat is not None and seat.contributor
 
     def _prf(self, state: LedgerState, purpose: str, number: int) -> bytes:
-        return m.secret_for(self._secret, purpose, state.genesis.run_id, number)
+        return m.derive_secret(self._secret, purpose, state.genesis.run_id, number)
 
-    def _opening(self, event: Trained, state: LedgerState) -> m.Opening:
+    def _opening(self, event: Trained, state: LedgerState) -> m.Reveal:
         number = event.round
         share = m.share_commit(
             m.beacon_hash(self._prf(state, "beacon", number)),
@@ -96,7 +96,7 @@ class Contributor:
         )
         before = state.round_of(number - 1)
         bound = before is not None and fits(before, self._me)
-        return m.Opening(
+        return m.Reveal(
             *self._head(number),
             self._prf(state, "salt", number),
             event.payload_length,
@@ -107,7 +107,7 @@ class Contributor:
             m.audit_hash(self._prf(state, "audit", number - 1)) if bound else b"",
         )
 
-    def _commit(self, opening: m.Opening, state: LedgerState, now: float) -> list[Effect]:
+    def _commit(self, opening: m.Reveal, state: LedgerState, now: float) -> list[Effect]:
         """Commit to the opening, and reveal the audit secret of the round just decided."""
         number = RoundNumber(opening.round)
         self._seen.note(number, "commit", self._me, now)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchbft.primitives.evidence import Evidence, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.changes import Change
-from torchbft.protocols.round.state import Accepted, Seat
+from torchbft.protocols.round.state import PayloadRef, RoundMember
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,7 +15,7 @@ class MemberOutcome:
     """How a member's contribution ended, and what proves it."""
 
     peer: PeerId
-    outcome: Outcome
+    outcome: ContributionOutcome
     reason: str
     """A reason code: one word, or words joined by hyphens."""
     proof: str
@@ -37,17 +37,17 @@ class CommitmentsClosed:
 
 
 @dataclass(frozen=True, slots=True)
-class OpeningsClosed:
+class RevealsClosed:
     """These payloads are to be attested."""
 
     round: Round
-    opened: tuple[Accepted, ...]
+    revealed: tuple[PayloadRef, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class RoundFixed:
+class RoundDecided:
     round: Round
-    accepted: tuple[Accepted, ...]
+    accepted: tuple[PayloadRef, ...]
     outcomes: tuple[MemberOutcome, ...]
 
 
@@ -90,7 +90,7 @@ class MembershipChanged:
 
     round: Round
     epoch: int
-    seats: tuple[Seat, ...]
+    members: tuple[RoundMember, ...]
     made: tuple[Change, ...]
     refused: tuple[tuple[Change, str], ...]
 
@@ -112,8 +112,8 @@ class RunFinished:
 Event = (
     RoundOpened
     | CommitmentsClosed
-    | OpeningsClosed
-    | RoundFixed
+    | RevealsClosed
+    | RoundDecided
     | RoundVoid
     | RootSigned
     | Convicted

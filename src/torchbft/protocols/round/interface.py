@@ -8,10 +8,10 @@ from torchbft.primitives.effects import Received, Tick
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.round.assignment import Share
+from torchbft.protocols.round.assignment import Assignment
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.events import Event
-from torchbft.protocols.round.state import Accepted, LedgerFields
+from torchbft.protocols.round.state import LedgerSummary, PayloadRef
 
 GENESIS_ROUND = Round(-1)
 """The 'round' whose outcome is the run's start state."""
@@ -61,7 +61,7 @@ class PayloadStored:
 
 
 @dataclass(frozen=True, slots=True)
-class PayloadRefused:
+class PayloadRejected:
     """A payload of this root is here, and malformed: the reason is a short code."""
 
     round: Round
@@ -80,21 +80,21 @@ class StateAdvanced:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class EvidenceFound:
     """Evidence from outside the round's own statements (a double vote), to go on the ledger."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class TxReceived:
     """A transaction came over the control channel."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class PreferVoid:
+class VoidRequested:
     """This validator's operator would rather void a fixed round than wait for its root."""
 
     round: Round
@@ -102,7 +102,7 @@ class PreferVoid:
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
+class SetProposals:
     """This peer's operator is for these changes of the membership, and no longer for others."""
 
     changes: tuple[Change, ...]
@@ -121,13 +121,13 @@ Input = (
     | Abstained
     | StopRequested
     | PayloadStored
-    | PayloadRefused
+    | PayloadRejected
     | StateAdvanced
-    | Found
-    | Heard
+    | EvidenceFound
+    | TxReceived
     | Received
-    | PreferVoid
-    | Want
+    | VoidRequested
+    | SetProposals
     | KeyAdded
     | Tick
 )
@@ -137,7 +137,7 @@ Input = (
 
 
 @dataclass(frozen=True, slots=True)
-class Submit:
+class SubmitTx:
     """Send this transaction to all validators, this peer's own engine included. The machine asks
     again until it is final or too late; already known is no error."""
 
@@ -149,7 +149,7 @@ class StartTraining:
     """Train on these samples from the agreed state of this root; answer with ``Trained``."""
 
     round: Round
-    assignment: Share
+    assignment: Assignment
     from_root: bytes
 
 
@@ -167,7 +167,7 @@ class OfferPayload:
 @dataclass(frozen=True, slots=True)
 class FetchPayload:
     """Get a payload from any of ``holders``; a later one for the same root replaces its holders.
-    Answer with ``PayloadStored`` or ``PayloadRefused``."""
+    Answer with ``PayloadStored`` or ``PayloadRejected``."""
 
     round: Round
     author: PeerId
@@ -181,8 +181,8 @@ class Advance:
     """Aggregate these payloads, all of them stored, and take the outer step."""
 
     round: Round
-    accepted: tuple[Accepted, ...]
-    ledger: LedgerFields
+    accepted: tuple[PayloadRef, ...]
+    ledger: LedgerSummary
     from_root: bytes
 
 
@@ -244,7 +244,7 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Accuse:
+class ReportFault:
     """A peer did something wrong: ``named`` with evidence, suspected without."""
 
     peer: PeerId
@@ -256,7 +256,7 @@ class Accuse:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeTold:
+class ProposalStatus:
     """A wanted change is in force; or it cannot be voted for now, and why."""
 
     change: Change

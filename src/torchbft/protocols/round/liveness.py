@@ -9,7 +9,7 @@ each round.
 
 from __future__ import annotations
 
-from torchbft.protocols.round.state import Member, RoundState, abstainers, changed
+from torchbft.protocols.round.state import LedgerMember, RoundState, abstainers, changed
 
 ABSENT_ROUNDS = 2
 """Non-void rounds in a row without an accepted contribution that make a member a candidate."""
@@ -18,17 +18,17 @@ LONGEST_STREAK = 64
 """Rounds in a row that a member must show up in at most, however often it went missing."""
 
 
-def _showed_up(member: Member, ended: RoundState) -> bool:
+def _showed_up(member: LedgerMember, ended: RoundState) -> bool:
     """Whether the member's items of a round are on the ledger by now, late ones included."""
     if member.name in abstainers(ended):
         return True
     if ended.slot("commit", member.name) is None:
         return False
-    return not ended.reached_open or ended.slot("open", member.name) is not None
+    return not ended.reached_reveal or ended.slot("open", member.name) is not None
 
 
-def _streaked(member: Member, ended: RoundState) -> Member:
-    if not member.parked or ended.seat(member.name) is None:
+def _streaked(member: LedgerMember, ended: RoundState) -> LedgerMember:
+    if not member.parked or ended.member(member.name) is None:
         return member
     streak = member.streak + 1 if _showed_up(member, ended) else 0
     if streak >= min(2**member.spells, LONGEST_STREAK):
@@ -36,13 +36,13 @@ def _streaked(member: Member, ended: RoundState) -> Member:
     return changed(member, streak=streak)
 
 
-def _parked(member: Member) -> Member:
+def _parked(member: LedgerMember) -> LedgerMember:
     return changed(member, parked=True, spells=min(member.spells + 1, LONGEST_STREAK), streak=0)
 
 
 def reconsidered(
-    members: tuple[Member, ...], ended: RoundState | None, f: int
-) -> tuple[Member, ...]:
+    members: tuple[LedgerMember, ...], ended: RoundState | None, f: int
+) -> tuple[LedgerMember, ...]:
     """Members with their parking as the next round freezes it; ``f`` is that round's.
 
     ``ended`` is the round before the one just settled: its late items have come by now.
@@ -57,7 +57,7 @@ def reconsidered(
     return tuple(_parked(m) if m.name in chosen else m for m in members)
 
 
-def waited_for(members: tuple[Member, ...], *, after_void: bool = False) -> tuple[str, ...]:
+def waited_for(members: tuple[LedgerMember, ...], *, after_void: bool = False) -> tuple[str, ...]:
     """After a void round everyone is waited for: a parked honest member may be the one without
     whom liars that withhold would make the next round void as well."""
     seated = (m for m in members if m.contributor and not m.convicted)
@@ -65,11 +65,13 @@ def waited_for(members: tuple[Member, ...], *, after_void: bool = False) -> tupl
 
 
 def after_round(
-    members: tuple[Member, ...], accepted: frozenset[str], abstained: frozenset[str] = frozenset()
-) -> tuple[Member, ...]:
+    members: tuple[LedgerMember, ...],
+    accepted: frozenset[str],
+    abstained: frozenset[str] = frozenset(),
+) -> tuple[LedgerMember, ...]:
     """Credit and absence after a fixed round. An abstention changes neither."""
 
-    def settled(member: Member) -> Member:
+    def settled(member: LedgerMember) -> LedgerMember:
         if not member.contributor or member.name in abstained:
             return member
         if member.name in accepted:
@@ -79,7 +81,9 @@ def after_round(
     return tuple(settled(member) for member in members)
 
 
-def restored(members: tuple[Member, ...], standing: tuple[Member, ...]) -> tuple[Member, ...]:
+def restored(
+    members: tuple[LedgerMember, ...], standing: tuple[LedgerMember, ...]
+) -> tuple[LedgerMember, ...]:
     """Credit and absence as they were before a round that votes made void."""
     before = {member.name: member for member in standing}
     return tuple(

@@ -29,52 +29,58 @@ from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round import accusations as told
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import progress
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.arrivals import Sightings
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.arrivals import ArrivalLog
 from torchbft.protocols.round.contributor import Contributor
-from torchbft.protocols.round.events import Convicted, Event, RootSigned, RoundFixed, RoundVoid
+from torchbft.protocols.round.events import Convicted, Event, RootSigned, RoundDecided, RoundVoid
 from torchbft.protocols.round.interface import (
     Abstained,
-    Accuse,
     Advance,
     CatchUp,
     Diverged,
     DropRound,
+    EvidenceFound,
     Finished,
-    Found,
     Halt,
-    Heard,
     Input,
     KeyAdded,
     LedgerAdvanced,
     OfferPayload,
-    PayloadRefused,
+    PayloadRejected,
     PayloadStored,
-    PreferVoid,
+    ReportFault,
     RootAgreed,
+    SetProposals,
     StartTraining,
     StateAdvanced,
     StopRequested,
     Trained,
+    TxReceived,
+    VoidRequested,
     Waiting,
-    Want,
 )
-from torchbft.protocols.round.outcomes import holders
-from torchbft.protocols.round.proposals import Wishes
-from torchbft.protocols.round.queries import awaits, fetch, is_at, is_void, need
-from torchbft.protocols.round.roots import RootVotes, read_vote
-from torchbft.protocols.round.signed_log import Statements
+from torchbft.protocols.round.outcomes import payload_holders
+from torchbft.protocols.round.proposals import MembershipProposals
+from torchbft.protocols.round.queries import (
+    awaits,
+    fetch,
+    is_void,
+    matches_signed_root,
+    quorum_size,
+)
+from torchbft.protocols.round.roots import RootVotes, try_parse
+from torchbft.protocols.round.signed_log import SignedLog
 from torchbft.protocols.round.state import (
-    Accepted,
     LedgerState,
-    Phase,
+    PayloadRef,
+    RoundMember,
+    RoundPhase,
     RoundState,
-    Seat,
+    RoundVerdict,
     SignedRoot,
-    Verdict,
-    committed,
+    committed_authors,
 )
-from torchbft.protocols.round.timeouts import Deadlines
+from torchbft.protocols.round.timeouts import AdaptiveTimeouts
 from torchbft.protocols.round.windows import Windows
 
 RESEND_SECONDS = 1.0
@@ -144,24 +150,24 @@ class RoundMachine:
         config: RoundConfig,
         key: SigningKey | KeyRing,
         secret: bytes,
-        application: Application,
+        application: RoundApplication,
         records: Sequence[bytes] = (),
     ) -> None:
         if len(secret) != 32:
             raise MisuseError("a peer's secret seed is 32 bytes", where="RoundMachine")
         self._me, self._application = config.me, application
         self._keys = KeyRing.of(key)
-        self._own = Statements(config.me, self._keys, records, application, RESEND_SECONDS)
-        self._wishes = Wishes(self._own)
+        self._own = SignedLog(config.me, self._keys, records, application, RESEND_SECONDS)
+        self._wishes = MembershipProposals(self._own)
         self._checked: LedgerState | None = None
         self._void_streak = 0
         """Void rounds in a row that this process witnessed; a peer that replays them goes on."""
         self._guard_log = config.guard_log
-        self._deadlines = Deadlines(config.timing)
+        self._deadlines = AdaptiveTimeouts(config.timing)
         self._span: _Span | None = None
         self._wake: float | None = None
         self._over = False
-        self._seen = Sightings()
+        self._seen = ArrivalLog()
         self._windows = Windows(config.me, config.timing.factor, self._deadlines, self._seen)
         self._contributor = Contributor(config.me, secret, self._own, self._seen, self._head)
         self._found: dict[str, Evidence] = {}
@@ -173,7 +179,7 @@ class RoundMachine:
         self._votes_since = 0.0
         self._vote_sent: float | None = None
         self._agreed: tuple[SignedRoot, float] | None = None
-        self._early_votes: dict[str, m.Parsed] = {}
+        self._early_votes: dict[str, m.ParsedTx] = {}
 
     # --- entry ----------------------------------------------------------------------------------
 
@@ -187,7 +193,7 @@ class RoundMachine:
 
     def handle(self, event: Input, now: float) -> list[Effect]:
         """Take one input. Effects are to be carried out in order."""
-        if self._over or (isinstance(event, Heard) and not self._hear(event.tx, now)):
+        if self._over or (isinstance(event, TxReceived) and not self._hear(event.tx, now)):
             return []
         return [*self._absorb(event, now), *self._reconcile(now)]
 
@@ -210,28 +216,28 @@ class RoundMachine:
                 return self._contributor.abstained(event, self._application.state, now)
             case StopRequested():
                 self._contributor.request_stop()
-            case PayloadStored() | PayloadRefused():
+            case PayloadStored() | PayloadRejected():
                 self._seen.note_payload(event, now)
             case StateAdvanced():
                 self._applied = event
-            case Found():
+            case EvidenceFound():
                 self._found.setdefault(event.evidence.accused, event.evidence)
             case Received():
                 return self._received(event, now)
-            case PreferVoid():
+            case VoidRequested():
                 return self._own.make(m.VoidVote(*self._head(event.round), event.reason[:120]))
-            case Want():
+            case SetProposals():
                 self._wishes.replace(event.changes)
             case KeyAdded():
                 self._keys.add(event.key)
-            case Heard() | Tick():
+            case TxReceived() | Tick():
                 pass
         return []
 
     def _hear(self, tx: bytes, now: float) -> bool:
         """Hold an item of another author. Whether anything may be due that was not: only with the
         first of its kind or one that moves the commit timeout, since blocks move a round on."""
-        if self._application.unwelcome(tx) is not None:
+        if self._application.mempool_error(tx) is not None:
             return False
         parsed = m.parse(tx)
         number, kind = parsed.statement.round, parsed.slot
@@ -241,7 +247,10 @@ class RoundMachine:
         self._seen.note_item(parsed, tx, now)
         if first or kind not in ("commit", m.ABSTAIN_SLOT):
             return first
-        return len(self._seen.arrivals(number, "commit", now)) in (current.f + 1, need(current))
+        return len(self._seen.arrivals(number, "commit", now)) in (
+            current.f + 1,
+            quorum_size(current),
+        )
 
     def _reconcile(self, now: float) -> list[Effect]:
         """Do all that the state and the facts at hand allow; note when to look again."""
@@ -295,13 +304,13 @@ class RoundMachine:
         return (WIRE_VERSION, state.genesis.run_id, epoch, number, self._me)
 
     def _validates(self, current: RoundState) -> bool:
-        seat = current.seat(self._me)
+        seat = current.member(self._me)
         return seat is not None and seat.validator
 
     # --- following the ledger ---------------------------------------------------------------------
 
     def _told(self, event: Event) -> list[Effect]:
-        if isinstance(event, RoundFixed):
+        if isinstance(event, RoundDecided):
             self._deadlines.round_ended(void=False)
             self._void_streak = 0
             return told.accusations(event)
@@ -325,7 +334,7 @@ class RoundMachine:
                 self._measure(span, now)
             self._span = span = _Span(current.number, state.phase, None, now + NOTICE_SECONDS)
             self._forget(current.number)
-        waits_for_root = state.phase == Phase.COMMIT and state.unsigned is not None
+        waits_for_root = state.phase == RoundPhase.COMMIT and state.unsigned_round is not None
         if span.since is None and not (waits_for_root and self._agreed_root(state) is None):
             span.since = now
 
@@ -336,13 +345,18 @@ class RoundMachine:
         self._basis = {k: v for k, v in self._basis.items() if k >= current - 1}
 
     def _measure(self, span: _Span, now: float) -> None:
-        kind = _MEASURED.get(Phase(span.phase))
+        kind = _MEASURED.get(RoundPhase(span.phase))
         known = self._application.state.round_of(span.number)
-        if kind is None or span.since is None or known is None or known.verdict == Verdict.VOID:
+        if (
+            kind is None
+            or span.since is None
+            or known is None
+            or known.verdict == RoundVerdict.VOID
+        ):
             return
         name = "attest" if kind == "payload" else kind
         arrivals = self._seen.arrivals(span.number, kind, span.since)
-        self._deadlines.observe(name, arrivals, need(known), now - span.since)
+        self._deadlines.observe(name, arrivals, quorum_size(known), now - span.since)
 
     # --- the steps --------------------------------------------------------------------------------
 
@@ -367,7 +381,10 @@ class RoundMachine:
                 "start the nodes again"
             )
         here = len(state.current.contributors)
-        if state.phase not in (Phase.READY, Phase.FINISHED) and here < state.current.m_min:
+        if (
+            state.phase not in (RoundPhase.READY, RoundPhase.FINISHED)
+            and here < state.current.m_min
+        ):
             return self._halt(
                 f"{here} contributors are left where {state.current.m_min} are needed"
             )
@@ -375,9 +392,9 @@ class RoundMachine:
 
     def _be_ready(self, state: LedgerState, now: float) -> list[Effect]:
         """A contributor once it has the model, or the run would begin without it."""
-        seat = state.current.seat(self._me)
+        seat = state.current.member(self._me)
         lacks = self._applied is None and seat is not None and seat.contributor
-        if state.phase != Phase.READY or lacks or not self._validates(state.current):
+        if state.phase != RoundPhase.READY or lacks or not self._validates(state.current):
             return []
         return self._own.make(m.Ready(*self._head(state.current.number)))
 
@@ -386,9 +403,9 @@ class RoundMachine:
         effects: list[Effect] = []
         for accused, evidence in list(self._found.items()):
             member, number = state.member(accused), state.current.number
-            if member is None or member.convicted or self._application.doubts(evidence):
+            if member is None or member.convicted or self._application.evidence_error(evidence):
                 del self._found[accused]
-            elif state.phase != Phase.FINISHED:
+            elif state.phase != RoundPhase.FINISHED:
                 effects += self._own.make(m.EvidenceTx(*self._head(number), evidence))
         return effects
 
@@ -398,20 +415,24 @@ class RoundMachine:
     def _train(self, state: LedgerState, now: float) -> list[Effect]:
         """Train from the newest signed root, never from another."""
         current, applied = state.current, self._applied
-        if state.phase != Phase.COMMIT or applied is None:
+        if state.phase != RoundPhase.COMMIT or applied is None:
             return []
         if not self._contributor.is_due(state, current.number):
             return []
         signed = self._newest_root(state)
-        waits = state.unsigned is not None and self._agreed_root(state) is None
-        if waits or not is_at(applied, signed) or not self._once("train", current.number):
+        waits = state.unsigned_round is not None and self._agreed_root(state) is None
+        if (
+            waits
+            or not matches_signed_root(applied, signed)
+            or not self._once("train", current.number)
+        ):
             return []
         share = dict(current.shares).get(self._me, ())
         return [StartTraining(RoundNumber(current.number), share, applied.root)]
 
     def _close(self, state: LedgerState, now: float) -> list[Effect]:
         """At the own time-out, list the items held and pass them on (6)."""
-        kind, span, current = _KIND_OF.get(Phase(state.phase)), self._span, state.current
+        kind, span, current = _KIND_OF.get(RoundPhase(state.phase)), self._span, state.current
         if kind is None or span is None or span.since is None or not self._validates(current):
             return []
         if self._own.own(current.number, f"close-{kind}") is not None:
@@ -422,18 +443,18 @@ class RoundMachine:
             return []
         effects: list[Effect] = []
         listed = set()
-        for index, seat in enumerate(current.seats):
+        for index, seat in enumerate(current.members):
             held = self._held_item(state, kind, seat)
             if held is None and kind == "commit":
                 held = self._held_item(state, m.ABSTAIN_SLOT, seat)
             if held is not None:
                 listed.add(index)
                 effects += self._own.relay(held) if held else []
-        bits = m.seat_map(listed, len(current.seats))
-        closing = m.Closing(*self._head(current.number), kind, bits)
+        bits = m.encode_bitmap(listed, len(current.members))
+        closing = m.WindowTimeout(*self._head(current.number), kind, bits)
         return [*effects, *self._own.make(closing)]
 
-    def _held_item(self, state: LedgerState, kind: str, seat: Seat) -> bytes | None:
+    def _held_item(self, state: LedgerState, kind: str, seat: RoundMember) -> bytes | None:
         """The author's item that is still to be passed on; empty if it needs none; else None."""
         slot = state.current.slot(kind, seat.name)
         if slot is not None and not slot.late:
@@ -441,16 +462,19 @@ class RoundMachine:
         if seat.name == self._me and self._own.own(state.current.number, kind) is not None:
             return b""
         for tx in self._seen.items(state.current.number, kind, seat.name):
-            if self._application.refusal(tx) is None:
+            if self._application.validation_error(tx) is None:
                 return tx
         return None
 
     def _offer(self, state: LedgerState, now: float) -> list[Effect]:
         current = state.current
-        if state.phase not in (Phase.OPEN, Phase.ATTEST) or self._me not in committed(current):
+        if state.phase not in (
+            RoundPhase.REVEAL,
+            RoundPhase.ATTEST,
+        ) or self._me not in committed_authors(current):
             return []
         said = self._own.statement(current.number, "open")
-        if not isinstance(said, m.Opening) or not self._once("offer", said.round):
+        if not isinstance(said, m.Reveal) or not self._once("offer", said.round):
             return []
         return [OfferPayload(RoundNumber(said.round), said.payload_root, said.payload_length)]
 
@@ -459,10 +483,12 @@ class RoundMachine:
         (10). A member that is not waited for costs no time-out by withholding its payload, unless
         the round would be void without it."""
         current, span = state.current, self._span
-        if state.phase != Phase.ATTEST or span is None or span.since is None:
+        if state.phase != RoundPhase.ATTEST or span is None or span.since is None:
             return []
-        lacking = [item for item in current.opened if not self._seen.decided(current.number, item)]
-        others = tuple(PeerId(seat.name) for seat in current.seats if seat.name != self._me)
+        lacking = [
+            item for item in current.revealed if not self._seen.decided(current.number, item)
+        ]
+        others = tuple(PeerId(seat.name) for seat in current.members if seat.name != self._me)
         effects: list[Effect] = [
             fetch(current.number, item, others)
             for item in lacking
@@ -474,20 +500,20 @@ class RoundMachine:
         if now < at and (awaits(current, lacking) or self._too_few(current, lacking)):
             self._wake_at(at)
             return effects
-        opened = {item.author: item for item in current.opened}
+        opened = {item.author: item for item in current.revealed}
         statuses = bytes(
-            self._seen.status(current.number, opened.get(seat.name)) for seat in current.seats
+            self._seen.status(current.number, opened.get(seat.name)) for seat in current.members
         )
         return [*effects, *self._own.make(m.Attestation(*self._head(current.number), statuses))]
 
-    def _too_few(self, current: RoundState, lacking: Sequence[Accepted]) -> bool:
-        held = sum(self._seen.stored(current.number, item) for item in current.opened)
+    def _too_few(self, current: RoundState, lacking: Sequence[PayloadRef]) -> bool:
+        held = sum(self._seen.stored(current.number, item) for item in current.revealed)
         return bool(lacking) and held < current.m_min
 
     def _stalled(self, state: LedgerState, now: float) -> list[Effect]:
         """Halt when more than f validators do not do their part, and say what is missing."""
         current, span = state.current, self._span
-        slot = _LAST_WORD.get(Phase(state.phase))
+        slot = _LAST_WORD.get(RoundPhase(state.phase))
         if slot is None or span is None or span.since is None:
             return []
         said = self._seen.when(current.number, slot, self._me)
@@ -503,7 +529,7 @@ class RoundMachine:
         return self._halt(told.who_is_silent(current, slot))
 
     def _phase_timeout(self, state: LedgerState, since: float) -> float:
-        kind = _KIND_OF.get(Phase(state.phase))
+        kind = _KIND_OF.get(RoundPhase(state.phase))
         if kind is None:
             return self._windows.attest_timeout(state.current, since)
         return self._windows.predicted(state.current, kind, since)
@@ -511,7 +537,7 @@ class RoundMachine:
     def _starved(self, state: LedgerState, now: float) -> list[Effect]:
         """Halt when the commit window is a day old and still has too few arrivals to time out."""
         current, span = state.current, self._span
-        if state.phase != Phase.COMMIT or span is None or span.since is None:
+        if state.phase != RoundPhase.COMMIT or span is None or span.since is None:
             return []
         if self._windows.closes_at(current, "commit", span.since) is not None:
             return []
@@ -526,7 +552,7 @@ class RoundMachine:
 
     def _agreed_root(self, state: LedgerState) -> SignedRoot | None:
         """The root of the fixed round that a quorum signed, if its certificate is still to come."""
-        due = state.unsigned
+        due = state.unsigned_round
         if self._agreed is None or due is None or self._agreed[0].round != due.number:
             return None
         return self._agreed[0]
@@ -543,15 +569,21 @@ class RoundMachine:
         if is_void(state, applied.round):
             self._applied, known = None, state.round_of(applied.round)
             return [DropRound(RoundNumber(applied.round), known.reason if known else "voted void")]
-        if state.unsigned is not None:
-            self._basis.setdefault(state.unsigned.number, state.signed)
+        if state.unsigned_round is not None:
+            self._basis.setdefault(state.unsigned_round.number, state.signed)
         newest = self._newest_root(state)
         if newest is not None and applied.round == newest.round and applied.root != newest.root:
             return self._resynchronise(state, newest, applied)
         for known in (state.previous, state.current):
-            if known is None or known.verdict != Verdict.FIXED or known.number <= applied.round:
+            if (
+                known is None
+                or known.verdict != RoundVerdict.FIXED
+                or known.number <= applied.round
+            ):
                 continue
-            if known.number in self._basis and is_at(applied, self._basis[known.number]):
+            if known.number in self._basis and matches_signed_root(
+                applied, self._basis[known.number]
+            ):
                 return self._collect(state, known, applied, now)
         if newest is not None and applied.round < newest.round:
             return self._resynchronise(state, newest, applied)
@@ -567,7 +599,9 @@ class RoundMachine:
                 return []
             return [Advance(RoundNumber(number), fixed.accepted, fixed.agreed, applied.root)]
         effects: list[Effect] = [
-            fetch(number, item, tuple(h for h in holders(fixed, item.author) if h != self._me))
+            fetch(
+                number, item, tuple(h for h in payload_holders(fixed, item.author) if h != self._me)
+            )
             for item in lacking
             if self._once("fetch-accepted", number, item.author)
         ]
@@ -604,7 +638,7 @@ class RoundMachine:
         )
 
     def _follow_roots(self, state: LedgerState, now: float) -> list[Effect]:
-        due = state.unsigned
+        due = state.unsigned_round
         if due is None:
             return []
         if self._votes is None or self._votes.round.number != due.number:
@@ -649,22 +683,22 @@ class RoundMachine:
 
     def _received(self, event: Received, now: float) -> list[Effect]:
         """A root vote; anything else is none of this machine's and is left alone."""
-        parsed = read_vote(event.message)
+        parsed = try_parse(event.message)
         state = self._application.state
         if parsed is None or not isinstance(parsed.statement, m.RootVote):
             return []
         vote = parsed.statement
-        due = state.unsigned
+        due = state.unsigned_round
         if vote.run_id != state.genesis.run_id or vote.author != event.sender:
             return []
         if due is None or due.number != vote.round or self._votes is None:
-            if vote.round == state.current.number and state.current.seat(vote.author):
+            if vote.round == state.current.number and state.current.member(vote.author):
                 self._early_votes[vote.author] = parsed
             return []
         reason = self._votes.add(parsed)
         if reason is not None:
             number = RoundNumber(vote.round)
-            return [Accuse(event.sender, number, Fault.BAD_SIGNATURE, False, reason)]
+            return [ReportFault(event.sender, number, Fault.BAD_SIGNATURE, False, reason)]
         self._seen.note(vote.round, "root", vote.author, now)
         return []
 
@@ -695,7 +729,7 @@ class RoundMachine:
             return []
         agreed_at = self._agreed[1] if self._agreed is not None else now
         commits = self._seen.arrivals(number + 1, "commit", 0.0)
-        hold = 0.0 if state.phase == Phase.ROOT else CERTIFICATE_HOLD
+        hold = 0.0 if state.phase == RoundPhase.ROOT else CERTIFICATE_HOLD
         ready = max(agreed_at, min([*commits, agreed_at + hold]))
         alive = sorted({*votes.by_root()[root], self._me})
         turn = (alive.index(self._me) - number) % len(alive)
@@ -710,7 +744,7 @@ class RoundMachine:
     def _notice(self, state: LedgerState, now: float) -> list[Effect]:
         """Say whom the phase waits for, first soon, then ever more rarely."""
         span = self._span
-        if span is None or state.phase == Phase.FINISHED:
+        if span is None or state.phase == RoundPhase.FINISHED:
             return []
         if now < span.notice_at:
             self._wake_at(span.notice_at)
@@ -725,15 +759,15 @@ class RoundMachine:
         return [Waiting(RoundNumber(state.current.number), name, peers, until)]
 
     def _awaited(self, state: LedgerState, span: _Span) -> tuple[str, Iterable[str], float | None]:
-        current, phase = state.current, Phase(state.phase)
+        current, phase = state.current, RoundPhase(state.phase)
         validators = {seat.name for seat in current.validators}
-        if state.unsigned is not None and self._agreed_root(state) is None:
+        if state.unsigned_round is not None and self._agreed_root(state) is None:
             missing = self._votes.missing() if self._votes is not None else ()
             return "root", missing, None
         kind = _KIND_OF.get(phase)
         if kind is not None:
             waited = set(current.waited) & (
-                committed(current) if kind == "open" else {*current.waited}
+                committed_authors(current) if kind == "open" else {*current.waited}
             )
             since = span.since
             until = self._windows.closes_at(current, kind, since) if since is not None else None
@@ -741,7 +775,7 @@ class RoundMachine:
                 # Nobody's item is waited for any more, but a quorum of closings.
                 return kind, self._silent(current.number, f"close-{kind}", validators), None
             return kind, self._silent(current.number, kind, waited), until
-        name = {Phase.READY: "ready", Phase.ATTEST: "attest"}.get(phase, "rooted")
+        name = {RoundPhase.READY: "ready", RoundPhase.ATTEST: "attest"}.get(phase, "rooted")
         return name, self._silent(current.number, name, validators), None
 
     def _silent(self, number: int, kind: str, expected: set[str]) -> list[str]:
@@ -750,21 +784,25 @@ class RoundMachine:
         return self._seen.silent(number, kind, expected - mine)
 
     def _finish(self, state: LedgerState, now: float) -> list[Effect]:
-        if state.phase != Phase.FINISHED:
+        if state.phase != RoundPhase.FINISHED:
             return []
         untrained = progress.untrained_error(state)
         if untrained is not None:
             return self._halt(untrained)
-        here = self._applied is not None and is_at(self._applied, state.signed)
+        here = self._applied is not None and matches_signed_root(self._applied, state.signed)
         if not here or not self._once("finish", state.current.number):
             return []
         reason = progress.STOPPED_EARLY if progress.is_stopped(state) else ""
         return [Finished(progress.rounds_used(state), reason)]
 
 
-_LAST_WORD = {Phase.COMMIT: "close-commit", Phase.OPEN: "close-open", Phase.ATTEST: "attest"}
+_LAST_WORD = {
+    RoundPhase.COMMIT: "close-commit",
+    RoundPhase.REVEAL: "close-open",
+    RoundPhase.ATTEST: "attest",
+}
 """What a validator says last in a phase."""
 _ANY_NUMBER = (m.MEMBER_SLOT, "evidence-")
 """Slots of which an author has as many as it likes. Nobody waits for one, or passes it on."""
-_MEASURED = {Phase.COMMIT: "commit", Phase.OPEN: "open", Phase.ATTEST: "payload"}
-_KIND_OF: dict[Phase, m.Window] = {Phase.COMMIT: "commit", Phase.OPEN: "open"}
+_MEASURED = {RoundPhase.COMMIT: "commit", RoundPhase.REVEAL: "open", RoundPhase.ATTEST: "payload"}
+_KIND_OF: dict[RoundPhase, m.Window] = {RoundPhase.COMMIT: "commit", RoundPhase.REVEAL: "open"}

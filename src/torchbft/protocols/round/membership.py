@@ -21,7 +21,7 @@ from torchbft.protocols.round.changes import (
     Change,
     Remove,
     Rotate,
-    described,
+    describe_change,
     is_certified,
 )
 from torchbft.protocols.round.messages import MEMBER_SLOT, MembershipVote
@@ -30,14 +30,14 @@ from torchbft.protocols.round.state import (
     MAX_NAMES,
     MAX_RETIRED_KEYS,
     GenesisConfig,
+    LedgerMember,
     LedgerState,
-    Member,
-    Phase,
     RetiredKey,
+    RoundMember,
+    RoundPhase,
     RoundState,
-    Seat,
     changed,
-    seats_of,
+    next_round_members,
 )
 
 
@@ -73,9 +73,9 @@ def _need(genesis: GenesisConfig, n: int, f: int) -> int:
     its start: only others bring the rules, and torch with them."""
     if not genesis.rule or n == sum(member.contributor for member in genesis.members):
         return 0
-    from torchbft.tensors.pipeline import needs_of
+    from torchbft.tensors.pipeline import min_updates_by_f
 
-    needs = needs_of(genesis.rule)
+    needs = min_updates_by_f(genesis.rule)
     return needs[f] if f < len(needs) else 0
 
 
@@ -97,10 +97,10 @@ def bounds_met(genesis: GenesisConfig, contributors: int) -> Bounds:
 class Roll:
     """Members as some changes leave them, in order of name, and the keys that went out of use."""
 
-    members: tuple[Member, ...]
+    members: tuple[LedgerMember, ...]
     retired: tuple[RetiredKey, ...]
 
-    def member(self, name: str) -> Member | None:
+    def member(self, name: str) -> LedgerMember | None:
         return next((member for member in self.members if member.name == name), None)
 
     def has_key(self, public: bytes) -> bool:
@@ -108,12 +108,12 @@ class Roll:
         held = any(public in (m.identity, m.voting) for m in self.members)
         return held or any(public == key.voting for key in self.retired)
 
-    def put(self, member: Member) -> Roll:
+    def put(self, member: LedgerMember) -> Roll:
         others = [each for each in self.members if each.name != member.name]
         ordered = tuple(sorted((*others, member), key=lambda each: each.name))
         return Roll(ordered, self.retired)
 
-    def retire(self, member: Member, last: int) -> Roll:
+    def retire(self, member: LedgerMember, last: int) -> Roll:
         key = RetiredKey(member.name, member.voting, min(member.since, last), last)
         return Roll(self.members, (*self.retired, key))
 
@@ -126,7 +126,7 @@ def after(roll: Roll, change: Change, state: LedgerState) -> Roll | str:
     new = _made(roll, change, state.current.number)
     if len(new.members) > MAX_NAMES or len(new.retired) > MAX_RETIRED_KEYS:
         return "the run has had too many members or keys: begin a new one"
-    seats = seats_of(new.members)
+    seats = next_round_members(new.members)
     if len(seats) > MAX_MEMBERS:
         return f"a run has at most {MAX_MEMBERS} members"
     if not any(m.validator and not m.convicted for m in new.members):
@@ -150,7 +150,7 @@ def _unfit(roll: Roll, change: Change) -> str | None:
     return _unfit_key(roll, change)
 
 
-def _inadmissible_member(roll: Roll, change: Admit, known: Member | None) -> str | None:
+def _inadmissible_member(roll: Roll, change: Admit, known: LedgerMember | None) -> str | None:
     if known is not None and not known.left:
         return f"{change.name} is a member already"
     if known is not None and known.convicted:
@@ -185,7 +185,7 @@ def _made(roll: Roll, change: Change, last: int) -> Roll:
     """``last``: the round with which the old members end."""
     known = roll.member(change.name)
     if isinstance(change, Admit):
-        member = Member(
+        member = LedgerMember(
             change.name,
             change.identity,
             change.voting,
@@ -245,9 +245,9 @@ def vote_counts(state: LedgerState) -> tuple[VoteCount, ...]:
         names, last = now.get(change, set()), before.get(change, set())
         if current.power(names) < current.power(last) < quorum:
             names = last
-        if names and not in_force(state, change):
+        if names and not is_in_force(state, change):
             missing = tuple(seat.name for seat in current.validators if seat.name not in names)
-            counts.append(VoteCount(described(change), current.power(names), quorum, missing))
+            counts.append(VoteCount(describe_change(change), current.power(names), quorum, missing))
     stop = stop_count(state)
     return (*counts, stop) if stop is not None else tuple(counts)
 
@@ -273,7 +273,7 @@ def refusal(state: LedgerState, change: Change) -> str | None:
     return new if isinstance(new, str) else None
 
 
-def in_force(state: LedgerState, change: Change) -> bool:
+def is_in_force(state: LedgerState, change: Change) -> bool:
     """Whether the members are already as a change wants them."""
     member = state.member(change.name)
     if isinstance(change, Remove):
@@ -286,15 +286,17 @@ def spent_keys(state: LedgerState, name: str) -> tuple[bytes, ...]:
     the current round has them, nor of one that waits for its root, and the new set signs the
     blocks (its quorum was ready)."""
     member = state.member(name)
-    if state.phase == Phase.READY or member is None:
+    if state.phase == RoundPhase.READY or member is None:
         return ()
-    waiting = state.unsigned.seats if state.unsigned is not None else ()
-    needed = {member.voting, *(seat.voting for seat in (*state.current.seats, *waiting))}
+    waiting = state.unsigned_round.members if state.unsigned_round is not None else ()
+    needed = {member.voting, *(seat.voting for seat in (*state.current.members, *waiting))}
     own = (key.voting for key in state.retired if key.name == name)
     return tuple(public for public in own if public not in needed)
 
 
-def validator_updates(before: Iterable[Seat], now: Iterable[Seat]) -> tuple[ValidatorUpdate, ...]:
+def validator_updates(
+    before: Iterable[RoundMember], now: Iterable[RoundMember]
+) -> tuple[ValidatorUpdate, ...]:
     """What turns one set of validators into another: each key once, removals first."""
     old = {seat.voting: seat.power for seat in before if seat.validator}
     new = {seat.voting: seat.power for seat in now if seat.validator}
@@ -307,6 +309,6 @@ def validator_updates(before: Iterable[Seat], now: Iterable[Seat]) -> tuple[Vali
     return (*gone, *come)
 
 
-def ends_epoch(current: RoundState, members: tuple[Member, ...]) -> bool:
+def ends_epoch(current: RoundState, members: tuple[LedgerMember, ...]) -> bool:
     """Whether the round after ``current`` has other validators: its epoch then ends."""
-    return bool(validator_updates(current.seats, seats_of(members)))
+    return bool(validator_updates(current.members, next_round_members(members)))

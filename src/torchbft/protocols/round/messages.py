@@ -1,6 +1,6 @@
 """Statements of the round: what members sign, and what the ledger orders.
 
-A transaction is ``Signed``: the canonical bytes of one statement and a signature over them by the
+A transaction is ``SignedStatement``: the canonical bytes of one statement and a signature over them by the
 author's voting key. Every statement starts with (kind, version, run, epoch, round, author), so that
 no signature can be shown in another place (ROUND.md 1). Two transactions over equal statement
 bytes are one statement, whatever their signatures.
@@ -77,7 +77,7 @@ class Commitment(_Head, frozen=True, tag="commit"):
     audit_secret: Secret
 
 
-class Opening(_Head, frozen=True, tag="open"):
+class Reveal(_Head, frozen=True, tag="open"):
     """Opens this round's commitment, and the beacon secret that the last one bound."""
 
     salt: Bytes32
@@ -90,12 +90,12 @@ class Opening(_Head, frozen=True, tag="open"):
 
 
 class Attestation(_Head, frozen=True, tag="attest"):
-    """One byte per seat in order of peer id, a ``Status`` each."""
+    """One byte per seat in order of peer id, a ``PayloadStatus`` each."""
 
     statuses: Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
-class Closing(_Head, frozen=True, tag="close"):
+class WindowTimeout(_Head, frozen=True, tag="close"):
     """At its time-out a validator lists the authors whose items of a window it holds."""
 
     window: Window
@@ -148,9 +148,9 @@ class StopVote(_Head, frozen=True, tag=STOP_SLOT):
 Statement = (
     Ready
     | Commitment
-    | Opening
+    | Reveal
     | Attestation
-    | Closing
+    | WindowTimeout
     | RootVote
     | RootCertificate
     | VoidVote
@@ -161,14 +161,14 @@ Statement = (
 )
 
 
-class Signed(Wire, frozen=True):
+class SignedStatement(Wire, frozen=True):
     """A transaction: canonical bytes of a ``Statement`` and the author's signature over them."""
 
     statement: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
     signature: Bytes64
 
 
-class Status:
+class PayloadStatus:
     """What an attestation says of one seat's opening."""
 
     NONE = 0
@@ -179,7 +179,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Parsed:
+class ParsedTx:
     """A decoded transaction. ``slot`` is what its author may fill once in the round."""
 
     statement: Statement
@@ -187,14 +187,14 @@ class Parsed:
     signature: bytes
     slot: str
 
-    def signed_by(self, public: bytes) -> bool:
+    def is_signed_by(self, public: bytes) -> bool:
         return verify(public, SIGN_DOMAIN, self.body, self.signature)
 
 
 def slot_of(statement: Statement) -> str:
     """The slot of a statement within (round, author): its kind, a closing's window, whom evidence
     accuses, which change is voted for."""
-    if isinstance(statement, Closing):
+    if isinstance(statement, WindowTimeout):
         return f"close-{statement.window}"
     if isinstance(statement, EvidenceTx):
         return f"evidence-{statement.evidence.accused}"
@@ -208,19 +208,19 @@ def kind_of(statement: Statement) -> str:
 
 
 @lru_cache(maxsize=PARSE_CACHE)
-def parse(tx: bytes) -> Parsed:
+def parse(tx: bytes) -> ParsedTx:
     """Decode a transaction; its signature is not yet checked. Raises DecodeError, nothing else."""
-    signed = decode(tx, Signed)
+    signed = decode(tx, SignedStatement)
     statement = cast(Statement, decode(signed.statement, Statement))  # type: ignore[arg-type]
     if statement.version != WIRE_VERSION:
         raise DecodeError(f"a statement of version {statement.version}, not {WIRE_VERSION}")
-    return Parsed(statement, signed.statement, signed.signature, slot_of(statement))
+    return ParsedTx(statement, signed.statement, signed.signature, slot_of(statement))
 
 
 def sign(statement: Statement, key: SigningKey) -> bytes:
     """The transaction of a statement."""
     body = encode(statement)
-    return encode(Signed(body, key.sign(SIGN_DOMAIN, body)))
+    return encode(SignedStatement(body, key.sign(SIGN_DOMAIN, body)))
 
 
 def beacon_hash(secret: bytes) -> bytes:
@@ -236,7 +236,7 @@ def share_commit(beacon_digest: bytes, audit_digest: bytes) -> bytes:
     return sha256("round/share", beacon_digest, audit_digest)
 
 
-def commitment_digest(opening: Opening) -> bytes:
+def commitment_digest(opening: Reveal) -> bytes:
     """The digest that commits to an opening (DESIGN §3, step 3); beacon and audit fields apart."""
     bound = (
         opening.version,
@@ -253,18 +253,18 @@ def commitment_digest(opening: Opening) -> bytes:
     return sha256("round/commitment", encode(bound))
 
 
-def secret_for(seed: bytes, purpose: str, run_id: bytes, number: int) -> bytes:
+def derive_secret(seed: bytes, purpose: str, run_id: bytes, number: int) -> bytes:
     """PRF of a peer's secret seed (HMAC-SHA256): salts and shares need no storage. 32 bytes."""
     message = encode((DOMAIN_PREFIX + "round/secret", purpose, run_id, number))
     return hmac.digest(seed, message, "sha256")
 
 
-def seat_map(indices: frozenset[int] | set[int], seats: int) -> bytes:
+def encode_bitmap(indices: frozenset[int] | set[int], seats: int) -> bytes:
     """A bit map of ``seats`` bits with these set."""
     return sum(1 << index for index in indices).to_bytes((seats + 7) // 8, "little")
 
 
-def seats_in(bits: bytes, seats: int) -> tuple[int, ...] | None:
+def decode_bitmap(bits: bytes, seats: int) -> tuple[int, ...] | None:
     """Indices of the set bits, or None unless the map is exactly one for ``seats`` seats."""
     value = int.from_bytes(bits, "little")
     if len(bits) != (seats + 7) // 8 or value >> seats:

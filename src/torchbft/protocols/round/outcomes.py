@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.evidence import Evidence, Fault, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.events import MemberOutcome
 from torchbft.protocols.round.messages import (
     Attestation,
     Commitment,
-    Opening,
-    Status,
+    PayloadStatus,
+    Reveal,
     commitment_digest,
     parse,
 )
 from torchbft.protocols.round.state import (
     CONVICTABLE,
+    RoundMember,
     RoundState,
-    Seat,
     abstainers,
     attestation_of,
     fits,
@@ -40,9 +40,9 @@ def equivocation(current: RoundState, author: str) -> Evidence | None:
     return None
 
 
-def tally(current: RoundState, author: str, status: int) -> tuple[bytes, ...]:
+def attestations_with_status(current: RoundState, author: str, status: int) -> tuple[bytes, ...]:
     """The attestations on the ledger that give this status to the author's opening."""
-    at = [seat.name for seat in current.seats].index(author)
+    at = [seat.name for seat in current.members].index(author)
     wanted = bytes([status])
     return tuple(tx for tx, statuses in _attestations(current) if statuses[at : at + 1] == wanted)
 
@@ -61,13 +61,16 @@ def _attestations(current: RoundState) -> tuple[tuple[bytes, bytes], ...]:
 
 def attested(current: RoundState, author: str, status: int) -> bool:
     """Whether validators of more than f_W power attest this status."""
-    names = {parse(tx).statement.author for tx in tally(current, author, status)}
+    names = {parse(tx).statement.author for tx in attestations_with_status(current, author, status)}
     return current.power(names) > current.voting.f
 
 
-def holders(current: RoundState, author: str) -> tuple[PeerId, ...]:
+def payload_holders(current: RoundState, author: str) -> tuple[PeerId, ...]:
     """Validators that attest to hold the author's payload, and the author."""
-    names = {parse(tx).statement.author for tx in tally(current, author, Status.HELD)}
+    names = {
+        parse(tx).statement.author
+        for tx in attestations_with_status(current, author, PayloadStatus.HELD)
+    }
     return tuple(PeerId(name) for name in sorted(names | {author}))
 
 
@@ -76,14 +79,14 @@ def _commit_outcome(current: RoundState, name: str) -> MemberOutcome | None:
     evidence = equivocation(current, name)
     if evidence is not None:
         reason = _TWO[parse(evidence.statements[0]).slot]
-        return MemberOutcome(peer, Outcome.EQUIVOCATED, reason, TRANSFERABLE, evidence)
+        return MemberOutcome(peer, ContributionOutcome.EQUIVOCATED, reason, TRANSFERABLE, evidence)
     if name in abstainers(current):
-        return MemberOutcome(peer, Outcome.ABSTAINED, "abstained", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.ABSTAINED, "abstained", NO_PROOF)
     slot = current.slot("commit", name)
     if slot is None:
-        return MemberOutcome(peer, Outcome.ABSENT, "no-commitment", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.ABSENT, "no-commitment", NO_PROOF)
     if slot.late:
-        return MemberOutcome(peer, Outcome.LATE, "late-commitment", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.LATE, "late-commitment", NO_PROOF)
     return None
 
 
@@ -91,30 +94,32 @@ def _open_outcome(current: RoundState, name: str) -> MemberOutcome | None:
     peer = PeerId(name)
     commit, opening = current.slot("commit", name), current.slot("open", name)
     if opening is None:
-        return MemberOutcome(peer, Outcome.UNOPENED, "no-opening", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.UNOPENED, "no-opening", NO_PROOF)
     if opening.late:
-        return MemberOutcome(peer, Outcome.LATE, "late-opening", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.LATE, "late-opening", NO_PROOF)
     if commit is not None and not fits(current, name):
         statements = (commit.txs[0], opening.txs[0])
         evidence = Evidence(Fault.BAD_OPENING, name, current.number, statements)
-        return MemberOutcome(peer, Outcome.MALFORMED, "bad-opening", TRANSFERABLE, evidence)
+        return MemberOutcome(
+            peer, ContributionOutcome.MALFORMED, "bad-opening", TRANSFERABLE, evidence
+        )
     return None
 
 
 def _payload_outcome(current: RoundState, name: str) -> MemberOutcome | None:
     peer = PeerId(name)
-    if attested(current, name, Status.HELD):
+    if attested(current, name, PayloadStatus.HELD):
         return None
-    if attested(current, name, Status.MALFORMED):
-        statements = tally(current, name, Status.MALFORMED)
+    if attested(current, name, PayloadStatus.MALFORMED):
+        statements = attestations_with_status(current, name, PayloadStatus.MALFORMED)
         evidence = Evidence(Fault.MALFORMED_PAYLOAD, name, current.number, statements)
-        return MemberOutcome(peer, Outcome.MALFORMED, "payload", OBSERVATIONS, evidence)
-    return MemberOutcome(peer, Outcome.MISSING, "payload-not-held", NO_PROOF)
+        return MemberOutcome(peer, ContributionOutcome.MALFORMED, "payload", OBSERVATIONS, evidence)
+    return MemberOutcome(peer, ContributionOutcome.MISSING, "payload-not-held", NO_PROOF)
 
 
-def _outcome(current: RoundState, seat: Seat, closed: bool) -> MemberOutcome | None:
+def _outcome(current: RoundState, seat: RoundMember, closed: bool) -> MemberOutcome | None:
     fault = _commit_outcome(current, seat.name)
-    if fault is None and current.reached_open:
+    if fault is None and current.reached_reveal:
         fault = _open_outcome(current, seat.name)
     if fault is None and closed:
         fault = _payload_outcome(current, seat.name)
@@ -132,7 +137,9 @@ def outcomes(current: RoundState, *, attested: bool, fixed: bool) -> tuple[Membe
         if fault is not None:
             found.append(fault)
         elif fixed:
-            found.append(MemberOutcome(PeerId(seat.name), Outcome.ACCEPTED, "", NO_PROOF))
+            found.append(
+                MemberOutcome(PeerId(seat.name), ContributionOutcome.ACCEPTED, "", NO_PROOF)
+            )
     return tuple(found)
 
 
@@ -145,17 +152,17 @@ def check_bad_opening(evidence: Evidence, public: bytes) -> bool:
     one, two = commit.statement, opening.statement
     return (
         isinstance(one, Commitment)
-        and isinstance(two, Opening)
+        and isinstance(two, Reveal)
         and (one.run_id, one.epoch, one.round) == (two.run_id, two.epoch, two.round)
         and one.author == two.author == evidence.accused
         and one.round == evidence.round
         and one.digest != commitment_digest(two)
-        and commit.signed_by(public)
-        and opening.signed_by(public)
+        and commit.is_signed_by(public)
+        and opening.is_signed_by(public)
     )
 
 
-def check_malformed(evidence: Evidence, seats: tuple[Seat, ...], f_power: int) -> bool:
+def check_malformed(evidence: Evidence, seats: tuple[RoundMember, ...], f_power: int) -> bool:
     """Whether validators of more than ``f_power`` signed that the payload is malformed. Total."""
     names = [seat.name for seat in seats]
     if evidence.accused not in names:
@@ -171,9 +178,9 @@ def check_malformed(evidence: Evidence, seats: tuple[Seat, ...], f_power: int) -
         seat = next((s for s in seats if s.name == said.author and s.validator), None)
         if not isinstance(said, Attestation) or seat is None or said.round != evidence.round:
             return False
-        if len(said.statuses) != len(seats) or said.statuses[at] != Status.MALFORMED:
+        if len(said.statuses) != len(seats) or said.statuses[at] != PayloadStatus.MALFORMED:
             return False
-        if not parsed.signed_by(seat.voting):
+        if not parsed.is_signed_by(seat.voting):
             return False
         voters[seat.name] = seat.power
     return sum(voters.values()) > f_power

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.protocols.round.messages import STOP_SLOT
-from torchbft.protocols.round.queries import need
+from torchbft.protocols.round.queries import quorum_size
 from torchbft.protocols.round.state import (
     CountedRounds,
     LedgerState,
-    Phase,
+    RoundPhase,
+    RoundVerdict,
     StopVoters,
-    Verdict,
     extension,
     with_extension,
 )
@@ -60,11 +60,11 @@ def collect_stop_votes(state: LedgerState) -> LedgerState:
 def stop_count(state: LedgerState) -> VoteCount | None:
     """Return the tally of stop votes, or None if there are none or the run is ending anyway."""
     voters, current = stop_voters(state), state.current
-    if not voters or state.phase in (Phase.ROOT, Phase.FINISHED):
+    if not voters or state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED):
         return None
     missing = tuple(seat.name for seat in current.contributors if seat.name not in voters)
     votes = len(current.contributors) - len(missing)
-    return VoteCount("stop the run early", votes, need(current), missing)
+    return VoteCount("stop the run early", votes, quorum_size(current), missing)
 
 
 def has_stop_quorum(state: LedgerState) -> bool:
@@ -75,7 +75,10 @@ def has_stop_quorum(state: LedgerState) -> bool:
 
 def is_stopped(state: LedgerState) -> bool:
     """Return whether stop votes dropped the open round, which then never gets a verdict."""
-    return state.phase in (Phase.ROOT, Phase.FINISHED) and state.current.verdict == Verdict.PENDING
+    return (
+        state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED)
+        and state.current.verdict == RoundVerdict.PENDING
+    )
 
 
 def untrained_error(state: LedgerState) -> str | None:

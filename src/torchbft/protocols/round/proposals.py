@@ -7,17 +7,17 @@ from collections.abc import Iterable
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round import membership
 from torchbft.protocols.round.changes import Change
-from torchbft.protocols.round.interface import ChangeTold
+from torchbft.protocols.round.interface import ProposalStatus
 from torchbft.protocols.round.messages import MembershipVote
-from torchbft.protocols.round.signed_log import Statements
-from torchbft.protocols.round.state import LedgerState, Phase
+from torchbft.protocols.round.signed_log import SignedLog
+from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 
-class Wishes:
+class MembershipProposals:
     """Wants each change until it is in force, or is not wanted any more. A change that cannot be
     made now may become possible; what stands in its way is told once."""
 
-    def __init__(self, own: Statements) -> None:
+    def __init__(self, own: SignedLog) -> None:
         self._own = own
         self._wanted: tuple[Change, ...] = ()
         self._told: set[tuple[Change, str]] = set()
@@ -31,10 +31,10 @@ class Wishes:
         """Votes of the current round, and news of what became of a change."""
         effects: list[Effect] = []
         for change in self._wanted:
-            if membership.in_force(state, change):
+            if membership.is_in_force(state, change):
                 self._wanted = tuple(c for c in self._wanted if c != change)
-                effects.append(ChangeTold(change, True, ""))
-            elif state.phase != Phase.FINISHED and change not in state.passed:
+                effects.append(ProposalStatus(change, True, ""))
+            elif state.phase != RoundPhase.FINISHED and change not in state.passed:
                 effects += self._vote(state, change, head)
         return effects
 
@@ -50,4 +50,4 @@ class Wishes:
         if (change, reason) in self._told:
             return []
         self._told.add((change, reason))
-        return [ChangeTold(change, False, reason)]
+        return [ProposalStatus(change, False, reason)]

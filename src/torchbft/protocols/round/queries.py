@@ -7,20 +7,26 @@ from collections.abc import Sequence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
 from torchbft.protocols.round.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
-from torchbft.protocols.round.state import Accepted, LedgerState, RoundState, SignedRoot, Verdict
+from torchbft.protocols.round.state import (
+    LedgerState,
+    PayloadRef,
+    RoundState,
+    RoundVerdict,
+    SignedRoot,
+)
 
 
-def need(current: RoundState) -> int:
+def quorum_size(current: RoundState) -> int:
     """n − f of the contributors: so many arrivals measure a phase."""
     return max(len(current.contributors) - current.f, 1)
 
 
-def awaits(current: RoundState, lacking: Sequence[Accepted]) -> bool:
+def awaits(current: RoundState, lacking: Sequence[PayloadRef]) -> bool:
     """Whether a payload of somebody waited for is among those that are lacking."""
     return any(item.author in current.waited for item in lacking)
 
 
-def is_at(applied: StateAdvanced, signed: SignedRoot | None) -> bool:
+def matches_signed_root(applied: StateAdvanced, signed: SignedRoot | None) -> bool:
     """Whether the own state is the signed one (None: the start state)."""
     if signed is None:
         return applied.round == GENESIS_ROUND
@@ -32,12 +38,12 @@ def is_void(state: LedgerState, number: int) -> bool:
     of those before them only the newest that is fixed may lack a signed root."""
     known = state.round_of(number)
     if known is not None:
-        return known.verdict == Verdict.VOID
+        return known.verdict == RoundVerdict.VOID
     signed = state.signed.round if state.signed is not None else GENESIS_ROUND
     return signed < number < state.current.number
 
 
-def fetch(number: int, item: Accepted, holders: tuple[PeerId, ...]) -> FetchPayload:
+def fetch(number: int, item: PayloadRef, holders: tuple[PeerId, ...]) -> FetchPayload:
     """The request for an opened payload."""
     author = PeerId(item.author)
     return FetchPayload(

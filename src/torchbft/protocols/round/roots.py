@@ -5,7 +5,13 @@ from __future__ import annotations
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import WIRE_VERSION
-from torchbft.protocols.round.messages import Parsed, RootCertificate, RootVote, parse, seat_map
+from torchbft.protocols.round.messages import (
+    ParsedTx,
+    RootCertificate,
+    RootVote,
+    encode_bitmap,
+    parse,
+)
 from torchbft.protocols.round.state import RoundState
 
 
@@ -16,16 +22,16 @@ class RootVotes:
         self.round = fixed
         self._votes: dict[str, tuple[bytes, bytes]] = {}
 
-    def add(self, parsed: Parsed) -> str | None:
+    def add(self, parsed: ParsedTx) -> str | None:
         """Count a vote; returns why it does not count, for one that its author never signed."""
         vote = parsed.statement
-        seat = self.round.seat(vote.author)
+        seat = self.round.member(vote.author)
         if not isinstance(vote, RootVote) or seat is None or not seat.validator:
             return "not a validator's root vote"
         if (vote.round, vote.epoch) != (self.round.number, self.round.epoch):
             return None
         if vote.author not in self._votes:
-            if not parsed.signed_by(seat.voting):
+            if not parsed.is_signed_by(seat.voting):
                 return "a root vote with a false signature"
             self._votes[vote.author] = (vote.root, parsed.signature)
         return None
@@ -71,7 +77,7 @@ class RootVotes:
                 break
             power += seat.power
             chosen.add(seat.name)
-        names = [seat.name for seat in self.round.seats]
+        names = [seat.name for seat in self.round.members]
         indices = {names.index(name) for name in chosen}
         return RootCertificate(
             WIRE_VERSION,
@@ -80,12 +86,12 @@ class RootVotes:
             self.round.number,
             author,
             root,
-            seat_map(indices, len(names)),
+            encode_bitmap(indices, len(names)),
             b"".join(self._votes[name][1] for name in names if name in chosen),
         )
 
 
-def read_vote(message: bytes) -> Parsed | None:
+def try_parse(message: bytes) -> ParsedTx | None:
     """A message as a statement, or None if it is none."""
     try:
         return parse(message)

@@ -13,11 +13,11 @@ from torchbft.primitives.errors import CorruptLogError, DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
-from torchbft.protocols.round.application import Application
-from torchbft.protocols.round.interface import Submit
+from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.interface import SubmitTx
 from torchbft.protocols.round.messages import (
     EvidenceTx,
-    Parsed,
+    ParsedTx,
     RootVote,
     Statement,
     parse,
@@ -33,7 +33,7 @@ ROUNDS_KEPT = 3
 """Previous, current and next: nothing older is admissible."""
 
 
-class Statements:
+class SignedLog:
     """Signs, keeps and resends. Effects come back to be carried out in order."""
 
     def __init__(
@@ -41,7 +41,7 @@ class Statements:
         me: PeerId,
         keys: KeyRing,
         records: Sequence[bytes],
-        application: Application,
+        application: RoundApplication,
         resend: float,
     ) -> None:
         self._me, self._keys, self._resend = me, keys, resend
@@ -53,7 +53,7 @@ class Statements:
         for index, record in enumerate(records):
             self._remember(_read(record, index), record)
 
-    def _remember(self, parsed: Parsed, tx: bytes) -> None:
+    def _remember(self, parsed: ParsedTx, tx: bytes) -> None:
         statement = parsed.statement
         if statement.author == self._me:
             self._own.setdefault((statement.round, parsed.slot), tx)
@@ -115,7 +115,7 @@ class Statements:
         for tx in self._pending():
             again = self._sent.get(tx, now)
             if again <= now:
-                effects.append(Submit(tx))
+                effects.append(SubmitTx(tx))
                 again = self._sent[tx] = now + self._resend
             soonest = again if soonest is None else min(soonest, again)
         return effects, soonest
@@ -125,7 +125,7 @@ class Statements:
         state = self._application.state
         if self._ready is None or self._ready[0] is not state:
             own = [tx for place, tx in self._own.items() if self._sendable(place, tx, state)]
-            refusal = self._application.refusal
+            refusal = self._application.validation_error
             fit = [tx for tx in (*self._relayed, *own) if refusal(tx) is None]
             self._ready = (state, fit)
         return self._ready[1]
@@ -134,7 +134,7 @@ class Statements:
         if isinstance(parse(tx).statement, RootVote):
             return False
         known = state.round_of(place[0])
-        return place[1] != "open" or (known is not None and known.reached_open)
+        return place[1] != "open" or (known is not None and known.reached_reveal)
 
     def forget(self, current: int) -> None:
         """Drop from memory what no ledger takes any more; the log keeps it."""
@@ -161,7 +161,7 @@ class Statements:
         return None
 
 
-def _read(record: bytes, index: int) -> Parsed:
+def _read(record: bytes, index: int) -> ParsedTx:
     try:
         return parse(record)
     except DecodeError as error:

@@ -20,13 +20,13 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
-from torchbft.protocols.round.assignment import Cursor, Share, genesis_beacon, pass_key
+from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import (
     ABSTAIN_SLOT,
     Attestation,
-    Opening,
-    Parsed,
+    ParsedTx,
+    Reveal,
     commitment_digest,
     parse,
 )
@@ -53,25 +53,25 @@ CONVICTABLE = ("attest", "commit", "open")
 """Slots in which a second, different statement convicts. Closings and roots never do."""
 
 
-class Phase(StrEnum):
+class RoundPhase(StrEnum):
     """What the ledger is collecting for the current round."""
 
     READY = "ready"
     COMMIT = "commit"
-    OPEN = "open"
+    REVEAL = "open"
     ATTEST = "attest"
     ROOT = "root"
     """Only after the last round or an early stop: the last root is still to be signed."""
     FINISHED = "finished"
 
 
-class Verdict(StrEnum):
+class RoundVerdict(StrEnum):
     PENDING = "pending"
     FIXED = "fixed"
     VOID = "void"
 
 
-class Seat(Wire, frozen=True):
+class RoundMember(Wire, frozen=True):
     """A member as a round sees it, frozen at the round's opening."""
 
     name: Name
@@ -81,7 +81,7 @@ class Seat(Wire, frozen=True):
     validator: bool
 
 
-class Member(Wire, frozen=True):
+class LedgerMember(Wire, frozen=True):
     """A member and its standing, as of the last round that was fixed or void. Who left stays, with
     no role: its name and keys are taken, and evidence against it is still good."""
 
@@ -129,11 +129,11 @@ class Slot(Wire, frozen=True):
     txs: tuple[bytes, ...]
 
     @property
-    def first(self) -> Parsed:
+    def first(self) -> ParsedTx:
         return parse(self.txs[0])
 
 
-class Accepted(Wire, frozen=True):
+class PayloadRef(Wire, frozen=True):
     """A payload that counts: fetch it by its root and check its length."""
 
     author: Name
@@ -142,7 +142,7 @@ class Accepted(Wire, frozen=True):
     trace_root: Bytes32
 
 
-class LedgerFields(Wire, frozen=True):
+class LedgerSummary(Wire, frozen=True):
     """The ledger's part of ``AgreedState`` after a round, frozen at the block that fixed it."""
 
     epoch: Count
@@ -157,31 +157,31 @@ class RoundState(Wire, frozen=True):
 
     number: Count
     epoch: Count
-    seats: tuple[Seat, ...]
+    members: tuple[RoundMember, ...]
     f: Count
     """Byzantine contributors that it withstands."""
     m_min: Count
     waited: tuple[Name, ...]
-    shares: tuple[tuple[Name, Share], ...]
+    shares: tuple[tuple[Name, Assignment], ...]
     slots: tuple[Slot, ...] = ()
-    reached_open: bool = False
-    opened: tuple[Accepted, ...] = ()
+    reached_reveal: bool = False
+    revealed: tuple[PayloadRef, ...] = ()
     """Openings that count, from the close of the opening window on."""
-    accepted: tuple[Accepted, ...] = ()
-    verdict: str = Verdict.PENDING
+    accepted: tuple[PayloadRef, ...] = ()
+    verdict: str = RoundVerdict.PENDING
     reason: str = ""
     root: bytes = b""
-    agreed: LedgerFields | None = None
+    agreed: LedgerSummary | None = None
     """Set when the round is fixed."""
-    standing: tuple[Member, ...] = ()
+    standing: tuple[LedgerMember, ...] = ()
     """Members as they stood before this round was settled: restored if votes void it."""
     banned: tuple[Name, ...] = ()
     """Convicted while this round was current: nothing more of theirs comes, or is waited for."""
     proven: Count = 0
     """Contributors that were proven to lie when the round was fixed: none of them is accepted."""
 
-    def seat(self, name: str) -> Seat | None:
-        return next((seat for seat in self.seats if seat.name == name), None)
+    def member(self, name: str) -> RoundMember | None:
+        return next((seat for seat in self.members if seat.name == name), None)
 
     def slot(self, kind: str, author: str) -> Slot | None:
         return find_slot(self.slots, kind, author)
@@ -190,12 +190,12 @@ class RoundState(Wire, frozen=True):
         return tuple(slot for slot in self.slots if slot.kind == kind)
 
     @property
-    def contributors(self) -> tuple[Seat, ...]:
-        return tuple(seat for seat in self.seats if seat.contributor)
+    def contributors(self) -> tuple[RoundMember, ...]:
+        return tuple(seat for seat in self.members if seat.contributor)
 
     @property
-    def validators(self) -> tuple[Seat, ...]:
-        return tuple(seat for seat in self.seats if seat.validator)
+    def validators(self) -> tuple[RoundMember, ...]:
+        return tuple(seat for seat in self.members if seat.validator)
 
     @property
     def voting(self) -> FaultModel:
@@ -211,9 +211,9 @@ class RoundState(Wire, frozen=True):
         return sum(seat.power for seat in self.validators if seat.name in names)
 
     @property
-    def root_due(self) -> bool:
+    def awaits_root(self) -> bool:
         """Whether this round was fixed and its root is neither signed nor voted void."""
-        return self.verdict == Verdict.FIXED and not self.root
+        return self.verdict == RoundVerdict.FIXED and not self.root
 
 
 class MemberConfig(Wire, frozen=True):
@@ -327,7 +327,7 @@ class LedgerState(Wire, frozen=True):
     genesis: GenesisConfig
     phase: str
     epoch: Count
-    members: tuple[Member, ...]
+    members: tuple[LedgerMember, ...]
     current: RoundState
     previous: RoundState | None
     early: tuple[Slot, ...]
@@ -335,7 +335,7 @@ class LedgerState(Wire, frozen=True):
     beacons: tuple[bytes, bytes, bytes]
     """Of the current round and the next two; the last is empty until openings close."""
     cursor: Cursor
-    requeue: tuple[Share, ...]
+    requeue: tuple[Assignment, ...]
     void_streak: Count
     signed: SignedRoot | None
     """None until the first root is signed: the start state counts."""
@@ -355,7 +355,7 @@ class LedgerState(Wire, frozen=True):
             return self.previous
         return None
 
-    def member(self, name: str) -> Member | None:
+    def member(self, name: str) -> LedgerMember | None:
         return next((member for member in self.members if member.name == name), None)
 
     def keys_of(self, name: str) -> tuple[tuple[bytes, int, int | None], ...]:
@@ -364,10 +364,10 @@ class LedgerState(Wire, frozen=True):
         return (*now, *((k.voting, k.first, k.last) for k in self.retired if k.name == name))
 
     @property
-    def unsigned(self) -> RoundState | None:
+    def unsigned_round(self) -> RoundState | None:
         """The fixed round whose root the ledger still waits for."""
         for candidate in (self.previous, self.current):
-            if candidate is not None and candidate.root_due:
+            if candidate is not None and candidate.awaits_root:
                 return candidate
         return None
 
@@ -452,9 +452,9 @@ def _first(current: RoundState, kind: str, author: str, type_: type[_S]) -> _S |
     return statement if isinstance(statement, type_) else None
 
 
-def opening_of(current: RoundState, author: str) -> Opening | None:
+def opening_of(current: RoundState, author: str) -> Reveal | None:
     """The author's first opening that came in time, fitting or not."""
-    return _first(current, "open", author, Opening)
+    return _first(current, "open", author, Reveal)
 
 
 def attestation_of(current: RoundState, author: str) -> Attestation | None:
@@ -484,7 +484,7 @@ def remembered(function: Callable[[RoundState], _R]) -> Callable[[RoundState], _
 
 
 @remembered
-def committed(current: RoundState) -> frozenset[str]:
+def committed_authors(current: RoundState) -> frozenset[str]:
     """Contributors whose commitment counts: in time, and nothing convicts them in this round."""
     cheats = equivocators(current)
     in_time = {slot.author for slot in current.of_kind("commit") if not slot.late}
@@ -519,7 +519,7 @@ def _voting(current: RoundState) -> FaultModel:
     return FaultModel(sum(seat.power for seat in current.validators))
 
 
-def ledger_fields(state: LedgerState) -> LedgerFields:
+def ledger_fields(state: LedgerState) -> LedgerSummary:
     """The ledger's fields of ``AgreedState`` as they stand now."""
     roster = [
         (m.name, m.identity, m.voting, m.power, m.contributor, m.validator, m.convicted)
@@ -527,7 +527,7 @@ def ledger_fields(state: LedgerState) -> LedgerFields:
         if not m.left
     ]
     credits = [(m.name, m.credit) for m in state.members]
-    return LedgerFields(
+    return LedgerSummary(
         state.epoch,
         state.cursor.pass_index,
         state.cursor.start,
@@ -539,7 +539,7 @@ def ledger_fields(state: LedgerState) -> LedgerFields:
 def genesis_state(genesis: GenesisConfig) -> LedgerState:
     """The state before the first block."""
     members = tuple(
-        Member(
+        LedgerMember(
             m.name,
             m.identity,
             m.voting,
@@ -555,12 +555,12 @@ def genesis_state(genesis: GenesisConfig) -> LedgerState:
     )
     first = genesis_beacon(genesis.genesis_seed, genesis.run_id)
     second = sha256("round/beacon/fallback", first)
-    waiting = RoundState(0, 0, seats_of(members), genesis.f, genesis.m_min, (), ())
+    waiting = RoundState(0, 0, next_round_members(members), genesis.f, genesis.m_min, (), ())
     cursor = Cursor(pass_key(first, genesis.run_id, 0), 0, 0)
     kind: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
     return kind(
         genesis,
-        Phase.READY,
+        RoundPhase.READY,
         0,
         members,
         waiting,
@@ -574,14 +574,14 @@ def genesis_state(genesis: GenesisConfig) -> LedgerState:
     )
 
 
-def seats_of(members: tuple[Member, ...]) -> tuple[Seat, ...]:
+def next_round_members(members: tuple[LedgerMember, ...]) -> tuple[RoundMember, ...]:
     """The members' seats in the next round. Convicts have none, unless all validators are convicted
     (then they keep their votes: no engine runs without a validator)."""
     voters = {m.name for m in members if m.validator and not m.convicted} or {
         m.name for m in members if m.validator
     }
     return tuple(
-        Seat(m.name, m.voting, m.power, m.contributor and not m.convicted, m.name in voters)
+        RoundMember(m.name, m.voting, m.power, m.contributor and not m.convicted, m.name in voters)
         for m in members
         if not m.left and (m.name in voters or not m.convicted)
     )
@@ -601,7 +601,7 @@ def decode_state(data: bytes) -> LedgerState:
         state: LedgerState = decode(data, ExtendedState, limit=MAX_STATE_BYTES)
     except DecodeError:
         state = decode(data, LedgerState, limit=MAX_STATE_BYTES)
-    if state.genesis.fault() or state.phase not in set(Phase):
+    if state.genesis.fault() or state.phase not in set(RoundPhase):
         raise DecodeError("a snapshot that no reader makes")
     return state
 

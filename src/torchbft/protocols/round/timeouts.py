@@ -39,7 +39,7 @@ class _Phase:
     first: float
 
 
-class Deadlines:
+class AdaptiveTimeouts:
     """Time-outs of the phases ``commit``, ``open``, ``attest`` and ``root``, in seconds."""
 
     def __init__(self, timing: Timing) -> None:

@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from torchbft.primitives.abci import TxResult
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
 from torchbft.protocols.round import liveness as waiting
 from torchbft.protocols.round import membership, progress
-from torchbft.protocols.round.assignment import Share, deal, mix_beacon
+from torchbft.protocols.round.assignment import Assignment, assign_samples, mix_beacon
 from torchbft.protocols.round.events import (
     ChangePassed,
     CommitmentsClosed,
@@ -25,9 +25,9 @@ from torchbft.protocols.round.events import (
     Event,
     MemberOutcome,
     MembershipChanged,
-    OpeningsClosed,
+    RevealsClosed,
     RootSigned,
-    RoundFixed,
+    RoundDecided,
     RoundOpened,
     RoundVoid,
     RunFinished,
@@ -36,38 +36,38 @@ from torchbft.protocols.round.events import (
 from torchbft.protocols.round.messages import (
     ABSTAIN_SLOT,
     MEMBER_SLOT,
-    Closing,
     EvidenceTx,
-    Parsed,
+    ParsedTx,
+    PayloadStatus,
     RootCertificate,
-    Status,
     VoidVote,
+    WindowTimeout,
     beacon_hash,
+    decode_bitmap,
     parse,
-    seats_in,
     share_commit,
 )
 from torchbft.protocols.round.outcomes import TRANSFERABLE, attested, equivocation, outcomes
 from torchbft.protocols.round.state import (
-    Accepted,
     LedgerState,
-    Phase,
+    PayloadRef,
+    RoundMember,
+    RoundPhase,
     RoundState,
-    Seat,
+    RoundVerdict,
     SignedRoot,
     Slot,
-    Verdict,
     abstainers,
     changed,
-    committed,
+    committed_authors,
     equivocators,
     fits,
     ledger_fields,
+    next_round_members,
     opening_of,
-    seats_of,
     with_tx,
 )
-from torchbft.protocols.round.validation import OWN_CHECKS, EvidenceChecks, admissible
+from torchbft.protocols.round.validation import OWN_CHECKS, EvidenceChecks, tx_error
 
 CODE_REFUSED = 1
 """Not admissible: skipped."""
@@ -78,7 +78,7 @@ Step = tuple[LedgerState, list[Event]]
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class AppliedBlock:
     """What a block did."""
 
     state: LedgerState
@@ -88,17 +88,17 @@ class Applied:
     @property
     def settled(self) -> bool:
         """Whether a round was fixed or void: the application hash moves then (19)."""
-        return any(isinstance(event, RoundFixed | RoundVoid) for event in self.events)
+        return any(isinstance(event, RoundDecided | RoundVoid) for event in self.events)
 
 
 def apply_block(
     state: LedgerState, txs: Sequence[bytes], checks: EvidenceChecks = OWN_CHECKS
-) -> Applied:
+) -> AppliedBlock:
     """The state after a finalized block. Total: no transaction can raise."""
     results: list[TxResult] = []
     events: list[Event] = []
     for tx in txs:
-        reason = admissible(tx, state, checks)
+        reason = tx_error(tx, state, checks)
         if reason is not None:
             results.append(TxResult(CODE_REFUSED, reason))
             continue
@@ -111,8 +111,8 @@ def apply_block(
     while step is not None:
         state = step[0]
         events += step[1]
-        step = _judge_stop(state) or _JUDGES[Phase(state.phase)](state)
-    return Applied(state, tuple(results), tuple(events))
+        step = _judge_stop(state) or _JUDGES[RoundPhase(state.phase)](state)
+    return AppliedBlock(state, tuple(results), tuple(events))
 
 
 def record(state: LedgerState, tx: bytes) -> LedgerState:
@@ -135,16 +135,16 @@ def _put(state: LedgerState, updated: RoundState) -> LedgerState:
 
 
 _IN_TIME = {
-    "commit": {Phase.READY, Phase.COMMIT},
-    ABSTAIN_SLOT: {Phase.READY, Phase.COMMIT},
-    "close-commit": {Phase.READY, Phase.COMMIT},
-    "open": {Phase.READY, Phase.COMMIT, Phase.OPEN},
-    "close-open": {Phase.READY, Phase.COMMIT, Phase.OPEN},
-    "attest": {Phase.READY, Phase.COMMIT, Phase.OPEN, Phase.ATTEST},
+    "commit": {RoundPhase.READY, RoundPhase.COMMIT},
+    ABSTAIN_SLOT: {RoundPhase.READY, RoundPhase.COMMIT},
+    "close-commit": {RoundPhase.READY, RoundPhase.COMMIT},
+    "open": {RoundPhase.READY, RoundPhase.COMMIT, RoundPhase.REVEAL},
+    "close-open": {RoundPhase.READY, RoundPhase.COMMIT, RoundPhase.REVEAL},
+    "attest": {RoundPhase.READY, RoundPhase.COMMIT, RoundPhase.REVEAL, RoundPhase.ATTEST},
 }
 
 
-def _late(state: LedgerState, target: RoundState, parsed: Parsed) -> bool:
+def _late(state: LedgerState, target: RoundState, parsed: ParsedTx) -> bool:
     if parsed.slot.startswith(MEMBER_SLOT):
         return target.number != state.current.number
     in_time = _IN_TIME.get(parsed.slot)
@@ -179,7 +179,7 @@ def _take_void_vote(state: LedgerState, target: RoundState) -> LedgerState:
     voters = {slot.author for slot in target.of_kind("void")}
     if target.power(voters) < target.voting.quorum:
         return state
-    return _put(state, changed(target, verdict=Verdict.VOID, reason="voted-void"))
+    return _put(state, changed(target, verdict=RoundVerdict.VOID, reason="voted-void"))
 
 
 def _convict(state: LedgerState) -> Step:
@@ -220,11 +220,13 @@ def _convictions(part: RoundState, slot: Slot) -> list[Convicted]:
 def _judge_stop(state: LedgerState) -> Step | None:
     """Drop the open round once enough contributors voted to stop. A new epoch has to become ready
     first, because its validators are the ones that finalize the last blocks."""
-    is_open = state.phase in (Phase.COMMIT, Phase.OPEN, Phase.ATTEST)
+    is_open = state.phase in (RoundPhase.COMMIT, RoundPhase.REVEAL, RoundPhase.ATTEST)
     if not is_open or not progress.has_stop_quorum(state):
         return None
     voters = tuple(PeerId(name) for name in progress.stop_voters(state))
-    return changed(state, phase=Phase.ROOT), [RunStopped(RoundNumber(state.current.number), voters)]
+    return changed(state, phase=RoundPhase.ROOT), [
+        RunStopped(RoundNumber(state.current.number), voters)
+    ]
 
 
 def _judge_ready(state: LedgerState) -> Step | None:
@@ -234,7 +236,7 @@ def _judge_ready(state: LedgerState) -> Step | None:
         return None
     if current.number == 0:
         return _open_round(state, 0)
-    return changed(state, phase=Phase.COMMIT), [RoundOpened(RoundNumber(current.number))]
+    return changed(state, phase=RoundPhase.COMMIT), [RoundOpened(RoundNumber(current.number))]
 
 
 def closings_that_count(current: RoundState, window: str) -> frozenset[str]:
@@ -245,8 +247,12 @@ def closings_that_count(current: RoundState, window: str) -> frozenset[str]:
     counting = set()
     for slot in current.of_kind(f"close-{window}"):
         said = slot.first.statement
-        listed = seats_in(said.authors, len(current.seats)) if isinstance(said, Closing) else None
-        if listed is not None and all(current.seats[i].name in present for i in listed):
+        listed = (
+            decode_bitmap(said.authors, len(current.members))
+            if isinstance(said, WindowTimeout)
+            else None
+        )
+        if listed is not None and all(current.members[i].name in present for i in listed):
             counting.add(slot.author)
     return frozenset(counting)
 
@@ -257,12 +263,12 @@ def _closed_by_quorum(current: RoundState, window: str) -> bool:
 
 def _judge_commit(state: LedgerState) -> Step | None:
     current, previous = state.current, state.previous
-    if previous is not None and previous.verdict == Verdict.VOID and previous.accepted:
+    if previous is not None and previous.verdict == RoundVerdict.VOID and previous.accepted:
         return _revoke(state, previous)
-    if previous is not None and previous.root_due:
+    if previous is not None and previous.awaits_root:
         return None  # the window stays open until the last root is on the ledger (13)
     present = {slot.author for slot in current.of_kind("commit") if not slot.late}
-    counting, abstained = committed(current), abstainers(current)
+    counting, abstained = committed_authors(current), abstainers(current)
     settled = present.union(abstained, current.banned)
     undecided = {seat.name for seat in current.contributors} - settled
     if abstained and len(counting) + len(undecided) < current.m_min:
@@ -272,7 +278,7 @@ def _judge_commit(state: LedgerState) -> Step | None:
         return None
     if len(counting) < current.m_min:
         return _void(state, _shortage(current, len(counting), "commitments"))
-    state = changed(state, phase=Phase.OPEN, current=changed(current, reached_open=True))
+    state = changed(state, phase=RoundPhase.REVEAL, current=changed(current, reached_reveal=True))
     authors = tuple(PeerId(name) for name in sorted(counting))
     return state, [CommitmentsClosed(RoundNumber(current.number), authors)]
 
@@ -285,7 +291,9 @@ def _void_by_abstentions(state: LedgerState, count: int) -> Step:
         f"{count} of {len(current.contributors)} contributors abstained,"
         f" and {current.m_min} updates are needed"
     )
-    return _void(state, reason, tuple(one for one in found if one.outcome != Outcome.ABSENT))
+    return _void(
+        state, reason, tuple(one for one in found if one.outcome != ContributionOutcome.ABSENT)
+    )
 
 
 def _shortage(current: RoundState, count: int, what: str) -> str:
@@ -294,7 +302,7 @@ def _shortage(current: RoundState, count: int, what: str) -> str:
 
 def _judge_open(state: LedgerState) -> Step | None:
     current = state.current
-    counting = committed(current)
+    counting = committed_authors(current)
     present = {slot.author for slot in current.of_kind("open") if not slot.late} & counting
     all_here = set(current.waited) & counting - set(current.banned) <= present
     enough = sum(fits(current, name) for name in present) >= current.m_min
@@ -303,14 +311,14 @@ def _judge_open(state: LedgerState) -> Step | None:
         return None
     state = _with_beacon(state)
     opened = tuple(
-        Accepted(name, said.payload_root, said.payload_length, said.trace_root)
+        PayloadRef(name, said.payload_root, said.payload_length, said.trace_root)
         for name in sorted(present)
         if fits(current, name) and (said := opening_of(current, name)) is not None
     )
     if len(opened) < current.m_min:
         return _void(state, _shortage(current, len(opened), "openings"))
-    state = changed(state, phase=Phase.ATTEST, current=changed(current, opened=opened))
-    return state, [OpeningsClosed(RoundNumber(current.number), opened)]
+    state = changed(state, phase=RoundPhase.ATTEST, current=changed(current, revealed=opened))
+    return state, [RevealsClosed(RoundNumber(current.number), opened)]
 
 
 def _with_beacon(state: LedgerState) -> LedgerState:
@@ -327,7 +335,7 @@ def _with_beacon(state: LedgerState) -> LedgerState:
 
 def beacon_share_fits(state: LedgerState, author: str) -> bool:
     """Whether the author's opening carries the beacon secret that its last opening bound."""
-    if state.previous is None or author not in committed(state.current):
+    if state.previous is None or author not in committed_authors(state.current):
         return False
     now, before = opening_of(state.current, author), opening_of(state.previous, author)
     if now is None or before is None or len(now.beacon_secret) != 32 or len(now.audit_hash) != 32:
@@ -345,15 +353,15 @@ def _judge_attest(state: LedgerState) -> Step | None:
     cheats = equivocators(current)
     accepted = tuple(
         item
-        for item in current.opened
-        if item.author not in cheats and attested(current, item.author, Status.HELD)
+        for item in current.revealed
+        if item.author not in cheats and attested(current, item.author, PayloadStatus.HELD)
     )
     if len(accepted) < current.m_min:
         return _void(state, _shortage(current, len(accepted), "payloads held"))
     return _fix(state, accepted)
 
 
-def _fix(state: LedgerState, accepted: tuple[Accepted, ...]) -> Step:
+def _fix(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
     current, members = state.current, state.members
     names = frozenset(item.author for item in accepted)
     state = _requeued(state, names)
@@ -364,25 +372,25 @@ def _fix(state: LedgerState, accepted: tuple[Accepted, ...]) -> Step:
     current = changed(
         current,
         accepted=accepted,
-        verdict=Verdict.FIXED,
+        verdict=RoundVerdict.FIXED,
         agreed=ledger_fields(state),
         standing=members,
         proven=sum(outcome.proof == TRANSFERABLE for outcome in told),
     )
-    event = RoundFixed(RoundNumber(current.number), accepted, told)
-    state, more = _go_on(changed(state, current=current), Phase.ROOT)
+    event = RoundDecided(RoundNumber(current.number), accepted, told)
+    state, more = _go_on(changed(state, current=current), RoundPhase.ROOT)
     return state, [event, *changes, *more]
 
 
 def _void(state: LedgerState, reason: str, blamed: tuple[MemberOutcome, ...] | None = None) -> Step:
     """End the current round without effect on the model (12). ``blamed`` replaces the outcomes."""
-    current = changed(state.current, verdict=Verdict.VOID, reason=reason)
+    current = changed(state.current, verdict=RoundVerdict.VOID, reason=reason)
     if blamed is None:
-        blamed = outcomes(current, attested=state.phase == Phase.ATTEST, fixed=False)
+        blamed = outcomes(current, attested=state.phase == RoundPhase.ATTEST, fixed=False)
     state = _requeued(state, frozenset())
     state = changed(state, current=current, void_streak=state.void_streak + 1)
     state, changes = _with_changes(state)
-    state, more = _go_on(state, Phase.FINISHED)
+    state, more = _go_on(state, RoundPhase.FINISHED)
     return state, [RoundVoid(RoundNumber(current.number), reason, blamed), *changes, *more]
 
 
@@ -403,7 +411,7 @@ def _revoke(state: LedgerState, revoked: RoundState) -> Step:
         return state, [event]
     if revoked.number == state.current.number:
         state, changes = _with_changes(state)
-        state, more = _go_on(state, Phase.FINISHED)
+        state, more = _go_on(state, RoundPhase.FINISHED)
         return state, [event, *changes, *more]
     state, more = _void(state, "the round before it was voided by votes", ())
     return state, [event, *more]
@@ -411,16 +419,16 @@ def _revoke(state: LedgerState, revoked: RoundState) -> Step:
 
 def _judge_root(state: LedgerState) -> Step | None:
     last = state.previous if progress.is_stopped(state) else state.current
-    if last is not None and last.verdict == Verdict.VOID and last.accepted:
+    if last is not None and last.verdict == RoundVerdict.VOID and last.accepted:
         return _revoke(state, last)
-    if last is not None and last.root_due:
+    if last is not None and last.awaits_root:
         return None
-    return changed(state, phase=Phase.FINISHED), [RunFinished()]
+    return changed(state, phase=RoundPhase.FINISHED), [RunFinished()]
 
 
 def _requeued(state: LedgerState, accepted: frozenset[str]) -> LedgerState:
     """Samples of contributions that did not count are assigned again."""
-    returned: tuple[Share, ...] = tuple(
+    returned: tuple[Assignment, ...] = tuple(
         share for name, share in state.current.shares if name not in accepted
     )
     return changed(state, requeue=state.requeue + returned)
@@ -441,17 +449,17 @@ def _with_changes(state: LedgerState) -> Step:
         passed=(),
         early=() if ends else state.early,  # signed for an epoch that is over
     )
-    seats = seats_of(roll.members)
-    if seats == state.current.seats and not refused:
+    seats = next_round_members(roll.members)
+    if seats == state.current.members and not refused:
         return state, []
     number = RoundNumber(state.current.number + 1)
     return state, [MembershipChanged(number, state.epoch, seats, made, refused)]
 
 
-def _go_on(state: LedgerState, after_last: Phase) -> Step:
+def _go_on(state: LedgerState, after_last: RoundPhase) -> Step:
     if progress.has_rounds_left(state):
         return _open_round(state, state.current.number + 1)
-    finished: list[Event] = [RunFinished()] if after_last == Phase.FINISHED else []
+    finished: list[Event] = [RunFinished()] if after_last == RoundPhase.FINISHED else []
     return changed(state, phase=after_last), finished
 
 
@@ -462,7 +470,7 @@ def _open_round(state: LedgerState, number: int) -> Step:
     first_round = number == state.current.number
     waits = state.epoch != state.current.epoch
     state = state if first_round else _shifted(state)
-    seats = state.current.seats if first_round else seats_of(state.members)
+    seats = state.current.members if first_round else next_round_members(state.members)
     limits = membership.bounds_met(state.genesis, sum(seat.contributor for seat in seats))
     ended = state.previous if not first_round else None
     members = waiting.reconsidered(state.members, ended, limits.f)
@@ -481,7 +489,7 @@ def _open_round(state: LedgerState, number: int) -> Step:
     )
     state = changed(
         state,
-        phase=Phase.READY if waits else Phase.COMMIT,
+        phase=RoundPhase.READY if waits else RoundPhase.COMMIT,
         current=opened,
         previous=None if first_round else state.current,
         early=() if not first_round else state.early,
@@ -498,11 +506,11 @@ def _shifted(state: LedgerState) -> LedgerState:
 
 def _dealt(
     state: LedgerState, names: tuple[str, ...]
-) -> tuple[LedgerState, tuple[tuple[str, Share], ...]]:
+) -> tuple[LedgerState, tuple[tuple[str, Assignment], ...]]:
     genesis = state.genesis
     if not genesis.assigned:
         return state, ()
-    dealt = deal(
+    dealt = assign_samples(
         names,
         state.cursor,
         state.requeue,
@@ -514,10 +522,10 @@ def _dealt(
     return changed(state, cursor=dealt.cursor, requeue=dealt.requeue), dealt.shares
 
 
-def _still_seated(state: LedgerState, seats: tuple[Seat, ...]) -> tuple[Slot, ...]:
+def _still_seated(state: LedgerState, seats: tuple[RoundMember, ...]) -> tuple[Slot, ...]:
     """Early items of members that have the seat which the item needs, with the key they used; of
     those that say something of each seat, only if the seats are the same."""
-    keys = {seat.name: seat.voting for seat in state.current.seats}
+    keys = {seat.name: seat.voting for seat in state.current.members}
     same = [seat for seat in seats if keys.get(seat.name) == seat.voting]
     contributors = {seat.name for seat in same if seat.contributor}
     validators = {seat.name for seat in same if seat.validator}
@@ -532,11 +540,11 @@ def _still_seated(state: LedgerState, seats: tuple[Seat, ...]) -> tuple[Slot, ..
 
 _OF_CONTRIBUTORS = ("commit", "open", ABSTAIN_SLOT)
 
-_JUDGES: dict[Phase, Callable[[LedgerState], Step | None]] = {
-    Phase.READY: _judge_ready,
-    Phase.COMMIT: _judge_commit,
-    Phase.OPEN: _judge_open,
-    Phase.ATTEST: _judge_attest,
-    Phase.ROOT: _judge_root,
-    Phase.FINISHED: lambda _: None,
+_JUDGES: dict[RoundPhase, Callable[[LedgerState], Step | None]] = {
+    RoundPhase.READY: _judge_ready,
+    RoundPhase.COMMIT: _judge_commit,
+    RoundPhase.REVEAL: _judge_open,
+    RoundPhase.ATTEST: _judge_attest,
+    RoundPhase.ROOT: _judge_root,
+    RoundPhase.FINISHED: lambda _: None,
 }

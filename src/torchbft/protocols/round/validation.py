@@ -19,21 +19,21 @@ from torchbft.protocols.round.messages import (
     SIGN_DOMAIN,
     Abstention,
     Attestation,
-    Closing,
     Commitment,
     EvidenceTx,
     MembershipVote,
-    Opening,
-    Parsed,
+    ParsedTx,
+    PayloadStatus,
     Ready,
+    Reveal,
     RootCertificate,
     RootVote,
     Statement,
-    Status,
     StopVote,
     VoidVote,
+    WindowTimeout,
+    decode_bitmap,
     parse,
-    seats_in,
     split_signatures,
 )
 from torchbft.protocols.round.progress import stop_voters
@@ -41,12 +41,12 @@ from torchbft.protocols.round.state import (
     CONVICTABLE,
     QUOTA,
     LedgerState,
-    Phase,
+    RoundMember,
+    RoundPhase,
     RoundState,
-    Seat,
     Slot,
     find_slot,
-    seats_of,
+    next_round_members,
 )
 
 MAX_CHANGES = 8
@@ -74,8 +74,8 @@ def check_equivocation(evidence: Evidence, public: bytes) -> bool:
         and one.author == two.author == evidence.accused
         and one.round == evidence.round
         and first.body != second.body
-        and first.signed_by(public)
-        and second.signed_by(public)
+        and first.is_signed_by(public)
+        and second.is_signed_by(public)
     )
 
 
@@ -84,13 +84,13 @@ OWN_CHECKS: EvidenceChecks = {Fault.EQUIVOCATION: check_equivocation}
 """Evidence that this room can check. The composition adds the ledger's double votes."""
 
 
-def seats_for(state: LedgerState, number: int) -> tuple[Seat, ...] | None:
+def seats_for(state: LedgerState, number: int) -> tuple[RoundMember, ...] | None:
     """Seats of the previous, current or next round; None for any other. The next round's are
     today's members: frozen only when it opens."""
     known = state.round_of(number)
     if known is not None:
-        return known.seats
-    return seats_of(state.members) if number == state.current.number + 1 else None
+        return known.members
+    return next_round_members(state.members) if number == state.current.number + 1 else None
 
 
 def slots_for(state: LedgerState, number: int) -> tuple[Slot, ...]:
@@ -98,7 +98,7 @@ def slots_for(state: LedgerState, number: int) -> tuple[Slot, ...]:
     return state.early if known is None else known.slots
 
 
-def admissible(tx: bytes, state: LedgerState, checks: EvidenceChecks = OWN_CHECKS) -> str | None:
+def tx_error(tx: bytes, state: LedgerState, checks: EvidenceChecks = OWN_CHECKS) -> str | None:
     """None, or why a block after ``state`` must not hold this transaction. Pure and total."""
     if len(tx) > MAX_ITEM_BYTES:
         return f"an item of {len(tx)} bytes, more than {MAX_ITEM_BYTES}"
@@ -123,18 +123,18 @@ def admissible(tx: bytes, state: LedgerState, checks: EvidenceChecks = OWN_CHECK
     )
 
 
-def crowded(tx: bytes, state: LedgerState) -> str | None:
+def slot_conflict(tx: bytes, state: LedgerState) -> str | None:
     """Why a transaction that was admissible before a block must not stand beside those of the
     block that ``state`` has recorded since: nothing else of ``admissible`` depends on these."""
     return _repeated(parse(tx), state)
 
 
 def _misplaced(
-    statement: Statement, state: LedgerState, seats: tuple[Seat, ...] | None
+    statement: Statement, state: LedgerState, seats: tuple[RoundMember, ...] | None
 ) -> str | None:
     if statement.run_id != state.genesis.run_id:
         return "of another run"
-    if state.phase == Phase.FINISHED:
+    if state.phase == RoundPhase.FINISHED:
         return "the run is over"
     is_version_1 = state.genesis.version == 1
     if is_version_1 and isinstance(statement, Abstention | StopVote):
@@ -146,10 +146,10 @@ def _misplaced(
     return None if statement.epoch == epoch else f"of epoch {statement.epoch}, not {epoch}"
 
 
-def _unentitled(statement: Statement, author: Seat) -> str | None:
+def _unentitled(statement: Statement, author: RoundMember) -> str | None:
     if isinstance(statement, RootVote):
         return "a root vote is no transaction"
-    if isinstance(statement, Commitment | Opening | Abstention | StopVote):
+    if isinstance(statement, Commitment | Reveal | Abstention | StopVote):
         return None if author.contributor else f"{author.name} is no contributor"
     if isinstance(statement, EvidenceTx):
         return None
@@ -159,26 +159,30 @@ def _unentitled(statement: Statement, author: Seat) -> str | None:
 def _ignored(statement: Statement, state: LedgerState) -> str | None:
     """A convict is ignored at once, but for what only moves a round on by the set frozen at its
     opening: the quorum of that set was fixed with the convict in it (4)."""
-    if isinstance(statement, Closing | Attestation | RootCertificate):
+    if isinstance(statement, WindowTimeout | Attestation | RootCertificate):
         return None
     known = state.member(statement.author)
     convicted = known is not None and known.convicted
     return f"{statement.author} is convicted" if convicted else None
 
 
-def _content(statement: Statement, seats: tuple[Seat, ...], state: LedgerState) -> str | None:
+def _content(
+    statement: Statement, seats: tuple[RoundMember, ...], state: LedgerState
+) -> str | None:
     """Checks that need no signature."""
     if isinstance(statement, Ready):
-        waiting = state.phase == Phase.READY and statement.round == state.current.number
+        waiting = state.phase == RoundPhase.READY and statement.round == state.current.number
         return None if waiting else "the round has opened"
     if isinstance(statement, Attestation):
-        fitting = len(statement.statuses) == len(seats) and set(statement.statuses) <= Status.ALL
+        fitting = (
+            len(statement.statuses) == len(seats) and set(statement.statuses) <= PayloadStatus.ALL
+        )
         return None if fitting else f"not a status for each of {len(seats)} seats"
-    if isinstance(statement, Closing):
-        fitting = seats_in(statement.authors, len(seats)) is not None
+    if isinstance(statement, WindowTimeout):
+        fitting = decode_bitmap(statement.authors, len(seats)) is not None
         return None if fitting else f"not a map of {len(seats)} seats"
     if isinstance(statement, RootCertificate | VoidVote):
-        due = state.unsigned
+        due = state.unsigned_round
         if due is None or due.number != statement.round:
             return f"round {statement.round} is not waiting for its root"
         return _short(statement, due) if isinstance(statement, RootCertificate) else None
@@ -186,7 +190,7 @@ def _content(statement: Statement, seats: tuple[Seat, ...], state: LedgerState) 
         return f"{statement.author} has already voted to stop"
     if isinstance(statement, Commitment):
         return _secret_size(statement.audit_secret)
-    if isinstance(statement, Opening):
+    if isinstance(statement, Reveal):
         return _secret_size(statement.beacon_secret) or _secret_size(statement.audit_hash)
     return None
 
@@ -195,10 +199,11 @@ def _secret_size(secret: bytes) -> str | None:
     return None if len(secret) in (0, 32) else "a secret is 32 bytes or none"
 
 
-def signers_of(certificate: RootCertificate, current: RoundState) -> tuple[Seat, ...]:
+def signers_of(certificate: RootCertificate, current: RoundState) -> tuple[RoundMember, ...]:
     """The seats whose signatures a certificate claims to hold; empty if the map is no map."""
     return tuple(
-        current.seats[index] for index in seats_in(certificate.signers, len(current.seats)) or ()
+        current.members[index]
+        for index in decode_bitmap(certificate.signers, len(current.members)) or ()
     )
 
 
@@ -211,7 +216,7 @@ def _short(certificate: RootCertificate, current: RoundState) -> str | None:
     return None
 
 
-def _repeated(parsed: Parsed, state: LedgerState) -> str | None:
+def _repeated(parsed: ParsedTx, state: LedgerState) -> str | None:
     statement = parsed.statement
     slot = find_slot(slots_for(state, statement.round), parsed.slot, statement.author)
     if slot is None:
@@ -221,7 +226,7 @@ def _repeated(parsed: Parsed, state: LedgerState) -> str | None:
     return "two different statements are on the ledger" if len(slot.txs) >= QUOTA else None
 
 
-def _too_many(parsed: Parsed, state: LedgerState) -> str | None:
+def _too_many(parsed: ParsedTx, state: LedgerState) -> str | None:
     if not isinstance(parsed.statement, MembershipVote):
         return None
     statement = parsed.statement
@@ -233,18 +238,18 @@ def _too_many(parsed: Parsed, state: LedgerState) -> str | None:
 
 
 def _unsigned(
-    parsed: Parsed,
-    author: Seat,
+    parsed: ParsedTx,
+    author: RoundMember,
     state: LedgerState,
     checks: EvidenceChecks,
 ) -> str | None:
-    if not parsed.signed_by(author.voting):
+    if not parsed.is_signed_by(author.voting):
         return f"not signed by {author.name}"
     statement = parsed.statement
     if isinstance(statement, RootCertificate):
         return _badly_certified(statement, state.round_of(statement.round))
     if isinstance(statement, EvidenceTx):
-        return unconvincing(statement.evidence, state, checks)
+        return evidence_error(statement.evidence, state, checks)
     if isinstance(statement, MembershipVote):
         return refusal(state, statement.change)
     return None
@@ -275,7 +280,7 @@ def _badly_certified(certificate: RootCertificate, current: RoundState | None) -
     return None
 
 
-def unconvincing(evidence: Evidence, state: LedgerState, checks: EvidenceChecks) -> str | None:
+def evidence_error(evidence: Evidence, state: LedgerState, checks: EvidenceChecks) -> str | None:
     """Why evidence convicts nobody, or nobody anew; None if it does."""
     check = checks.get(evidence.fault)
     accused = state.member(evidence.accused)

@@ -1,6 +1,6 @@
 """When a peer stops waiting in each phase, given what has arrived in the current round.
 
-``Deadlines`` predicts a timeout from earlier rounds. Training can take far longer than predicted
+``AdaptiveTimeouts`` predicts a timeout from earlier rounds. Training can take far longer than predicted
 at every member at once (an evaluation, a checkpoint, compilation), so the commit window also
 follows the arrivals of the round itself. See ``docs/rounds.md``.
 """
@@ -8,11 +8,11 @@ follows the arrivals of the round itself. See ``docs/rounds.md``.
 from __future__ import annotations
 
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.arrivals import Sightings
-from torchbft.protocols.round.messages import ABSTAIN_SLOT, Status
-from torchbft.protocols.round.queries import need
+from torchbft.protocols.round.arrivals import ArrivalLog
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, PayloadStatus
+from torchbft.protocols.round.queries import quorum_size
 from torchbft.protocols.round.state import RoundState
-from torchbft.protocols.round.timeouts import Deadlines
+from torchbft.protocols.round.timeouts import AdaptiveTimeouts
 
 STRAGGLER_FACTOR = 1.5
 """Once a round can count, the remaining members get this multiple of the (n - f)-th arrival. It is
@@ -22,13 +22,15 @@ below ``timing.factor`` so that a dead member does not triple an hour-long evalu
 class Windows:
     """Timeouts of the current round, in seconds from ``since``, the local start of the phase."""
 
-    def __init__(self, me: PeerId, factor: float, deadlines: Deadlines, seen: Sightings) -> None:
+    def __init__(
+        self, me: PeerId, factor: float, deadlines: AdaptiveTimeouts, seen: ArrivalLog
+    ) -> None:
         self._me, self._factor, self._deadlines, self._seen = me, factor, deadlines, seen
 
     def predicted(self, current: RoundState, kind: str, since: float) -> float:
         """Return the timeout of the ``commit`` or ``open`` window according to earlier rounds."""
         arrivals = self._seen.arrivals(current.number, kind, since)
-        return self._deadlines.timeout(kind, arrivals=arrivals, need=need(current))
+        return self._deadlines.timeout(kind, arrivals=arrivals, need=quorum_size(current))
 
     def closes_at(self, current: RoundState, kind: str, since: float) -> float | None:
         """Return when to vote to close a window, or None while no honest member may be done."""
@@ -38,12 +40,14 @@ class Windows:
     def attest_timeout(self, current: RoundState, since: float) -> float:
         """Return how long to wait for payloads. A rejected payload's claimed size adds nothing."""
         status, number = self._seen.status, current.number
-        moved = [item for item in current.opened if status(number, item) != Status.MALFORMED]
+        moved = [
+            item for item in current.revealed if status(number, item) != PayloadStatus.MALFORMED
+        ]
         return self._deadlines.timeout(
             "attest",
             size=sum(item.payload_length for item in moved),
             arrivals=self._seen.arrivals(number, "payload", since),
-            need=need(current),
+            need=quorum_size(current),
         )
 
     def _commit_allowance(self, current: RoundState, since: float) -> float | None:
@@ -54,9 +58,9 @@ class Windows:
             return self._allowance_without_arrivals(current, since)
         allowance = self._factor * arrivals[current.f]
         commitments = len(arrivals) - len(self._seen.arrivals(current.number, ABSTAIN_SLOT, since))
-        if len(arrivals) < need(current) or commitments < current.m_min:
+        if len(arrivals) < quorum_size(current) or commitments < current.m_min:
             return allowance
-        return min(allowance, STRAGGLER_FACTOR * arrivals[need(current) - 1])
+        return min(allowance, STRAGGLER_FACTOR * arrivals[quorum_size(current) - 1])
 
     def _allowance_without_arrivals(self, current: RoundState, since: float) -> float | None:
         """Nobody sees another member abstain in version 1. So a peer that abstained goes by its own

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from torchbft.node import launch
-from torchbft.node.ipc import Endpoint
+from torchbft.node.ipc import IpcEndpoint
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink
@@ -19,7 +19,7 @@ PEERS = "peers"
 _PASS_PATH = 'pass the path of the run file, as in torchbft.join("run.toml", ...)'
 
 
-def peer_folder(run: str | Path | object, folder: str | Path | None, name: str | None) -> Path:
+def member_directory(run: str | Path | object, folder: str | Path | None, name: str | None) -> Path:
     """The folder of the peer that joins. Raises ConfigError when it is not clear which.
 
     Given, or ``peers/<name>`` beside the run file, or the only folder there.
@@ -54,7 +54,7 @@ def check_member(run: RunSpec, folder: Path) -> None:
             + f"create keys with: torchbft init --name {folder.name}",
         )
     run.check_signed()
-    launch.Keys.load(folder).check(run, launch.peer_name(run, folder), folder)
+    launch.PeerKeys.load(folder).check(run, launch.peer_name(run, folder), folder)
 
 
 def connect(
@@ -88,7 +88,7 @@ def stop_node(link: NodeLink) -> None:
 class _SpawnedLink(ProcessLink):
     """The link to a child process, which is terminated if the trainer leaves before it started."""
 
-    def __init__(self, endpoint: Endpoint, process: subprocess.Popen[bytes]) -> None:
+    def __init__(self, endpoint: IpcEndpoint, process: subprocess.Popen[bytes]) -> None:
         super().__init__(endpoint)
         self.process, self._joined = process, False
 

@@ -43,7 +43,7 @@ class _Heard(msgspec.Struct, frozen=True):
     seed: bytes = b""
 
 
-class GroupLink:
+class DdpLink:
     """``NodeLink`` of every rank. ``link`` is the node's, on the first rank alone."""
 
     def __init__(self, link: NodeLink | None, group: Group, layout: StateLayout) -> None:
@@ -130,7 +130,7 @@ class GroupLink:
         """Broadcast from the first rank to all; the state travels as its file."""
         if state is not None:
             self._broadcast(msgspec.json.encode(heard))
-            for piece in state.pieces(frozen=False):
+            for piece in state.encode_chunks(frozen=False):
                 self._broadcast(piece)
             self._broadcast(b"")
             return heard, state

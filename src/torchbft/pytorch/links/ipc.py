@@ -11,22 +11,22 @@ from typing import Literal, cast
 import numpy as np
 
 from torchbft.node.ipc import (
-    MAX_WORDS,
+    MAX_TEXT_CHARS,
     Abstain,
-    Begin,
-    Close,
+    BeginRun,
+    CloseRound,
     DataDigest,
-    Delivery,
-    Endpoint,
+    EndRun,
     Evaluation,
-    Hello,
+    IpcDelivery,
+    IpcEndpoint,
+    IpcMessage,
     Leave,
-    Message,
-    Notice,
-    Open,
-    Over,
-    Stop,
-    Submit,
+    OpenRound,
+    SubmitUpdate,
+    TrainerHello,
+    TrainerWarning,
+    VoteStop,
 )
 from torchbft.primitives.errors import (
     ConfigError,
@@ -46,26 +46,26 @@ _log = logging.getLogger("torchbft")
 
 
 class ProcessLink:
-    """``NodeLink`` and ``ControlLink`` over an ``Endpoint``. All calls block."""
+    """``NodeLink`` and ``ControlLink`` over an ``IpcEndpoint``. All calls block."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: IpcEndpoint) -> None:
         self._endpoint = endpoint
         self._state: AgreedState | None = None
         self._left = False
-        self._unread: deque[Delivery | None] = deque()
+        self._unread: deque[IpcDelivery | None] = deque()
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
 
     def start(self, initial: AgreedState) -> AgreedState:
         with contextlib.suppress(HaltError):  # the node went first, and may have said why
-            self._endpoint.send(Hello(initial.root()), initial.mapped or initial.encode())
+            self._endpoint.send(TrainerHello(initial.root()), initial.mapped or initial.encode())
         delivery = self._receive()
         if delivery is None:
             raise HaltError(NODE_ENDED, where="join", hint="its last lines are in node.log")
-        if isinstance(delivery.message, Over):
+        if isinstance(delivery.message, EndRun):
             refused = delivery.message
             raise _REFUSALS.get(refused.status, HaltError)(refused.reason, hint=refused.hint)
-        if not isinstance(delivery.message, Begin):
+        if not isinstance(delivery.message, BeginRun):
             raise _unexpected(delivery)
         start = _state(delivery, initial, 1) if delivery.blobs[1:] else initial
         self._state = _state(delivery, start)
@@ -73,9 +73,9 @@ class ProcessLink:
 
     def next_round(self) -> RoundStart | RunOver:
         delivery = self._receive()
-        if delivery is None or isinstance(delivery.message, Over):
+        if delivery is None or isinstance(delivery.message, EndRun):
             return self._over(delivery)
-        if not isinstance(delivery.message, Open):
+        if not isinstance(delivery.message, OpenRound):
             raise _unexpected(delivery)
         opened = delivery.message
         self._state = _state(delivery, self._known())
@@ -94,14 +94,14 @@ class ProcessLink:
         seconds: float = 0.0,
     ) -> None:
         with contextlib.suppress(HaltError):  # the node went first, and ``outcome`` says why
-            self._endpoint.send(Submit(round, trace_root, local_root, seconds), payload)
+            self._endpoint.send(SubmitUpdate(round, trace_root, local_root, seconds), payload)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         delivery = self._receive()
-        if delivery is None or isinstance(delivery.message, Over):
+        if delivery is None or isinstance(delivery.message, EndRun):
             return self._over(delivery)
         closed = delivery.message
-        if not isinstance(closed, Close) or closed.round != round:
+        if not isinstance(closed, CloseRound) or closed.round != round:
             raise _unexpected(delivery)
         self._state = _state(delivery, self._known())
         members = tuple(PeerId(name) for name in closed.members)
@@ -120,10 +120,10 @@ class ProcessLink:
         self._send(Evaluation(round, loss, accuracy, train_loss, seconds))
 
     def abstain(self, round: int, reason: str) -> None:
-        self._send(Abstain(round, reason[:MAX_WORDS]))
+        self._send(Abstain(round, reason[:MAX_TEXT_CHARS]))
 
     def vote_stop(self) -> None:
-        self._send(Stop())
+        self._send(VoteStop())
 
     def announce_data(self, digest: bytes) -> None:
         self._send(DataDigest(digest))
@@ -149,7 +149,7 @@ class ProcessLink:
             self._send(Leave())
             self._endpoint.close()
 
-    def _receive(self) -> Delivery | None:
+    def _receive(self) -> IpcDelivery | None:
         if self._left or self._ended is not None:
             return None
         while not self._unread:
@@ -158,12 +158,12 @@ class ProcessLink:
 
     def _read(self) -> None:
         delivery = self._endpoint.receive()
-        if delivery is not None and isinstance(delivery.message, Notice):
+        if delivery is not None and isinstance(delivery.message, TrainerWarning):
             _log.warning("%s", delivery.message.text)
         else:
             self._unread.append(delivery)
 
-    def _send(self, message: Message) -> None:
+    def _send(self, message: IpcMessage) -> None:
         with contextlib.suppress(HaltError):  # the node has exited; the next receive reports it
             self._endpoint.send(message)
 
@@ -172,11 +172,11 @@ class ProcessLink:
             raise MisuseError("call start() first", where="trainer link")
         return self._state
 
-    def _over(self, delivery: Delivery | None) -> RunOver:
+    def _over(self, delivery: IpcDelivery | None) -> RunOver:
         if delivery is None:
             self._ended = self._ended or RunOver("stopped", NODE_ENDED, self._known())
             return self._ended
-        message = cast(Over, delivery.message)
+        message = cast(EndRun, delivery.message)
         if delivery.blobs:
             self._state = _state(delivery, self._known())
         status = cast(Literal["finished", "halted", "stopped"], message.status)
@@ -184,16 +184,16 @@ class ProcessLink:
         return self._ended
 
 
-def _is_last(delivery: Delivery | None) -> bool:
-    return delivery is None or isinstance(delivery.message, Over)
+def _is_last(delivery: IpcDelivery | None) -> bool:
+    return delivery is None or isinstance(delivery.message, EndRun)
 
 
-def _state(delivery: Delivery, like: AgreedState, index: int = 0) -> AgreedState:
+def _state(delivery: IpcDelivery, like: AgreedState, index: int = 0) -> AgreedState:
     """Read a message's state from shared memory; its layout must be the one this trainer has.
     Empty memory stands for the state that the message before brought."""
     data, state = delivery.view(index), like
     try:
-        if data.nbytes or not isinstance(delivery.message, Open | Over):
+        if data.nbytes or not isinstance(delivery.message, OpenRound | EndRun):
             values = like.initial_values
             state = AgreedState.decode(data, like.layout, initial_values=values, trusted=True)
     finally:
@@ -202,6 +202,6 @@ def _state(delivery: Delivery, like: AgreedState, index: int = 0) -> AgreedState
     return state
 
 
-def _unexpected(delivery: Delivery) -> MisuseError:
+def _unexpected(delivery: IpcDelivery) -> MisuseError:
     name = type(delivery.message).__name__
     return MisuseError(f"{name} came out of turn from the node", where="trainer link")

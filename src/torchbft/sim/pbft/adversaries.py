@@ -20,17 +20,17 @@ from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
-    Kind,
+    BlockRequest,
+    HeightStatus,
     Message,
     Proposal,
-    Status,
     Timeout,
     Transaction,
     Vote,
-    Want,
+    VoteKind,
     block_digest,
     decode_message,
     sign_vote,
@@ -45,7 +45,7 @@ TOP = 2**62
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class PbftAdversaryContext:
     """What an adversary has: a validator's place, key and a source of honest machines."""
 
     run_id: bytes
@@ -53,14 +53,14 @@ class Seat:
     peers: tuple[PeerId, ...]
     key: SigningKey
     random: Random
-    honest: Callable[[bytes | None], LedgerMachine]
+    honest: Callable[[bytes | None], PbftMachine]
     """A machine with this seat's key and nothing on its disk; its application leaves out of
     proposals the transactions that begin with the argument."""
     filling: Callable[[View], Sequence[bytes]] = lambda view: (b"z/%d" % view,)
     """Transactions of a block that only this adversary proposes."""
 
 
-def handled(machine: LedgerMachine, event: Any, now: float) -> list[Effect]:
+def handled(machine: PbftMachine, event: Any, now: float) -> list[Effect]:
     """What an honest machine in a liar's hands does; one that finds out that its key was used
     behind its back is ignored instead of halting."""
     try:
@@ -69,12 +69,12 @@ def handled(machine: LedgerMachine, event: Any, now: float) -> list[Effect]:
         return []
 
 
-class Adversary:
+class PbftAdversary:
     """Base: an honest machine whose effects pass through ``change``."""
 
     censored: bytes | None = None
 
-    def __init__(self, seat: Seat) -> None:
+    def __init__(self, seat: PbftAdversaryContext) -> None:
         self.seat = seat
         self.machine = seat.honest(self.censored)
 
@@ -99,20 +99,20 @@ class Adversary:
         """What is sent instead of one message."""
         return [effect]
 
-    def vote(self, kind: Kind, height: Height, view: View, digest: bytes) -> Vote:
+    def vote(self, kind: VoteKind, height: Height, view: View, digest: bytes) -> Vote:
         """A vote signed without asking the safety rules."""
         seat = self.seat
         return sign_vote(seat.key, seat.run_id, seat.me, kind, height, view, digest)
 
 
-class Silent(Adversary):
+class SilentReplica(PbftAdversary):
     """Hears everything and says nothing."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
         return []
 
 
-class DoubleVoter(Adversary):
+class DoubleVotingReplica(PbftAdversary):
     """Sends, beside each vote, one for another block in the same slot."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
@@ -123,13 +123,13 @@ class DoubleVoter(Adversary):
         return [effect, Broadcast(encode(vote))]
 
 
-class CensoringLeader(Adversary):
+class CensoringReplica(PbftAdversary):
     """Leaves out the transactions of one author whenever it leads."""
 
     censored = b"a"
 
 
-class SelectiveLeader(Adversary):
+class SelectiveLeader(PbftAdversary):
     """Shows its proposals to a few peers only."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
@@ -140,29 +140,29 @@ class SelectiveLeader(Adversary):
         return [Send(peer, effect.message) for peer in few]
 
 
-class LockHider(Adversary):
+class LockHider(PbftAdversary):
     """Denies in its time-outs every prepare certificate that it holds."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
         if not isinstance(message, Timeout) or message.prepared is None:
             return [effect]
-        denial = self.vote(Kind.TIME_OUT, message.vote.height, message.vote.view, NO_DIGEST)
+        denial = self.vote(VoteKind.TIME_OUT, message.vote.height, message.vote.view, NO_DIGEST)
         return [Broadcast(encode(Timeout(denial, None)))]
 
 
-class LockBreaker(Adversary):
+class LockBreaker(PbftAdversary):
     """As leader of a later view it proposes a block of its own instead of the certified one."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
         if not isinstance(message, Proposal) or message.justification is None:
             return [effect]
         seat, vote = self.seat, message.vote
-        block = self.machine.tip.block(seat.run_id, seat.me, list(seat.filling(vote.view)))
-        own = self.vote(Kind.PROPOSE, vote.height, vote.view, block_digest(block))
+        block = self.machine.tip.make_block(seat.run_id, seat.me, list(seat.filling(vote.view)))
+        own = self.vote(VoteKind.PROPOSE, vote.height, vote.view, block_digest(block))
         return [Broadcast(encode(Proposal(own, block, message.justification)))]
 
 
-class Forger(Adversary):
+class ForgingReplica(PbftAdversary):
     """Sends votes in the names of others, and swaps authors and signers in what it sends."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
@@ -172,7 +172,7 @@ class Forger(Adversary):
         return [effect, Broadcast(encode(replace(message, author=victim)))]
 
 
-class GarbageSender(Adversary):
+class GarbageSender(PbftAdversary):
     """Sends damaged messages, huge numbers and noise between valid ones."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
@@ -183,20 +183,20 @@ class GarbageSender(Adversary):
         for _ in range(random.randint(1, 4)):
             data[random.randrange(len(data))] = random.randrange(256)
         odd = [
-            Status(Height(TOP)),
-            Want(Height(TOP), NO_DIGEST),
-            self.vote(Kind.FINALIZE, Height(TOP), View(TOP), NO_DIGEST),
-            Timeout(self.vote(Kind.TIME_OUT, self.machine.height, View(TOP), NO_DIGEST), None),
+            HeightStatus(Height(TOP)),
+            BlockRequest(Height(TOP), NO_DIGEST),
+            self.vote(VoteKind.FINALIZE, Height(TOP), View(TOP), NO_DIGEST),
+            Timeout(self.vote(VoteKind.TIME_OUT, self.machine.height, View(TOP), NO_DIGEST), None),
         ]
         sent = [bytes(data), bytes(data[: random.randrange(len(data))]), random.randbytes(64)]
         return [effect, *(Broadcast(d) for d in (*sent, encode(random.choice(odd))))]
 
 
-class Equivocator:
+class TwinReplicas:
     """Twins: two honest machines with one key, each heard by one half of the peers. They hold
     different transactions, so as leaders they sign different blocks."""
 
-    def __init__(self, seat: Seat) -> None:
+    def __init__(self, seat: PbftAdversaryContext) -> None:
         self.seat = seat
         self.twins = (seat.honest(None), seat.honest(b"b"))
         others = [peer for peer in seat.peers if peer != seat.me]
@@ -218,7 +218,7 @@ class Equivocator:
         times = [twin.deadline() for twin in self.twins]
         return min((t for t in times if t is not None), default=None)
 
-    def _both(self, act: Callable[[LedgerMachine], list[Effect]]) -> list[Effect]:
+    def _both(self, act: Callable[[PbftMachine], list[Effect]]) -> list[Effect]:
         pairs = zip(self.audiences, self.twins, strict=True)
         return [e for audience, twin in pairs for e in self._to(audience, act(twin))]
 
@@ -232,15 +232,15 @@ class Equivocator:
         return sent
 
 
-ADVERSARIES: dict[str, Callable[[Seat], Adversary | Equivocator]] = {
-    "silent": Silent,
-    "double-voter": DoubleVoter,
-    "censoring-leader": CensoringLeader,
+ADVERSARIES: dict[str, Callable[[PbftAdversaryContext], PbftAdversary | TwinReplicas]] = {
+    "silent": SilentReplica,
+    "double-voter": DoubleVotingReplica,
+    "censoring-leader": CensoringReplica,
     "selective-leader": SelectiveLeader,
     "lock-hider": LockHider,
     "lock-breaker": LockBreaker,
-    "forger": Forger,
+    "forger": ForgingReplica,
     "garbage-sender": GarbageSender,
-    "equivocator": Equivocator,
+    "equivocator": TwinReplicas,
 }
 """All ledger adversaries by name."""

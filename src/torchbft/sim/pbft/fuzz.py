@@ -17,9 +17,9 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.pbft.state import Finalized
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.harness import Ledgers, peer_names
-from torchbft.sim.runtime.faults import Chaos
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.pbft.harness import PbftCluster, peer_names
+from torchbft.sim.runtime.faults import FaultInjector
+from torchbft.sim.runtime.network import NetworkConditions
 
 SAFETY_SECONDS = 40.0
 """Virtual length of phase one: a dozen time-outs, dozens of blocks."""
@@ -32,10 +32,10 @@ LIVENESS_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class Parameters:
+class PbftFuzzParameters:
     """What one seed means; drawn from it and printed with a failure."""
 
-    conditions: Conditions
+    conditions: NetworkConditions
     adversaries: tuple[str, ...]
     crashes: int
     partitions: int
@@ -46,9 +46,9 @@ class Parameters:
     wrong view change make a fork."""
 
     @classmethod
-    def drawn(cls, random: Random, byzantine: int) -> Parameters:
+    def drawn(cls, random: Random, byzantine: int) -> PbftFuzzParameters:
         """The parameters of a seed."""
-        conditions = Conditions(
+        conditions = NetworkConditions(
             latency=random.choice([0.002, 0.02, 0.1]),
             jitter=random.choice([0.001, 0.01, 0.1]),
             bandwidth=random.choice([1e6, 12.5e6]),
@@ -68,11 +68,11 @@ class Parameters:
 
 
 @dataclass(frozen=True, slots=True)
-class SimResult:
+class PbftFuzzResult:
     """How a run ended. Empty lists are success; heights are of the honest peers at the end."""
 
     seed: int
-    parameters: Parameters
+    parameters: PbftFuzzParameters
     safety_violations: list[str]
     liveness_failures: list[str]
     trace_hash: str
@@ -88,9 +88,9 @@ class _Swarm:
 
     def __init__(self, seed: int, peers: int, byzantine: int, faults: FaultModel | None) -> None:
         self.random = random = Random(f"swarm/{seed}")
-        self.parameters = Parameters.drawn(random, byzantine)
+        self.parameters = PbftFuzzParameters.drawn(random, byzantine)
         seats = sorted(random.sample(peer_names(peers), byzantine))
-        self.ledgers = Ledgers(
+        self.ledgers = PbftCluster(
             peers,
             seed=seed,
             liars=dict(zip(seats, self.parameters.adversaries, strict=True)),
@@ -101,7 +101,7 @@ class _Swarm:
         self.cluster, self.names = self.ledgers.cluster, self.ledgers.names
         self.quorum = FaultModel(peers).quorum
         self.highest = Height(0)
-        self.chaos = Chaos(
+        self.chaos = FaultInjector(
             self.cluster,
             self.ledgers.honest,
             random,
@@ -112,7 +112,7 @@ class _Swarm:
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         """Cut off the first peer to finalize a height for a while, if this seed does so."""
-        if isinstance(effect, Finalized) and effect.height > self.highest and self.chaos.is_harsh:
+        if isinstance(effect, Finalized) and effect.height > self.highest and self.chaos.is_active:
             self.highest = effect.height
             if self.random.random() < self.parameters.isolation:
                 self.chaos.isolate(peer)
@@ -166,7 +166,7 @@ class _Swarm:
 
 def run(
     seed: int, peers: int = 7, byzantine: int = 2, faults: FaultModel | None = None
-) -> SimResult:
+) -> PbftFuzzResult:
     """One seed of the ledger under ``peers`` validators, ``byzantine`` of them adversaries.
 
     ``faults``: the quorum rule that the machines use; a wrong one must give violations. Raises
@@ -178,7 +178,7 @@ def run(
     swarm.phase_one()
     failures = swarm.phase_two()
     ledgers = swarm.ledgers
-    return SimResult(
+    return PbftFuzzResult(
         seed,
         swarm.parameters,
         ledgers.violations(),

@@ -12,11 +12,11 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction, decode_finalized
-from torchbft.protocols.pbft.state import Finalized, LedgerConfig
+from torchbft.protocols.pbft.state import Finalized, PbftConfig
 from torchbft.protocols.round import state as rounds
-from torchbft.sim.pbft.adversaries import ADVERSARIES, Seat
+from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversaryContext
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     Checker,
@@ -25,12 +25,12 @@ from torchbft.sim.pbft.invariants import (
     OneApplicationState,
     OneBlockPerHeight,
     OneVotePerSlot,
-    decoded,
+    try_decode_message,
 )
 from torchbft.sim.pbft.toy_app import ToyApplication
-from torchbft.sim.runtime.cluster import Cluster, Machine, Records, Watcher
+from torchbft.sim.runtime.cluster import Cluster, ClusterObserver, Records, SimulatedMachine
 from torchbft.sim.runtime.faults import HEALTHY
-from torchbft.sim.runtime.network import Conditions, Network
+from torchbft.sim.runtime.network import Network, NetworkConditions
 
 GATE_TXS = 4
 """The toy's phase is complete with this many pending transactions."""
@@ -41,7 +41,7 @@ def peer_names(peers: int) -> tuple[PeerId, ...]:
     return tuple(PeerId(f"peer-{i:02d}") for i in range(peers))
 
 
-class Ledgers(Watcher):
+class PbftCluster(ClusterObserver):
     """A cluster of validators; ``liars`` names the adversary in a peer's seat.
 
     ``faults``: the quorum rule that the machines use; a wrong one must give violations.
@@ -53,7 +53,7 @@ class Ledgers(Watcher):
         *,
         seed: int = 0,
         liars: Mapping[PeerId, str] | None = None,
-        conditions: Conditions = HEALTHY,
+        conditions: NetworkConditions = HEALTHY,
         faults: FaultModel | None = None,
         sync_seconds: float = 0.002,
     ) -> None:
@@ -82,7 +82,7 @@ class Ledgers(Watcher):
 
     def _add_checkers(self) -> None:
         keys = sorted(self.keys.items())
-        seats = [rounds.Seat(name, key.public, 1, False, True) for name, key in keys]
+        seats = [rounds.RoundMember(name, key.public, 1, False, True) for name, key in keys]
         self._certificates = CertificatesAreValid(self.run_id, lambda height: seats)
         self._accusations = HonestAreNotAccused(frozenset(self.honest))
         self.checkers: list[Checker] = [
@@ -94,9 +94,9 @@ class Ledgers(Watcher):
             self._accusations,
         ]
 
-    def _build(self, name: PeerId, records: Records) -> Machine:
+    def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
         if name in self.liars:
-            seat = Seat(
+            seat = PbftAdversaryContext(
                 self.run_id,
                 name,
                 self.names,
@@ -110,10 +110,10 @@ class Ledgers(Watcher):
         self.applications[name] = ToyApplication()
         return self._ledger(name, records, self.applications[name])
 
-    def _ledger(self, name: PeerId, records: Records, application: ToyApplication) -> LedgerMachine:
-        config = LedgerConfig(self.run_id, name, proposal_wait=0.2, view_timeout=2.0, resend=0.5)
+    def _ledger(self, name: PeerId, records: Records, application: ToyApplication) -> PbftMachine:
+        config = PbftConfig(self.run_id, name, proposal_wait=0.2, view_timeout=2.0, resend=0.5)
         key, validators = self.keys[name], self.validators
-        return LedgerMachine(config, key, validators, application, _gate, records)
+        return PbftMachine(config, key, validators, application, _gate, records)
 
     def _on_effect(self, peer: PeerId, effect: Effect, now: float) -> list[tuple[float, object]]:
         if peer not in self.liars:
@@ -128,7 +128,7 @@ class Ledgers(Watcher):
     def _on_message(self, peer: PeerId, message: bytes) -> None:
         if peer not in self.liars and message is not self._seen:
             self._seen = message  # a broadcast comes by once per receiver
-            value = decoded(message)
+            value = try_decode_message(message)
             for checker in self.checkers:
                 checker.on_message(peer, value)
 
@@ -143,10 +143,10 @@ class Ledgers(Watcher):
         for name in self.names if to is None else to:
             self.cluster.feed(name, Transaction(tx))
 
-    def machine(self, name: PeerId) -> LedgerMachine:
+    def machine(self, name: PeerId) -> PbftMachine:
         """The running machine of an honest peer."""
         machine = self.cluster.nodes[name].machine
-        if not isinstance(machine, LedgerMachine):
+        if not isinstance(machine, PbftMachine):
             raise MisuseError(f"{name} runs no honest ledger")
         return machine
 

@@ -15,20 +15,20 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
-    Blocks,
+    BlockBatch,
     FinalizedBlock,
-    Kind,
     Proposal,
     Timeout,
     Vote,
+    VoteKind,
     decode_finalized,
     decode_message,
     vote_is_signed,
 )
-from torchbft.protocols.pbft.state import Accuse
-from torchbft.protocols.round.messages import Parsed
-from torchbft.protocols.round.state import Seat
-from torchbft.sim.runtime.validator_history import power, quorum
+from torchbft.protocols.pbft.state import PbftAccusation
+from torchbft.protocols.round.messages import ParsedTx
+from torchbft.protocols.round.state import RoundMember
+from torchbft.sim.runtime.validator_history import quorum_power, voting_power
 
 
 class Checker:
@@ -49,7 +49,7 @@ class Checker:
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
         """An honest peer wrote down a block as final."""
 
-    def on_statement(self, peer: PeerId, statement: Parsed) -> None:
+    def on_statement(self, peer: PeerId, statement: ParsedTx) -> None:
         """An honest peer wrote down a statement of a round, its own or one that it passes on."""
 
     def on_state(self, peer: PeerId, height: Height, digest: bytes) -> None:
@@ -96,7 +96,7 @@ class OneVotePerSlot(Checker):
 
     def __init__(self) -> None:
         super().__init__()
-        self._signed: dict[tuple[PeerId, Height, Kind, int], tuple[bytes, int]] = {}
+        self._signed: dict[tuple[PeerId, Height, VoteKind, int], tuple[bytes, int]] = {}
         self._finalized_in: dict[tuple[PeerId, Height], int] = {}
 
     def on_message(self, peer: PeerId, message: object) -> None:
@@ -112,9 +112,9 @@ class OneVotePerSlot(Checker):
     def _follow_lock(self, peer: PeerId, vote: Vote) -> None:
         key = (peer, vote.height)
         locked = self._finalized_in.get(key, -1)
-        if vote.kind is Kind.FINALIZE:
+        if vote.kind is VoteKind.FINALIZE:
             self._finalized_in[key] = max(locked, vote.view)
-        elif vote.kind is Kind.TIME_OUT and locked >= 0 and vote.high <= min(locked, vote.view):
+        elif vote.kind is VoteKind.TIME_OUT and locked >= 0 and vote.high <= min(locked, vote.view):
             self.violations.append(f"{peer} hid its certificate of {vote.height}/{locked}")
 
 
@@ -122,12 +122,12 @@ class CertificatesAreValid(Checker):
     """Every block that an honest peer serves was signed by n−f (of the power) of its height's
     validators, whom ``validators`` tells in order of name."""
 
-    def __init__(self, run_id: bytes, validators: Callable[[int], Sequence[Seat]]) -> None:
+    def __init__(self, run_id: bytes, validators: Callable[[int], Sequence[RoundMember]]) -> None:
         super().__init__()
         self._run_id, self._validators = run_id, validators
 
     def on_message(self, peer: PeerId, message: object) -> None:
-        if isinstance(message, Blocks):
+        if isinstance(message, BlockBatch):
             for encoded in message.blocks:
                 self.check(peer, decode_finalized(encoded))
 
@@ -136,7 +136,7 @@ class CertificatesAreValid(Checker):
         certificate = finalized.certificate
         seats, valid = self._validators(certificate.height), set()
         for index, signature in zip(certificate.signers, certificate.signatures, strict=True):
-            slot = (Kind.FINALIZE, certificate.height, certificate.view)
+            slot = (VoteKind.FINALIZE, certificate.height, certificate.view)
             seat = seats[index] if index < len(seats) else None
             name = seat.name if seat else ""
             vote = Vote(*slot, View(0), certificate.digest, name, signature)
@@ -144,7 +144,11 @@ class CertificatesAreValid(Checker):
                 valid.add(name)
         digest = sha256("ledger/block", encode(finalized.block))
         strangers = len(certificate.signers) > len(valid)
-        if strangers or power(seats, valid) < quorum(seats) or digest != certificate.digest:
+        if (
+            strangers
+            or voting_power(seats, valid) < quorum_power(seats)
+            or digest != certificate.digest
+        ):
             height = finalized.block.height
             self.violations.append(f"{peer} holds a bad certificate at height {height}")
 
@@ -170,13 +174,13 @@ class HonestAreNotAccused(Checker):
         self.accused: set[str] = set()
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        if isinstance(effect, Accuse):
+        if isinstance(effect, PbftAccusation):
             self.accused.add(effect.evidence.accused)
             if effect.evidence.accused in self._honest:
                 self.violations.append(f"{peer} accused {effect.evidence.accused}, which is honest")
 
 
-def decoded(message: bytes) -> object:
+def try_decode_message(message: bytes) -> object:
     """A message as the wire format reads it, or None."""
     try:
         return decode_message(message)

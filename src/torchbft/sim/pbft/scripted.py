@@ -19,31 +19,31 @@ from torchbft.protocols.pbft.certificates import (
     make_certificate,
     make_timeout_certificate,
 )
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
     Block,
     Certificate,
     FinalizedBlock,
-    Kind,
     Message,
     Proposal,
     Timeout,
     TimeoutCertificate,
     Transaction,
     Vote,
+    VoteKind,
     block_digest,
     decode_message,
     sign_vote,
 )
-from torchbft.protocols.pbft.state import LedgerConfig
+from torchbft.protocols.pbft.state import PbftConfig
 from torchbft.sim.pbft.toy_app import ToyApplication
 from torchbft.sim.runtime.cluster import Records
 
 _T = TypeVar("_T")
 
 
-class Puppets:
+class ScriptedValidators:
     """Validators ``p0`` to ``p{n-1}``; ``p{me}`` is real. At height h, view v, ``p{(h+v) % n}``
     leads. ``effects`` holds what the last input caused; ``records`` what was persisted."""
 
@@ -62,7 +62,7 @@ class Puppets:
         self.me = self.names[me]
         self.others = tuple(name for name in self.names if name != self.me)
         self.quorum = self.validators.faults.quorum
-        self.config = LedgerConfig(self.run_id, self.me, proposal_wait=proposal_wait)
+        self.config = PbftConfig(self.run_id, self.me, proposal_wait=proposal_wait)
         self._gate = gate
         self.records: dict[str, list[bytes]] = {}
         self.now = 0.0
@@ -75,7 +75,7 @@ class Puppets:
         self.application = ToyApplication()
         key = self.keys[self.me]
         arguments = (self.config, key, self.validators, self.application, self._gate)
-        self.machine = LedgerMachine(*arguments, self.records)
+        self.machine = PbftMachine(*arguments, self.records)
         return self._keep(self.machine.start(self.now))
 
     def _keep(self, effects: list[Effect]) -> list[Effect]:
@@ -116,12 +116,12 @@ class Puppets:
 
     def block(self, *txs: bytes, view: int = 0) -> Block:
         """A block on the real validator's tip by the leader of a view."""
-        return self.machine.tip.block(self.run_id, self.leader(view), txs or (b"tx",))
+        return self.machine.tip.make_block(self.run_id, self.leader(view), txs or (b"tx",))
 
     def vote(
         self,
         author: PeerId,
-        kind: Kind,
+        kind: VoteKind,
         digest: bytes = NO_DIGEST,
         *,
         view: int = 0,
@@ -137,11 +137,16 @@ class Puppets:
         self, block: Block, *, view: int = 0, justification: TimeoutCertificate | None = None
     ) -> Proposal:
         """A proposal by the leader of a view."""
-        vote = self.vote(self.leader(view), Kind.PROPOSE, block_digest(block), view=view)
+        vote = self.vote(self.leader(view), VoteKind.PROPOSE, block_digest(block), view=view)
         return Proposal(vote, block, justification)
 
     def certificate(
-        self, kind: Kind, digest: bytes, *, view: int = 0, signers: Sequence[PeerId] | None = None
+        self,
+        kind: VoteKind,
+        digest: bytes,
+        *,
+        view: int = 0,
+        signers: Sequence[PeerId] | None = None,
     ) -> Certificate:
         """Votes of the first n−f puppets, or of these signers."""
         chosen = self.others[: self.quorum] if signers is None else signers
@@ -153,7 +158,7 @@ class Puppets:
     ) -> Timeout:
         """A time-out by a puppet."""
         high = 0 if prepared is None else prepared.view + 1
-        return Timeout(self.vote(author, Kind.TIME_OUT, view=view, high=high), prepared)
+        return Timeout(self.vote(author, VoteKind.TIME_OUT, view=view, high=high), prepared)
 
     def timeouts(self, view: int = 0, prepared: Certificate | None = None) -> TimeoutCertificate:
         """Time-outs of the first n−f puppets in a view."""
@@ -164,7 +169,7 @@ class Puppets:
     def finalized(self, block: Block, *, view: int = 0) -> FinalizedBlock:
         """A block with a finalize certificate of puppets."""
         return FinalizedBlock(
-            block, self.certificate(Kind.FINALIZE, block_digest(block), view=view)
+            block, self.certificate(VoteKind.FINALIZE, block_digest(block), view=view)
         )
 
     # -- what the real validator did
@@ -180,7 +185,7 @@ class Puppets:
                 to = effect.to if isinstance(effect, Send) else None
                 yield to, decode_message(effect.message)
 
-    def voted(self, kind: Kind) -> list[Vote]:
+    def voted(self, kind: VoteKind) -> list[Vote]:
         """Votes of a kind, the real validator's own, that the last input made it send."""
         votes = self.sent(Vote)
         votes += [m.vote for m in self.sent(Proposal)] + [m.vote for m in self.sent(Timeout)]

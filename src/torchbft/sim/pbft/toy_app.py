@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchbft.primitives.abci import FinalizeResult, Info, Misbehaviour, Snapshot, TxResult
+from torchbft.primitives.abci import AppInfo, FinalizeResult, Misbehaviour, Snapshot, TxResult
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import Height
 
@@ -18,8 +18,8 @@ class ToyApplication:
         self._hash = sha256("toy/genesis")
         self._censored = censored
 
-    def info(self) -> Info:
-        return Info(self._height, self._hash)
+    def info(self) -> AppInfo:
+        return AppInfo(self._height, self._hash)
 
     def init_chain(self, genesis: bytes) -> bytes:
         return self._hash

@@ -13,9 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchbft import attacks
-from torchbft.attacks.declaration import Expectation, Leaves
+from torchbft.attacks.declaration import EvidenceKind, Expectation
 from torchbft.attacks.protocol.agent import Agent, ledger_message
-from torchbft.attacks.protocol.byzantine_peer import LiarPeer, builder
+from torchbft.attacks.protocol.byzantine_peer import ByzantinePbftPeer, peer_builder
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
 from torchbft.primitives.errors import HaltError
@@ -23,21 +23,21 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import LEDGER, ROUND
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.interface import OfferPayload
 from torchbft.protocols.round.messages import (
     Abstention,
     Attestation,
     Commitment,
+    PayloadStatus,
     RootVote,
-    Status,
     StopVote,
 )
 from torchbft.sim.pbft import adversaries as byzantine
-from torchbft.sim.runtime.cluster import Machine
+from torchbft.sim.runtime.cluster import SimulatedMachine
 
 Records = Mapping[str, Sequence[bytes]]
-BuildMachine = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], Machine]
+BuildMachine = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], SimulatedMachine]
 """Called like ``PeerMachine``: run, me, key, secret, records."""
 
 BuildLiar = Callable[[bytes, tuple[PeerId, ...]], BuildMachine]
@@ -47,13 +47,13 @@ BuildLiar = Callable[[bytes, tuple[PeerId, ...]], BuildMachine]
 class Liar:
     """A whole peer in a liar's hands. Where an honest one would halt, it does nothing."""
 
-    def __init__(self, machine: Agent | LiarPeer) -> None:
+    def __init__(self, machine: Agent | ByzantinePbftPeer) -> None:
         self.machine = machine
 
     @property
-    def application(self) -> Application:
+    def application(self) -> RoundApplication:
         """What the ledger has decided, as this peer sees it."""
-        application: Application = self.machine.application
+        application: RoundApplication = self.machine.application
         return application
 
     def start(self, now: float) -> list[Effect]:
@@ -77,7 +77,10 @@ class LedgerLiar(Liar):
     """A peer that is honest but for its ledger's messages, which an adversary changes."""
 
     def __init__(
-        self, machine: LiarPeer, seat: byzantine.Seat, kind: type[byzantine.Adversary]
+        self,
+        machine: ByzantinePbftPeer,
+        seat: byzantine.PbftAdversaryContext,
+        kind: type[byzantine.PbftAdversary],
     ) -> None:
         super().__init__(machine)
         self._adversary = kind(seat)
@@ -103,7 +106,7 @@ class Deaf(Liar):
     """Hears nothing of one half of the others and sends to nobody of it: half a network partition
     that never heals."""
 
-    def __init__(self, machine: LiarPeer, friends: Iterable[PeerId]) -> None:
+    def __init__(self, machine: ByzantinePbftPeer, friends: Iterable[PeerId]) -> None:
         super().__init__(machine)
         self.friends = tuple(sorted(friends))
 
@@ -132,10 +135,10 @@ class Perjurer(Agent):
     else's malformed."""
 
     name = "perjurer"
-    leaves = Leaves.OBSERVATIONS
+    leaves = EvidenceKind.OBSERVATIONS
     expected = Expectation(named=False, suspected=True, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if isinstance(effect, OfferPayload):
             return []
         parsed = self.mine(effect)
@@ -143,11 +146,12 @@ class Perjurer(Agent):
             return [effect]
         names = sorted({self.me, *self.others})
         statuses = bytes(
-            Status.MALFORMED if name in self.victims else Status.HELD for name in names
+            PayloadStatus.MALFORMED if name in self.victims else PayloadStatus.HELD
+            for name in names
         )
         return [Broadcast(self.signed(replace(parsed.statement, statuses=statuses)))]
 
-    def hands_in(self, tx: bytes) -> bool:
+    def should_submit(self, tx: bytes) -> bool:
         parsed = self.own(tx)
         return parsed is None or parsed.slot != "attest"
 
@@ -156,10 +160,10 @@ class RootLiar(Agent):
     """Signs two roots that it did not compute for each round, one for each half of the others."""
 
     name = "root_liar"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         if not isinstance(effect, Broadcast) or effect.message[:1] != ROUND:
             return [effect]
         parsed = self.own(effect.message[1:])
@@ -175,10 +179,10 @@ class Quitter(Agent):
     """Votes to stop, and abstains towards one half of the others while it commits to the rest."""
 
     name = "quitter"
-    leaves = Leaves.NOTHING
+    leaves = EvidenceKind.NOTHING
     expected = Expectation(named=False, suspected=False, downweighted=False)
 
-    def says(self, effect: Effect, now: float) -> list[Effect]:
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         parsed = self.mine(effect)
         if parsed is None or not isinstance(parsed.statement, Commitment):
             return [effect]
@@ -197,7 +201,7 @@ class Twins:
         self.twins, self.audiences = twins, (tuple(others[:half]), tuple(others[half:]))
 
     @property
-    def application(self) -> Application:
+    def application(self) -> RoundApplication:
         """The first twin's."""
         return self.twins[0].application
 
@@ -220,19 +224,19 @@ def agent(kind: type[Agent], strength: float | None = None) -> BuildLiar:
     """A peer in the hands of one of the attack room's agents."""
 
     def liar(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-        build = builder(kind, seed=seed, liars=liars, strength=strength)
+        build = peer_builder(kind, seed=seed, liars=liars, strength=strength)
         return lambda run, me, key, secret, records: Liar(build(run, me, key, secret, records))
 
     return liar
 
 
-def _ledger_liar(kind: type[byzantine.Adversary]) -> BuildLiar:
+def _ledger_liar(kind: type[byzantine.PbftAdversary]) -> BuildLiar:
     def liar(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
         def build(
             run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-        ) -> Machine:
-            peer = LiarPeer(run, me, key, secret, records)
-            seat = byzantine.Seat(
+        ) -> SimulatedMachine:
+            peer = ByzantinePbftPeer(run, me, key, secret, records)
+            seat = byzantine.PbftAdversaryContext(
                 run.run_id,
                 me,
                 _names(run),
@@ -251,9 +255,9 @@ def _ledger_liar(kind: type[byzantine.Adversary]) -> BuildLiar:
 def _twins(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
     def build(
         run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-    ) -> Machine:
+    ) -> SimulatedMachine:
         secrets = (secret, sha256("sim/twin", secret))
-        first, second = (LiarPeer(run, me, key, each, records) for each in secrets)
+        first, second = (ByzantinePbftPeer(run, me, key, each, records) for each in secrets)
         return Twins((Liar(first), Liar(second)), _shuffled(run, me, seed))
 
     return build
@@ -262,9 +266,9 @@ def _twins(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
 def _deaf(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
     def build(
         run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-    ) -> Machine:
+    ) -> SimulatedMachine:
         others = _shuffled(run, me, seed)
-        peer = LiarPeer(run, me, key, secret, records)
+        peer = ByzantinePbftPeer(run, me, key, secret, records)
         return Deaf(peer, others[: len(others) // 2])
 
     return build
@@ -285,16 +289,20 @@ def _shuffled(run: RunSpec, me: PeerId, seed: bytes) -> list[PeerId]:
 
 
 def _honest(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-    return lambda run, me, key, secret, records: Liar(LiarPeer(run, me, key, secret, records))
+    return lambda run, me, key, secret, records: Liar(
+        ByzantinePbftPeer(run, me, key, secret, records)
+    )
 
 
 MALFORMED = "malformed"
 """An otherwise honest peer whose payloads the pretend trainer makes unreadable."""
 
-_LEDGER_KINDS: dict[str, type[byzantine.Adversary]] = {
+_LEDGER_KINDS: dict[str, type[byzantine.PbftAdversary]] = {
     name: kind
     for name, kind in byzantine.ADVERSARIES.items()
-    if isinstance(kind, type) and issubclass(kind, byzantine.Adversary) and kind.censored is None
+    if isinstance(kind, type)
+    and issubclass(kind, byzantine.PbftAdversary)
+    and kind.censored is None
 }
 """Those that change messages. Twins and the censoring agent do what the others do."""
 

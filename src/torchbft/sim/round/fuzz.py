@@ -18,14 +18,14 @@ from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import Timing
-from torchbft.protocols.peer import BlockDone
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.changes import Change, Remove
-from torchbft.protocols.round.events import MembershipChanged, RoundFixed
-from torchbft.protocols.round.interface import PreferVoid, RootAgreed
+from torchbft.protocols.round.events import MembershipChanged, RoundDecided
+from torchbft.protocols.round.interface import RootAgreed, VoidRequested
 from torchbft.sim.round.adversaries import LIARS, MALFORMED
-from torchbft.sim.round.harness import Peers, Trainer, admission_of, run_of
-from torchbft.sim.runtime.faults import Chaos
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, admission_of, simulated_run
+from torchbft.sim.runtime.faults import FaultInjector
+from torchbft.sim.runtime.network import NetworkConditions
 
 SAFETY_SECONDS = 20.0
 """Virtual length of phase one: some rounds, or one that misfortune keeps open."""
@@ -55,10 +55,10 @@ QUICK = Timing(commit_floor=0.5, open_floor=0.3, attest_floor=0.3, root_floor=2.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parameters:
+class RoundScenario:
     """What one seed means; drawn from it and printed with a failure."""
 
-    conditions: Conditions
+    conditions: NetworkConditions
     liars: tuple[str, ...]
     crashes: int
     partitions: int
@@ -88,9 +88,9 @@ class Parameters:
     """Probability that an honest peer's user votes to stop after one of the first rounds."""
 
     @classmethod
-    def drawn(cls, random: Random, byzantine: int, spare: int = 0) -> Parameters:
+    def drawn(cls, random: Random, byzantine: int, spare: int = 0) -> RoundScenario:
         """The parameters of a seed; ``spare``: faults that can be tolerated beside the liars."""
-        conditions = Conditions(
+        conditions = NetworkConditions(
             latency=random.choice([0.002, 0.02, 0.1]),
             jitter=random.choice([0.001, 0.01, 0.1]),
             bandwidth=random.choice([1e6, 12.5e6]),
@@ -119,7 +119,7 @@ class Parameters:
             stop_share=random.choice([0.0, 0.0, 0.5, 1.0]),
         )
 
-    def line(self) -> str:
+    def describe(self) -> str:
         """All of it in one line."""
         net = self.conditions
         return (
@@ -136,11 +136,11 @@ class Parameters:
 
 
 @dataclass(frozen=True, slots=True)
-class SimResult:
+class RoundSimResult:
     """How a run ended. Empty lists are success."""
 
     seed: int
-    parameters: Parameters
+    parameters: RoundScenario
     safety_violations: list[str]
     liveness_failures: list[str]
     trace_hash: str
@@ -174,14 +174,14 @@ class _Swarm:
     def __init__(self, seed: int, peers: int, byzantine: int) -> None:
         self.seed, self.random = seed, Random(f"swarm/{seed}")
         spare = FaultModel(peers).f - byzantine
-        self.parameters = drawn = Parameters.drawn(self.random, byzantine, spare)
+        self.parameters = drawn = RoundScenario.drawn(self.random, byzantine, spare)
         names = peer_names(peers)
         seats = tuple(sorted(self.random.sample(names, byzantine)))
         kinds = dict(zip(seats, drawn.liars, strict=True))
         attack = sha256("sim/attack", seed.to_bytes(8, "big"))
         self.joiner = peer_names(peers + 1)[-1]
-        self.peers = Peers(
-            run_of(
+        self.peers = RoundHarness(
+            simulated_run(
                 names,
                 rounds=drawn.rounds,
                 timing=QUICK if drawn.timing == "quick" else Timing(),
@@ -192,12 +192,12 @@ class _Swarm:
             malformed=[name for name, kind in kinds.items() if kind == MALFORMED],
             joiners=[self.joiner] if "join" in drawn.changes else [],
             conditions=drawn.conditions,
-            trainer=Trainer(drawn.train_seconds, drawn.train_spread, payload_bytes=20_000),
+            trainer=SimulatedTrainer(drawn.train_seconds, drawn.train_spread, payload_bytes=20_000),
             sync_seconds=drawn.sync_seconds,
         )
         self.kinds, self.quorum = kinds, FaultModel(peers).quorum
         self.cluster = self.peers.cluster
-        self.chaos = Chaos(
+        self.chaos = FaultInjector(
             self.cluster, self.peers.honest, self.random, drawn.conditions, self.peers.start
         )
         self.newest = (0, -1)
@@ -224,11 +224,11 @@ class _Swarm:
             number = max(number, effect.round)
             if effect.round >= self.stop_after.get(peer, effect.round + 1):
                 self.peers.request_stop(peer)
-        elif isinstance(effect, BlockDone):
+        elif isinstance(effect, BlockCommitted):
             height = max(height, effect.height)
             self.on_block(peer, effect)
         is_first, self.newest = self.newest != (height, number), (height, number)
-        if is_first and self.chaos.is_harsh and self.random.random() < self.parameters.isolation:
+        if is_first and self.chaos.is_active and self.random.random() < self.parameters.isolation:
             self.chaos.isolate(peer)
 
     def phase_one(self) -> None:
@@ -255,7 +255,7 @@ class _Swarm:
             self.peers.slips[name] = random.randint(0, SAFETY_ROUNDS)
 
     def if_harsh(self, act: Callable[[], None]) -> None:
-        if self.chaos.is_harsh:
+        if self.chaos.is_active:
             act()
 
     def outage(self) -> None:
@@ -282,16 +282,16 @@ class _Swarm:
             self.wanted = Remove(self.random.choice(members))
         self.peers.want(self.wanted)
 
-    def on_block(self, peer: PeerId, done: BlockDone) -> None:
+    def on_block(self, peer: PeerId, done: BlockCommitted) -> None:
         for event in done.events:
             if isinstance(event, MembershipChanged):
                 self.epoch = max(self.epoch, event.epoch)
                 if self.wanted in event.made:
                     self.want_next()
-        fixed = [event.round for event in done.events if isinstance(event, RoundFixed)]
+        fixed = [event.round for event in done.events if isinstance(event, RoundDecided)]
         for number in self.disliked.intersection(fixed):
             if self.random.random() < VOID_SHARE:
-                self.cluster.feed(peer, PreferVoid(number, "simulated"))
+                self.cluster.feed(peer, VoidRequested(number, "simulated"))
 
     def phase_two(self) -> list[str]:
         """Heal a random core of n−f honest peers or more, and demand progress."""
@@ -361,7 +361,7 @@ class _Swarm:
         return f"{where}, holds the state after {home.number}, saw {signed} signed"
 
 
-def run(seed: int, peers: int = 7, byzantine: int = 2) -> SimResult:
+def run(seed: int, peers: int = 7, byzantine: int = 2) -> RoundSimResult:
     """One seed of whole rounds under ``peers`` peers, ``byzantine`` of them liars.
 
     Raises PreconditionError if there are more liars than can be tolerated.
@@ -372,7 +372,7 @@ def run(seed: int, peers: int = 7, byzantine: int = 2) -> SimResult:
     swarm.phase_one()
     failures = swarm.phase_two()
     host = swarm.peers
-    return SimResult(
+    return RoundSimResult(
         seed,
         swarm.parameters,
         host.violations(),

@@ -32,17 +32,17 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import (
     TRANSACTION,
-    BlockDone,
-    PeerMachine,
-    Suspected,
-    application_of,
+    BlockCommitted,
+    PbftPeer,
+    PeerSuspected,
+    create_application,
 )
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.changes import Admit, Change, Rotate
-from torchbft.protocols.round.events import OpeningsClosed
-from torchbft.protocols.round.messages import Parsed
-from torchbft.protocols.round.state import Accepted
+from torchbft.protocols.round.events import RevealsClosed
+from torchbft.protocols.round.messages import ParsedTx
+from torchbft.protocols.round.state import PayloadRef
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     Checker,
@@ -66,11 +66,11 @@ from torchbft.sim.round.invariants import (
     peer_message,
 )
 from torchbft.sim.round.termination import AbstainersAreNotBlamed, EndsAsAgreed
-from torchbft.sim.runtime.cluster import Cluster, Machine, Records, Watcher
-from torchbft.sim.runtime.dataplane import DataPlane
+from torchbft.sim.runtime.cluster import Cluster, ClusterObserver, Records, SimulatedMachine
+from torchbft.sim.runtime.dataplane import SimulatedDataPlane
 from torchbft.sim.runtime.faults import HEALTHY
-from torchbft.sim.runtime.network import Conditions, Network
-from torchbft.sim.runtime.validator_history import Seating
+from torchbft.sim.runtime.network import Network, NetworkConditions
+from torchbft.sim.runtime.validator_history import ValidatorHistory
 
 START_ROOT = sha256("sim/start")
 TRACE_ROOT = sha256("sim/trace")
@@ -84,7 +84,7 @@ STATE_BYTES = 50_000
 
 
 @dataclass(frozen=True, slots=True)
-class Trainer:
+class SimulatedTrainer:
     """A pretend trainer. Seconds of a round's inner steps, and bytes of a payload."""
 
     seconds: float = 0.4
@@ -94,7 +94,7 @@ class Trainer:
 
 
 @dataclass(slots=True)
-class Home:
+class SimulatedModel:
     """The agreed state of a peer: durable, and moved in one step."""
 
     number: int = -1
@@ -127,7 +127,7 @@ def admission_of(run: RunSpec, name: str) -> Admit:
     return Admit(name, identity_of(name).public, key.public, certificate, "", 0, 1, True, True)
 
 
-def run_of(
+def simulated_run(
     names: Iterable[str],
     *,
     rounds: int,
@@ -157,7 +157,7 @@ def next_root(effect: rounds.Advance) -> bytes:
     return sha256("sim/state", effect.from_root, *parts, encode(effect.ledger))
 
 
-class Peers(Watcher):
+class RoundHarness(ClusterObserver):
     """A cluster of whole peers; ``liars`` builds what sits in a liar's seat.
 
     ``joiners``: honest peers that are not in the run file; they follow the ledger until admitted.
@@ -173,16 +173,16 @@ class Peers(Watcher):
         liars: Mapping[PeerId, BuildMachine] | None = None,
         malformed: Iterable[PeerId] = (),
         joiners: Iterable[PeerId] = (),
-        conditions: Conditions = HEALTHY,
-        trainer: Trainer | None = None,
+        conditions: NetworkConditions = HEALTHY,
+        trainer: SimulatedTrainer | None = None,
         sync_seconds: float = 0.002,
     ) -> None:
-        self.run, self.trainer = run, trainer or Trainer()
+        self.run, self.trainer = run, trainer or SimulatedTrainer()
         self.names = tuple(PeerId(member.name) for member in run.members) + tuple(joiners)
         self.liars, self._malformed = dict(liars or {}), frozenset(malformed)
         self.honest = tuple(name for name in self.names if name not in self.liars)
         self.random = Random(f"peers/{seed}")
-        self.homes = {name: Home() for name in self.names}
+        self.homes = {name: SimulatedModel() for name in self.names}
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self.finished: set[PeerId] = set()
         self.halted: dict[PeerId, str] = {}
@@ -208,12 +208,12 @@ class Peers(Watcher):
             watcher=self,
             sync_seconds=sync_seconds,
         )
-        self.plane = DataPlane(self.cluster, self._on_stored, self._serves)
+        self.plane = SimulatedDataPlane(self.cluster, self._on_stored, self._serves)
         self._add_checkers()
 
     def _add_checkers(self) -> None:
-        genesis = application_of(self.run).state
-        self.seating = seating = Seating(genesis.current.seats)
+        genesis = create_application(self.run).state
+        self.seating = seating = ValidatorHistory(genesis.current.members)
         self.sets, self.roots = OneSetPerRound(), OneRootPerRound()
         self.accusations = HonestAreNotNamed(self.honest)
         self.items = NothingInTimeIsLost(seating.seats, self.honest, self.round_of)
@@ -244,15 +244,15 @@ class Peers(Watcher):
 
     # -- life
 
-    def _build(self, name: PeerId, records: Records) -> Machine:
-        build: BuildMachine = self.liars.get(name, PeerMachine)
+    def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
+        build: BuildMachine = self.liars.get(name, PbftPeer)
         if name not in self.liars:
             for checker in self.checkers:
                 checker.on_start(name)
         secret = sha256("sim/secret", name.encode())
         if name in self.liars:
             return build(self.run, name, key_of(name), secret, records)
-        return PeerMachine(self.run, name, self._rings[name], secret, records)
+        return PbftPeer(self.run, name, self._rings[name], secret, records)
 
     def start(self, *names: PeerId) -> None:
         """Start these peers, or all that are down, each from its home."""
@@ -261,7 +261,7 @@ class Peers(Watcher):
                 self.homes[name].wanted = None
                 self.cluster.start(name)
                 if self.cluster.is_up(name):
-                    self.cluster.feed(name, rounds.Want(self.wanted))
+                    self.cluster.feed(name, rounds.SetProposals(self.wanted))
                     self._tell_state(name)
                     self._tell_held(name)
 
@@ -269,7 +269,7 @@ class Peers(Watcher):
         """Let the operators of all honest peers be for these changes and no others."""
         self.wanted = changes
         for name in self.honest:
-            self.cluster.feed(name, rounds.Want(changes))
+            self.cluster.feed(name, rounds.SetProposals(changes))
 
     def request_stop(self, name: PeerId) -> None:
         """Let a peer's user vote to stop the run. A peer that is down does not hear it."""
@@ -283,10 +283,10 @@ class Peers(Watcher):
         self.cluster.feed(name, rounds.KeyAdded(key))
         return Rotate(name, key.public, certificate_of(self.run, name, key))
 
-    def application(self, name: PeerId) -> Application:
+    def application(self, name: PeerId) -> RoundApplication:
         """What a running peer's ledger has decided, as the peer sees it; also a liar's."""
         machine = self.cluster.nodes[name].machine
-        if not isinstance(machine, PeerMachine | Liar | Twins):
+        if not isinstance(machine, PbftPeer | Liar | Twins):
             raise MisuseError(f"{name} does not run")
         return machine.application
 
@@ -297,7 +297,7 @@ class Peers(Watcher):
     def opens(self, name: PeerId, number: int) -> bool:
         """Whether a running peer's ledger closed the commitments of a round."""
         known = self.application(name).state.round_of(number)
-        return known is not None and known.reached_open
+        return known is not None and known.reached_reveal
 
     def later(self, name: PeerId, seconds: float, act: Callable[[], None]) -> None:
         """Do something for a peer, unless it is down by then or was."""
@@ -318,7 +318,7 @@ class Peers(Watcher):
                 checker.on_block(peer, finalized)
         elif log == "statements":
             message = peer_message(TRANSACTION + record)
-            if isinstance(message, Parsed):
+            if isinstance(message, ParsedTx):
                 for checker in self.checkers:
                     checker.on_statement(peer, message)
 
@@ -365,14 +365,14 @@ class Peers(Watcher):
                 self._copy(peer, number, root, holders)
             case rounds.DropRound():
                 self._take_back(peer, effect.round)
-            case BlockDone():
-                if any(isinstance(event, OpeningsClosed) for event in effect.events):
+            case BlockCommitted():
+                if any(isinstance(event, RevealsClosed) for event in effect.events):
                     self._tell_held(peer)
         return ()
 
     def _watch(self, peer: PeerId, effect: Effect) -> None:
         """An honest peer's effect, as the checkers and listeners see it."""
-        if isinstance(effect, BlockDone):
+        if isinstance(effect, BlockCommitted):
             self.seating.note(effect.height, effect.events)
         for checker in self.checkers:
             checker.on_effect(peer, effect)
@@ -382,9 +382,9 @@ class Peers(Watcher):
                 self.cluster.crash(peer)
             case rounds.Finished():
                 self.finished.add(peer)
-            case Suspected():
+            case PeerSuspected():
                 self.accusations.suspected.setdefault(effect.peer, set()).add(effect.fault)
-            case BlockDone():
+            case BlockCommitted():
                 application = self.application(peer)
                 height, digest = application.info().last_height, application.state.digest()
                 for checker in self.checkers:
@@ -414,7 +414,7 @@ class Peers(Watcher):
         if self.plane.has(peer, root):
             self._tell_held(peer, root)
         elif effect.length > self.trainer.payload_bytes:
-            refused = rounds.PayloadRefused(number, effect.author, root, "oversized")
+            refused = rounds.PayloadRejected(number, effect.author, root, "oversized")
             self.cluster.feed(peer, refused)
         else:
             wanted = partial(self._is_open, peer, number)
@@ -440,16 +440,16 @@ class Peers(Watcher):
         state = self.application(peer).state
         known = [state.current] if state.previous is None else [state.previous, state.current]
         for one in known:
-            for item in one.opened:
+            for item in one.revealed:
                 if root in (None, item.payload_root) and self.plane.has(peer, item.payload_root):
                     self.cluster.feed(peer, self._inspected(peer, Round(one.number), item))
 
-    def _inspected(self, peer: PeerId, number: Round, item: Accepted) -> object:
+    def _inspected(self, peer: PeerId, number: Round, item: PayloadRef) -> object:
         author, root = PeerId(item.author), item.payload_root
         if root in self._unreadable:
-            return rounds.PayloadRefused(number, author, root, "unreadable")
+            return rounds.PayloadRejected(number, author, root, "unreadable")
         if item.payload_length != self.plane.length(peer, root):
-            return rounds.PayloadRefused(number, author, root, "wrong-length")
+            return rounds.PayloadRejected(number, author, root, "wrong-length")
         return rounds.PayloadStored(number, author, root)
 
     # -- the agreed state

@@ -15,21 +15,21 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import FinalizedBlock
-from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockDone
+from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockCommitted
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.messages import (
     Abstention,
-    Closing,
-    Opening,
-    Parsed,
+    ParsedTx,
+    Reveal,
     RootCertificate,
     RootVote,
+    WindowTimeout,
+    decode_bitmap,
     parse,
-    seats_in,
 )
-from torchbft.protocols.round.state import Seat
-from torchbft.sim.pbft.invariants import Checker, decoded
-from torchbft.sim.runtime.validator_history import power, quorum
+from torchbft.protocols.round.state import RoundMember
+from torchbft.sim.pbft.invariants import Checker, try_decode_message
+from torchbft.sim.runtime.validator_history import quorum_power, voting_power
 
 CONTRIBUTIONS = ("commit", "open")
 """Slots of a contribution; each has a window that closings may close."""
@@ -39,7 +39,7 @@ def peer_message(message: bytes) -> object:
     """A control message of a whole peer: the ledger's, a parsed statement, or None."""
     kind, body = message[:1], message[1:]
     if kind == LEDGER:
-        return decoded(body)
+        return try_decode_message(body)
     if kind not in (ROUND, TRANSACTION):
         return None
     try:
@@ -50,13 +50,13 @@ def peer_message(message: bytes) -> object:
 
 def events_in(effect: Effect) -> tuple[object, ...]:
     """What the round's reader told about a block that an honest peer finalized."""
-    return effect.events if isinstance(effect, BlockDone) else ()
+    return effect.events if isinstance(effect, BlockCommitted) else ()
 
 
-def statements_in(finalized: FinalizedBlock) -> list[Parsed]:
+def statements_in(finalized: FinalizedBlock) -> list[ParsedTx]:
     """The statements of a block, in order."""
     read = [peer_message(TRANSACTION + tx) for tx in finalized.block.txs]
-    return [message for message in read if isinstance(message, Parsed)]
+    return [message for message in read if isinstance(message, ParsedTx)]
 
 
 class OneStatementPerSlot(Checker):
@@ -68,7 +68,7 @@ class OneStatementPerSlot(Checker):
         self._said: dict[tuple[PeerId, int, str], bytes] = {}
 
     def on_message(self, peer: PeerId, message: object) -> None:
-        if not isinstance(message, Parsed) or message.statement.author != peer:
+        if not isinstance(message, ParsedTx) or message.statement.author != peer:
             return
         number = message.statement.round
         if self._said.setdefault((peer, number, message.slot), message.body) != message.body:
@@ -84,8 +84,8 @@ class OpensAfterTheWindow(Checker):
         self._is_closed = is_closed
 
     def on_message(self, peer: PeerId, message: object) -> None:
-        said = message.statement if isinstance(message, Parsed) else None
-        is_own = isinstance(said, Opening) and said.author == peer
+        said = message.statement if isinstance(message, ParsedTx) else None
+        is_own = isinstance(said, Reveal) and said.author == peer
         if said is not None and is_own and not self._is_closed(peer, said.round):
             self.violations.append(f"{peer} opens round {said.round} too early")
 
@@ -101,7 +101,7 @@ class OneSetPerRound(Checker):
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         for event in events_in(effect):
-            if isinstance(event, events.RoundFixed):
+            if isinstance(event, events.RoundDecided):
                 self.fixed[event.round] = tuple(item.author for item in event.accepted)
                 self._compare(peer, event.round, "accepted", encode(event.accepted))
             elif isinstance(event, events.RoundVoid):
@@ -161,12 +161,14 @@ class RootsAreComputed(Checker):
     """A signed root was signed by a quorum of its round's validators less the liars: honest ones of
     that power computed it. ``seats`` tells those of a round."""
 
-    def __init__(self, seats: Callable[[int], Sequence[Seat]], liars: Iterable[PeerId]) -> None:
+    def __init__(
+        self, seats: Callable[[int], Sequence[RoundMember]], liars: Iterable[PeerId]
+    ) -> None:
         super().__init__()
         self._seats, self._liars = seats, frozenset(liars)
         self._signers: dict[tuple[int, bytes], set[PeerId]] = {}
 
-    def on_statement(self, peer: PeerId, statement: Parsed) -> None:
+    def on_statement(self, peer: PeerId, statement: ParsedTx) -> None:
         said = statement.statement
         if isinstance(said, RootVote) and said.author == peer:
             self._signers.setdefault((said.round, said.root), set()).add(peer)
@@ -175,7 +177,10 @@ class RootsAreComputed(Checker):
         if isinstance(effect, interface.RootAgreed):
             signers = self._signers.get((effect.round, effect.root), set())
             seats = self._seats(effect.round)
-            need, held = quorum(seats) - power(seats, self._liars), power(seats, signers)
+            need, held = (
+                quorum_power(seats) - voting_power(seats, self._liars),
+                voting_power(seats, signers),
+            )
             if held < need:
                 self.violations.append(
                     f"{peer} counts a root of round {effect.round} as signed that"
@@ -211,7 +216,7 @@ class AcceptedPayloadsAreHeld(Checker):
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         for event in events_in(effect):
-            if isinstance(event, events.RoundFixed):
+            if isinstance(event, events.RoundDecided):
                 for item in event.accepted:
                     if self._honest.isdisjoint(self._holders(item.payload_root)):
                         self.violations.append(
@@ -229,7 +234,7 @@ class HonestAreNotNamed(Checker):
         self.suspected: dict[PeerId, set[str]] = {}
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        if isinstance(effect, interface.Accuse):
+        if isinstance(effect, interface.ReportFault):
             into = self.named if effect.named else self.suspected
             into.setdefault(effect.peer, set()).add(effect.fault)
             if effect.named:
@@ -255,7 +260,7 @@ class _Window:
     """Author to the height of its item."""
     abstained: dict[str, Height] = field(default_factory=dict)
     """Author to the height of its abstention, which a closing may list like a commitment."""
-    closings: dict[str, tuple[Height, Closing]] = field(default_factory=dict)
+    closings: dict[str, tuple[Height, WindowTimeout]] = field(default_factory=dict)
     is_judged: bool = False
 
 
@@ -272,7 +277,7 @@ class NothingInTimeIsLost(Checker):
 
     def __init__(
         self,
-        seats: Callable[[int], Sequence[Seat]],
+        seats: Callable[[int], Sequence[RoundMember]],
         honest: Iterable[PeerId],
         round_of: Callable[[PeerId], int],
     ) -> None:
@@ -297,7 +302,7 @@ class NothingInTimeIsLost(Checker):
         self._lives[peer] = self._life(peer) + 1
 
     def on_receive(self, peer: PeerId, message: object) -> None:
-        if not isinstance(message, Parsed) or message.slot not in CONTRIBUTIONS:
+        if not isinstance(message, ParsedTx) or message.slot not in CONTRIBUTIONS:
             return
         if (message.body, message.signature) not in self._genuine:
             return
@@ -307,13 +312,13 @@ class NothingInTimeIsLost(Checker):
             reached.setdefault(message.statement.author, {})[peer] = self._life(peer)
 
     def on_message(self, peer: PeerId, message: object) -> None:
-        if not isinstance(message, Parsed) or message.statement.author != peer:
+        if not isinstance(message, ParsedTx) or message.statement.author != peer:
             return
         said = message.statement
         if message.slot in CONTRIBUTIONS:
             self._genuine.add((message.body, message.signature))
             self._window(said.round, message.slot).reached.setdefault(peer, {})[peer] = 0
-        elif isinstance(said, Closing):
+        elif isinstance(said, WindowTimeout):
             window = self._window(said.round, said.window)
             for author in self._honest:
                 life = 0 if author == peer else self._life(peer)
@@ -332,12 +337,12 @@ class NothingInTimeIsLost(Checker):
                 window.on_ledger.setdefault(said.author, height)
             elif isinstance(said, Abstention):
                 self._window(said.round, "commit").abstained.setdefault(said.author, height)
-            elif isinstance(said, Closing):
+            elif isinstance(said, WindowTimeout):
                 window = self._window(said.round, said.window)
                 window.closings.setdefault(said.author, (height, said))
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        if not isinstance(effect, BlockDone):
+        if not isinstance(effect, BlockCommitted):
             return
         for event in effect.events:
             if isinstance(event, events.CommitmentsClosed):
@@ -345,8 +350,8 @@ class NothingInTimeIsLost(Checker):
                 self._judge(event.round, "commit", effect.height, set(event.authors))
             elif isinstance(event, events.Convicted):
                 self._convicts.add(event.peer)
-            elif isinstance(event, events.OpeningsClosed):
-                authors = {item.author for item in event.opened}
+            elif isinstance(event, events.RevealsClosed):
+                authors = {item.author for item in event.revealed}
                 self._judge(event.round, "open", effect.height, authors)
             elif isinstance(event, events.RoundVoid):
                 kind = "open" if event.round in self._committed else "commit"
@@ -363,22 +368,22 @@ class NothingInTimeIsLost(Checker):
         answered = here | {author for author, at in window.abstained.items() if at <= height}
         closed = {closing.author for closing in closings if self._counts(closing, answered)}
         seats = self._seats(number)
-        if power(seats, closed) < quorum(seats):
+        if voting_power(seats, closed) < quorum_power(seats):
             return
         self.decided += 1
         candidates = self._honest if kind == "commit" else self._committed[number] & self._honest
         for author in sorted(candidates - (here if authors is None else authors)):
             known = set(window.reached.get(author, ())) - window.blind.get(author, set())
-            if power(seats, known) >= self._need(seats):
+            if voting_power(seats, known) >= self._need(seats):
                 self.violations.append(f"{author}'s {kind} of round {number} came in time, is lost")
 
-    def _counts(self, closing: Closing, here: set[str]) -> bool:
+    def _counts(self, closing: WindowTimeout, here: set[str]) -> bool:
         seats = self._seats(closing.round)
-        listed = seats_in(closing.authors, len(seats))
+        listed = decode_bitmap(closing.authors, len(seats))
         there = here | self._convicts
         return listed is not None and all(seats[index].name in there for index in listed)
 
-    def _need(self, seats: Sequence[Seat]) -> int:
+    def _need(self, seats: Sequence[RoundMember]) -> int:
         """Power of honest validators that more than miss in any quorum."""
-        honest = power(seats, self._honest)
-        return honest - (quorum(seats) - (power(seats) - honest)) + 1
+        honest = voting_power(seats, self._honest)
+        return honest - (quorum_power(seats) - (voting_power(seats) - honest)) + 1

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 from torchbft.primitives.effects import Effect
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.pbft.messages import FinalizedBlock
-from torchbft.protocols.peer import BlockDone
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.messages import Abstention
-from torchbft.protocols.round.state import Seat
+from torchbft.protocols.round.state import RoundMember
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.invariants import events_in, statements_in
 
@@ -32,14 +32,14 @@ class AbstainersAreNotBlamed(Checker):
                 self.abstentions.setdefault((said.round, said.author), finalized.block.height)
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        if not isinstance(effect, BlockDone):
+        if not isinstance(effect, BlockCommitted):
             return
         for event in effect.events:
-            if not isinstance(event, events.RoundFixed | events.RoundVoid):
+            if not isinstance(event, events.RoundDecided | events.RoundVoid):
                 continue
             for one in event.outcomes:
                 height = self.abstentions.get((event.round, one.peer), effect.height + 1)
-                if height <= effect.height and one.outcome != Outcome.ABSTAINED:
+                if height <= effect.height and one.outcome != ContributionOutcome.ABSTAINED:
                     self.violations.append(
                         f"{one.peer} abstained in round {event.round}, but is {one.outcome}"
                     )
@@ -60,7 +60,7 @@ class EndsAsAgreed(Checker):
         self,
         version: int,
         rounds: int,
-        seats: Callable[[int], Sequence[Seat]],
+        seats: Callable[[int], Sequence[RoundMember]],
         may_vote: Collection[PeerId],
     ) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class EndsAsAgreed(Checker):
         for event in events_in(effect):
             if isinstance(event, events.RootSigned):
                 self._signed.add(event.round)
-            elif isinstance(event, events.RoundFixed | events.RoundVoid):
+            elif isinstance(event, events.RoundDecided | events.RoundVoid):
                 self._decided.add(event.round)
             elif isinstance(event, events.RunStopped):
                 self._stopped(event.round)

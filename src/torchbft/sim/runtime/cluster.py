@@ -25,7 +25,7 @@ STUCK_TICKS = 1000
 """Ticks in a row at one time; more means that a machine's deadline does not move."""
 
 
-class Machine(Protocol):
+class SimulatedMachine(Protocol):
     """The shape that every protocol machine and every composite of them has."""
 
     def start(self, now: float) -> list[Effect]: ...
@@ -36,7 +36,7 @@ class Machine(Protocol):
 
 
 Records = Mapping[str, Sequence[bytes]]
-Build = Callable[[PeerId, Records], Machine]
+Build = Callable[[PeerId, Records], SimulatedMachine]
 """Makes a peer's machine from what its disk holds: at the first start and at each restart."""
 
 OnEffect = Callable[[PeerId, Effect, float], Iterable[tuple[float, object]]]
@@ -46,7 +46,7 @@ OnMessage = Callable[[PeerId, bytes], None]
 """Sees every message when it is sent."""
 
 
-class Watcher:
+class ClusterObserver:
     """Sees what happens to peers beside effects and messages; does nothing by itself."""
 
     def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
@@ -66,7 +66,7 @@ class Node:
 
     name: PeerId
     disk: Disk = field(default_factory=Disk)
-    machine: Machine | None = None
+    machine: SimulatedMachine | None = None
     skew: float = 0.0
     rate: float = 1.0
     life: int = 0
@@ -98,14 +98,14 @@ class Cluster:
         *,
         on_effect: OnEffect = lambda peer, effect, now: (),
         on_message: OnMessage = lambda peer, message: None,
-        watcher: Watcher | None = None,
+        watcher: ClusterObserver | None = None,
         sync_seconds: float = 0.002,
     ) -> None:
         self.clock, self.network = Clock(), network
         self.nodes = {PeerId(name): Node(PeerId(name)) for name in peers}
         self._build, self._random = build, random
         self._on_effect, self._on_message = on_effect, on_message
-        self._watcher = watcher or Watcher()
+        self._watcher = watcher or ClusterObserver()
         self._sync_seconds = sync_seconds
         self._trace = hashlib.sha256()
         self.messages = 0

@@ -40,7 +40,7 @@ class _Shelf:
     fetches: dict[bytes, _Fetch] = field(default_factory=dict)
 
 
-class DataPlane:
+class SimulatedDataPlane:
     """``on_stored`` is told when a transfer brought a blob to a peer that is up; ``serves`` whether
     a holder answers this time."""
 

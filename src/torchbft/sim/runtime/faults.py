@@ -11,9 +11,9 @@ from random import Random
 
 from torchbft.primitives.ids import PeerId
 from torchbft.sim.runtime.cluster import Cluster
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.runtime.network import NetworkConditions
 
-HEALTHY = Conditions(latency=0.02, jitter=0.005)
+HEALTHY = NetworkConditions(latency=0.02, jitter=0.005)
 """A network between cities on a good day."""
 
 BAD_LINK_LOSS = 0.9
@@ -23,7 +23,7 @@ LONG_DOWN = 0.2
 """Per second: crashed peers are down, and partitions after a finalized block last, five seconds."""
 
 
-class Chaos:
+class FaultInjector:
     """Plans misfortune for a cluster, and ends it. ``start`` starts one peer that is down."""
 
     def __init__(
@@ -31,13 +31,13 @@ class Chaos:
         cluster: Cluster,
         honest: Sequence[PeerId],
         random: Random,
-        conditions: Conditions,
+        conditions: NetworkConditions,
         start: Callable[[PeerId], None],
     ) -> None:
         self._cluster, self._honest, self._random = cluster, tuple(honest), random
         self._conditions, self._start = conditions, start
         self._names = tuple(cluster.nodes)
-        self.is_harsh = True
+        self.is_active = True
         cluster.on_crash = self._crashed
         for node in cluster.nodes.values():
             node.skew, node.rate = random.random() * 1e4, random.uniform(0.99, 1.01)
@@ -56,7 +56,7 @@ class Chaos:
             self._cluster.network.degrade(sender, to, BAD_LINK_LOSS)
 
     def _crashed(self, peer: PeerId) -> None:
-        if self.is_harsh:
+        if self.is_active:
             self._cluster.clock.after(self._random.expovariate(0.5), partial(self._restart, peer))
 
     def isolate(self, peer: PeerId) -> None:
@@ -66,7 +66,7 @@ class Chaos:
 
     def heal(self, core: Sequence[PeerId]) -> None:
         """A good network from now on; the core is up, and other honest peers are down for good."""
-        self.is_harsh = False
+        self.is_active = False
         self._cluster.network.heal(HEALTHY)
         for name in self._honest:
             self._cluster.nodes[name].crash_in = None
@@ -76,20 +76,20 @@ class Chaos:
             self._start(name)
 
     def _doom(self, peer: PeerId, effects: int) -> None:
-        if self.is_harsh:
+        if self.is_active:
             self._cluster.crash_in(peer, effects)
 
     def _restart(self, peer: PeerId) -> None:
-        if self.is_harsh:
+        if self.is_active:
             self._start(peer)
 
     def _split(self) -> None:
-        if not self.is_harsh:
+        if not self.is_active:
             return
         names = self._random.sample(self._names, len(self._names))
         cut = self._random.randint(0, len(names))
         self._cluster.network.partition(names[:cut], names[cut:])
 
     def _mend(self) -> None:
-        if self.is_harsh:
+        if self.is_active:
             self._cluster.network.heal(self._conditions)

@@ -18,7 +18,7 @@ REORDER_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Conditions:
+class NetworkConditions:
     """What a network does. Seconds, bytes per second, probabilities per message."""
 
     latency: float = 0.02
@@ -34,7 +34,7 @@ class Conditions:
 class Network:
     """Decides the arrival times of messages between named peers."""
 
-    def __init__(self, random: Random, conditions: Conditions) -> None:
+    def __init__(self, random: Random, conditions: NetworkConditions) -> None:
         self._random = random
         self.conditions = conditions
         self._lossy: dict[tuple[PeerId, PeerId], float] = {}
@@ -50,11 +50,11 @@ class Network:
         """Messages between different groups are lost; peers in no group form one of their own."""
         self._group = {peer: i for i, group in enumerate(groups) for peer in group}
 
-    def heal(self, conditions: Conditions) -> None:
+    def heal(self, conditions: NetworkConditions) -> None:
         """No partitions, no bad links; these conditions from now on."""
         self._group, self._lossy, self.conditions = {}, {}, conditions
 
-    def cut(self, sender: PeerId, to: PeerId) -> bool:
+    def is_partitioned(self, sender: PeerId, to: PeerId) -> bool:
         """Whether a partition lies between two peers."""
         return self._group.get(sender, -1) != self._group.get(to, -1)
 
@@ -65,7 +65,7 @@ class Network:
         sent = max(now, self._up_busy.get(sender, 0.0)) + size / conditions.bandwidth
         self._up_busy[sender] = sent
         loss = self._lossy.get((sender, to), conditions.loss)
-        if self.cut(sender, to) or random.random() < loss:
+        if self.is_partitioned(sender, to) or random.random() < loss:
             return []
         copies = 2 if random.random() < conditions.duplicate else 1
         return [sent + self._delay() for _ in range(copies)]

@@ -11,7 +11,7 @@ import numpy as np
 
 from torchbft.tensors.aggregation.coordinate import ClosestToMedian
 from torchbft.tensors.aggregation.gram import squared_distances
-from torchbft.tensors.aggregation.rule import Case, Plan, PreAggregation
+from torchbft.tensors.aggregation.rule import GramContext, Plan, PreAggregation
 from torchbft.tensors.aggregation.span import krum_scores
 from torchbft.tensors.exact import Float64s
 
@@ -76,6 +76,6 @@ class Bulyan(ClosestToMedian):
         """Krum does."""
         return True
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule."""
         return super().plan(gram_TT, case._replace(stages=(*case.stages, RepeatedKrum())))

@@ -24,7 +24,7 @@ from torchbft.tensors.aggregation.preaggregation import (
 )
 from torchbft.tensors.aggregation.rule import (
     AggregationInfo,
-    Case,
+    GramContext,
     Plan,
     PreAggregation,
     Rule,
@@ -126,7 +126,7 @@ class Compose(Rule):
         """The last rule's."""
         return self._last.reads_gram(stages)
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """The last rule's."""
         return self._last.plan(gram_TT, case)
 

@@ -20,7 +20,7 @@ from torchbft.tensors.aggregation.gram import PLAIN_COLUMNS, plain_product
 from torchbft.tensors.aggregation.mixture import Mixture, shares
 from torchbft.tensors.aggregation.rule import (
     AggregationInfo,
-    Case,
+    GramContext,
     Plan,
     PreAggregation,
     Rule,
@@ -41,10 +41,10 @@ from torchbft.tensors.exact import (
     Float64s,
     Mixer,
     RowSource,
+    float32_blocks,
     matmul_in_order,
     mix_rows,
     row_norms,
-    singles,
     spans,
     wide_spans,
     working_dtype,
@@ -104,7 +104,7 @@ class CoordinateRule(Rule):
         """Only stages look at more than one coordinate."""
         return bool(stages)
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule."""
         if gram_TT is None:
             return Plan(None, case.f)
@@ -176,7 +176,7 @@ class CoordinateRule(Rule):
             mixture = Mixer(mixing_MN).compiled(width)
         first, last, nearest = wanted
         network = pairs(m, first, last)
-        for span, read in singles(work.rows_ND, width):
+        for span, read in float32_blocks(work.rows_ND, width):
             rows, out_B = read.picked(picked) if picked else read, work.out_D[span].numpy()
             if mixture is not None:
                 kernels.mixed_ranks(rows, mixture, network, (first, last), out_B, nearest=nearest)

@@ -32,8 +32,8 @@ from torchbft.tensors.exact import (
     RowSource,
     add_gram_,
     block_columns,
+    float32_blocks,
     magnitude,
-    singles,
     spans,
     working_dtype,
     workspace,
@@ -136,7 +136,7 @@ def _compiled_exact(
     n, d = rows_ND.shape
     size, width = n + 1 + len(references), block_columns(d)
     total_TT, network = np.zeros((size, size)), pairs(n, (n - 1) // 2, n // 2 + 1)
-    for span, rows in singles(rows_ND, width):
+    for span, rows in float32_blocks(rows_ND, width):
         points, columns = rows.with_references(references, span), span.stop - span.start
         if not kernels.add_gram_(points, n, columns, width, network, total_TT, border=border):
             return None
@@ -167,7 +167,7 @@ def _quick_gram(
                 return quick_TT
         quick_TT = _compiled_quick(kernels, rows_ND, references, border=False)
     elif rows_ND.device.type == "cpu" and torch.get_float32_matmul_precision() == "highest":
-        quick_TT = _product(rows_ND, references, middle_of_three, working_dtype(rows_ND.dtype))
+        quick_TT = _product(rows_ND, references, median_of_three, working_dtype(rows_ND.dtype))
     else:
         return None
     return quick_TT if near_centre(quick_TT, n, max(1, n - f)) else None
@@ -178,7 +178,7 @@ def _compiled_quick(
 ) -> Float64s:
     """Return the same product as ``_product`` about the middle of three rows, by compiled loops."""
     total_TT = None
-    for span, rows in singles(rows_ND):
+    for span, rows in float32_blocks(rows_ND):
         points, columns = rows.with_references(references, span), span.stop - span.start
         part_TT = kernels.gram_fast(points, rows.count, columns, border=border)
         total_TT = part_TT if total_TT is None else total_TT + part_TT
@@ -222,7 +222,7 @@ def _true_median(block_NB: Tensor) -> Tensor:
     return torch.as_tensor(median_of(as_block(block_NB)))
 
 
-def middle_of_three(block_NB: Tensor) -> Tensor:
+def median_of_three(block_NB: Tensor) -> Tensor:
     """A centre at a fifth of a median's cost; two liars among the three can move it."""
     first_B, middle_B, last_B = block_NB[0], block_NB[len(block_NB) // 2], block_NB[-1]
     low_B, high_B = torch.minimum(first_B, middle_B), torch.maximum(first_B, middle_B)

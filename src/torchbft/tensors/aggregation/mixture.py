@@ -19,7 +19,7 @@ from types import MappingProxyType
 import numpy as np
 
 from torchbft.tensors.aggregation.gram import beyond_norm_bound, lengths_from
-from torchbft.tensors.aggregation.rule import Case, PreAggregation
+from torchbft.tensors.aggregation.rule import GramContext, PreAggregation
 from torchbft.tensors.exact import Float64s, matmul_in_order
 
 
@@ -30,7 +30,7 @@ class Mixture:
     as long as they are the rows themselves. norms_N: of the original rows, if they are wanted.
     """
 
-    def __init__(self, gram_TT: Float64s, case: Case) -> None:
+    def __init__(self, gram_TT: Float64s, case: GramContext) -> None:
         n, f, stages = case.n, case.f, case.stages
         self.norms_N = lengths_from(gram_TT, n, n) if case.info else []
         levelled = stages and stages[0].levels_lengths

@@ -74,7 +74,7 @@ ZERO = "zero"
 """The reference vector 0."""
 
 
-class Case(NamedTuple):
+class GramContext(NamedTuple):
     """What a Gram matrix is of: n rows, f of them a liar's, then the references ``names``.
 
     info: norms are wanted.
@@ -431,7 +431,7 @@ class Rule(Stage):
         return True
 
     @abstractmethod
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """Decide from the Gram matrix of the rows and of the references."""
 
     @abstractmethod
@@ -454,7 +454,9 @@ class Rule(Stage):
             return NO_INFO
         else:
             work.check()
-        case = Case(work.rows_ND.shape[0], work.f, work.stages, (ZERO, *work.state), work.info)
+        case = GramContext(
+            work.rows_ND.shape[0], work.f, work.stages, (ZERO, *work.state), work.info
+        )
         return self.carry_out(work, self.plan(gram_TT, case))
 
     def partial_gram(
@@ -476,7 +478,7 @@ class Rule(Stage):
     def plan_for(self, gram_TT: Float64s | None, *, n: int, f: int) -> Plan:
         """Decide for n rows, f of them a liar's, from the sum of the slices' Gram matrices."""
         self.check(n=n, f=f)
-        return self.last.plan(gram_TT, Case(n, f, self.stages, (ZERO, *self._state_names)))
+        return self.last.plan(gram_TT, GramContext(n, f, self.stages, (ZERO, *self._state_names)))
 
     def combine_slice(
         self,

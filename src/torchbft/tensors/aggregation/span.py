@@ -20,7 +20,7 @@ from torchbft.tensors.aggregation.rule import (
     MODES,
     NO_INFO,
     AggregationInfo,
-    Case,
+    GramContext,
     Plan,
     PreAggregation,
     Rule,
@@ -30,9 +30,9 @@ from torchbft.tensors.aggregation.rule import (
 )
 from torchbft.tensors.exact import (
     Float64s,
+    float32_blocks,
     refuse_flushed_subnormals,
     row_norms,
-    singles,
     sqrt,
     sum_in_order,
     weighted_sum,
@@ -58,7 +58,7 @@ class SpanRule(Rule):
         of the references, which stand where ``refs`` says.
         """
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule."""
         assert gram_TT is not None
         mixture = Mixture(gram_TT, case)
@@ -141,10 +141,10 @@ class Mean(SpanRule):
             return False
         return all(
             kernels.weighted(rows, weights_N, work.out_D, span, exact=work.exact, guarded=True)
-            for span, rows in singles(work.rows_ND)
+            for span, rows in float32_blocks(work.rows_ND)
         )
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule."""
         if gram_TT is not None:
             return super().plan(gram_TT, case)

@@ -16,7 +16,7 @@ from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.rule import (
     ZERO,
     AggregationInfo,
-    Case,
+    GramContext,
     Plan,
     PreAggregation,
     Rule,
@@ -101,7 +101,7 @@ class Zeno(Rule):
         """It does not."""
         return False
 
-    def plan(self, gram_TT: Float64s | None, case: Case) -> Plan:
+    def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule. A Gram matrix does not tell what an update is worth."""
         raise MisuseError("zeno judges whole updates, not slices of them", where=self.name)
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.exact import MAX_MAGNITUDE, Apart, RowSource, all_finite, working_dtype
+from torchbft.tensors.exact import MAX_MAGNITUDE, RowList, RowSource, all_finite, working_dtype
 from torchbft.tensors.kernels import is_dense, is_lazy
 
 SUPPORTED_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
@@ -95,7 +95,7 @@ def check_dense(what: str, found: object) -> None:
         raise no_tensor(what, found)
 
 
-class Listed(Apart):
+class Listed(RowList):
     """A caller's vectors on the CPU, of values not looked at."""
 
 

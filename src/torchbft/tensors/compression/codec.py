@@ -27,7 +27,7 @@ from torchbft.tensors.exact import spans
 from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import Update
-from torchbft.tensors.workspace import zeros
+from torchbft.tensors.workspace import lazy_zeros
 
 BLOCK_VALUES = 1 << 17
 """Values that are encoded or decoded at once: the temporaries fit a core's cache."""
@@ -108,7 +108,7 @@ class Codec:
         payload, pending = self.encode_into(memoryview(bytearray(size)), update, residual)
         return bytes(payload), pending
 
-    def values_in(self, buffer: memoryview, layout: StateLayout) -> Tensor:
+    def parameters_view(self, buffer: memoryview, layout: StateLayout) -> Tensor:
         """Return the place of the parameters in a lossless payload of ``layout`` (float32 D).
 
         An update that is computed there is encoded in place by ``encode_into``.
@@ -124,11 +124,11 @@ class Codec:
     ) -> tuple[memoryview, PendingResidual]:
         """As ``encode``, block by block, into a buffer of ``payload_bytes`` bytes."""
         update_D, size = update.parameters_D, len(update.parameters_D)
-        before_D = zeros(size) if residual is None else residual.values_D
+        before_D = lazy_zeros(size) if residual is None else residual.values_D
         if before_D.shape != update_D.shape:
             raise MisuseError("residual and update are of different models", where="codec")
         start = wire.head_bytes(update.layout)
-        sent_D = self._values_at(buffer, start, size) if self.lossless else zeros(size)
+        sent_D = self._values_at(buffer, start, size) if self.lossless else lazy_zeros(size)
         # The codes of a dense section have a known place. All other columns wait until the end.
         scales = -(-size // self.row_width) if self.quantiser.row_width else 0
         end, columns = start + scales, []

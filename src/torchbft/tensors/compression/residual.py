@@ -13,7 +13,7 @@ from torch import Tensor
 
 from torchbft.tensors.exact import all_finite, row_norms
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.workspace import zeros
+from torchbft.tensors.workspace import lazy_zeros
 
 
 @dataclass(frozen=True, eq=False)
@@ -24,7 +24,7 @@ class Residual:
 
     @staticmethod
     def zero(layout: StateLayout) -> Residual:
-        return Residual(zeros(layout.parameter_count))
+        return Residual(lazy_zeros(layout.parameter_count))
 
 
 @dataclass(frozen=True, eq=False)

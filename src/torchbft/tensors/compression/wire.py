@@ -84,7 +84,7 @@ def head(preamble: tuple[int, ...], parameter_bytes: int, update: Update) -> byt
     """The bytes before the sections."""
     layout, mask = update.layout, b""
     if layout and layout.frozen:
-        bits = sum(1 << i for i, name in enumerate(layout.specs) if name in layout.places)
+        bits = sum(1 << i for i, name in enumerate(layout.specs) if name in layout.slices)
         mask = bits.to_bytes(_mask_bytes(layout), "little")
     lengths = (parameter_bytes, update.float_buffers_B.nbytes, update.int_buffers_I.nbytes)
     version = PARTIAL if mask else WHOLE

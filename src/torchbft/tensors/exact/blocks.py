@@ -44,7 +44,7 @@ class RowSource(Protocol):
         """The rows and columns asked for, perhaps valid until the next call only."""
 
 
-class Apart:
+class RowList:
     """Rows (D,) that lie apart, read as a matrix (N, D) block by block: one that held them all
     would cost a pass over memory. A block is valid until the next one is read."""
 
@@ -63,14 +63,14 @@ class Apart:
         return torch.stack(pieces, out=self._block[:size].view(len(pieces), len(pieces[0])))
 
 
-def singles(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, Rows]]:
+def float32_blocks(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, Rows]]:
     """Give rows on the CPU by blocks, and where these are, as compiled loops take them: float32 of
     unit step. Rows that are so come at once; other blocks are multiples of ``width``."""
     d = rows_ND.shape[1]
     if rows_ND.dtype == torch.float32:
         if isinstance(rows_ND, Tensor) and rows_ND.stride()[1] == 1:
             return [(slice(0, d), Rows.of_matrix(rows_ND))]
-        if isinstance(rows_ND, Apart) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
+        if isinstance(rows_ND, RowList) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
             return [(slice(0, d), Rows.of_vectors(rows_ND.rows))]
     return (
         (span, Rows.of_matrix(rows_ND[:, span].float().contiguous()))

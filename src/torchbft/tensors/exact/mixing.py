@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact.blocks import Blocks, RowSource, singles, working_dtype
+from torchbft.tensors.exact.blocks import Blocks, RowSource, float32_blocks, working_dtype
 from torchbft.tensors.exact.scaling import Array, Float64s, all_finite, magnitude, rounder, to_grid_
 from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.kernels import Mixture, Rows, active, serving
@@ -105,7 +105,7 @@ def weighted_sum(
     if out_D is None:
         out_D = torch.empty(rows_ND.shape[1], dtype=working_dtype(rows_ND.dtype))
     if (kernels := serving(rows_ND)) is not None:
-        for span, rows in singles(rows_ND):
+        for span, rows in float32_blocks(rows_ND):
             if exact or not kernels.weighted(
                 rows, weights_N, out_D, span, exact=False, guarded=True
             ):
@@ -126,7 +126,7 @@ def mix_rows(mixer: Mixer, rows_ND: RowSource, out_MD: Tensor, width: int = _TIL
     the working dtype on the CPU."""
     if (kernels := serving(rows_ND)) is not None:
         mixture = mixer.compiled(width)
-        for span, rows in singles(rows_ND, width):
+        for span, rows in float32_blocks(rows_ND, width):
             kernels.mixed(rows, mixture, out_MD, span)
         return
     blocks = Blocks(rows_ND)

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact.blocks import RowSource, singles
+from torchbft.tensors.exact.blocks import RowSource, float32_blocks
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS, Array, Float64s, magnitude, quantise_
 from torchbft.tensors.kernels import active, serving
 from torchbft.tensors.workspace import workspace
@@ -127,7 +127,7 @@ def row_squares(rows_ND: RowSource, *, exact: bool = True) -> Float64s:
     float64."""
     total_N = np.zeros(rows_ND.shape[0])
     if (kernels := serving(rows_ND)) is not None:
-        for span, rows in singles(rows_ND, BLOCK_COLUMNS):
+        for span, rows in float32_blocks(rows_ND, BLOCK_COLUMNS):
             kernels.add_squares_(rows, span.stop - span.start, total_N, exact=exact)
         return total_N
     for span in spans(rows_ND.shape[1], BLOCK_COLUMNS):

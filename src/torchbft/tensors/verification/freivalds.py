@@ -58,7 +58,7 @@ LARGEST_SUM = 2.0**52
 _Sizes = TypeVar("_Sizes", Tensor, NDArray[Any])
 
 
-class Check(Protocol):
+class ProductVerifier(Protocol):
     """A verifier's secret about one static weight."""
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
@@ -66,14 +66,14 @@ class Check(Protocol):
         ...
 
 
-class Weight(Protocol):
+class LinearWeight(Protocol):
     """A static weight in some arithmetic."""
 
-    def part(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> Weight:
+    def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> LinearWeight:
         """Only these outputs (indices) and inputs; None for all. One part of a sum has the bias."""
         ...
 
-    def beside(self, others: Sequence[Any]) -> Weight:
+    def concat(self, others: Sequence[Any]) -> LinearWeight:
         """One weight with the outputs of several of a kind, for products of the same x."""
         ...
 
@@ -81,16 +81,16 @@ class Weight(Protocol):
         """What a peer sends for x (..., I) float32: (..., O). Parts of a sum may be added."""
         ...
 
-    def read(self, sent: Tensor) -> Tensor:
+    def to_float(self, sent: Tensor) -> Tensor:
         """The product as float32."""
         ...
 
-    def check(self, generator: np.random.Generator) -> Check:
+    def make_verifier(self, generator: np.random.Generator) -> ProductVerifier:
         """New secrets from a generator that nobody else knows, nor can guess the seed of: those of
         torch keep 32 bits of it."""
         ...
 
-    def confirms(self, x: Tensor, y: Tensor) -> bool:
+    def is_product(self, x: Tensor, y: Tensor) -> bool:
         """Whether y is the product of x: computed again, and slow. Total."""
         ...
 
@@ -102,20 +102,20 @@ class FloatWeight:
     weight_OI: Tensor
     bias_O: Tensor | None
 
-    def part(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> FloatWeight:
+    def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> FloatWeight:
         weight_OI, bias_O = _cut(self.weight_OI, self.bias_O, outputs, inputs, bias)
         return FloatWeight(weight_OI, bias_O)
 
-    def beside(self, others: Sequence[FloatWeight]) -> FloatWeight:
+    def concat(self, others: Sequence[FloatWeight]) -> FloatWeight:
         return FloatWeight(*_stacked([self, *others]))
 
     def multiply(self, x: Tensor) -> Tensor:
         return linear(x, self.weight_OI, self.bias_O)
 
-    def read(self, sent: Tensor) -> Tensor:
+    def to_float(self, sent: Tensor) -> Tensor:
         return sent
 
-    def check(self, generator: np.random.Generator) -> FloatCheck:
+    def make_verifier(self, generator: np.random.Generator) -> FloatCheck:
         outputs = len(self.weight_OI)
         vectors_MO = torch.from_numpy(generator.standard_normal((VECTORS, outputs)))
         weight_OI = self.weight_OI.double()
@@ -124,7 +124,7 @@ class FloatWeight:
         image_MI, norm = vectors_MO @ weight_OI, float(weight_OI.norm())
         return FloatCheck(vectors_MO.float(), image_MI.float(), shift_M1.float(), norm)
 
-    def confirms(self, x: Tensor, y: Tensor) -> bool:
+    def is_product(self, x: Tensor, y: Tensor) -> bool:
         finite = x.norm(dim=-1).isfinite()
         return bool((self.errors(x, y)[finite] <= CONFIRMED).all())
 
@@ -180,7 +180,7 @@ class ExactWeight:
     step: float
 
     @staticmethod
-    def of(weight_OI: Tensor, bias_O: Tensor | None) -> ExactWeight:
+    def from_float(weight_OI: Tensor, bias_O: Tensor | None) -> ExactWeight:
         """Round a float32 weight to the grid on which its largest value has 19 bits."""
         if max(weight_OI.shape) > EXACT_WIDTH:
             raise PreconditionError(f"exact products are at most {EXACT_WIDTH} wide")
@@ -190,21 +190,21 @@ class ExactWeight:
         bias = None if bias_O is None else (bias_O.double() / step).round()
         return ExactWeight((weight_OI.double() * per_one).round(), bias, step)
 
-    def part(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> ExactWeight:
+    def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> ExactWeight:
         weight_OI, bias_O = _cut(self.weight_OI, self.bias_O, outputs, inputs, bias)
         return ExactWeight(weight_OI, bias_O, self.step)
 
-    def beside(self, others: Sequence[ExactWeight]) -> ExactWeight:
+    def concat(self, others: Sequence[ExactWeight]) -> ExactWeight:
         """For checks: each part keeps its own step."""
         return ExactWeight(*_stacked([self, *others]), self.step)
 
     def multiply(self, x: Tensor) -> Tensor:
         return linear(_whole(x), self.weight_OI, self.bias_O)
 
-    def read(self, sent: Tensor) -> Tensor:
+    def to_float(self, sent: Tensor) -> Tensor:
         return (sent * self.step).float()
 
-    def check(self, generator: np.random.Generator) -> ExactCheck:
+    def make_verifier(self, generator: np.random.Generator) -> ExactCheck:
         return ExactCheck(tuple(self._key(prime, generator) for prime in PRIMES))
 
     def _key(self, prime: int, generator: np.random.Generator) -> _Key:
@@ -214,7 +214,7 @@ class ExactWeight:
         bias_O = torch.zeros(shape[0]) if self.bias_O is None else self.bias_O
         return _Key(prime, vectors_OM, image_IM, _product(bias_O.double(), vectors_OM, prime))
 
-    def confirms(self, x: Tensor, y: Tensor) -> bool:
+    def is_product(self, x: Tensor, y: Tensor) -> bool:
         return torch.equal(self.multiply(x), y)
 
 
@@ -284,7 +284,7 @@ def _signed_remainder(whole: Tensor, prime: int) -> Tensor:
     return (whole * (1 / prime)).round_().mul_(-prime).add_(whole)
 
 
-def shares(width: int, heads: int, chosen: list[int], fused: int = 1) -> Tensor:
+def head_columns(width: int, heads: int, chosen: list[int], fused: int = 1) -> Tensor:
     """Indices (B,) of the columns that belong to some heads, of ``width`` columns in all.
 
     ``fused``: that many matrices side by side in one, such as query, key and value; each has its
@@ -295,7 +295,7 @@ def shares(width: int, heads: int, chosen: list[int], fused: int = 1) -> Tensor:
     return torch.arange(width).view(fused, heads, -1)[:, chosen].reshape(-1)
 
 
-def side_by_side(parts: list[Tensor], fused: int = 1) -> Tensor:
+def concat_shards(parts: list[Tensor], fused: int = 1) -> Tensor:
     """The columns of several parts (..., B) as one part would have them."""
     split = [part.view(*part.shape[:-1], fused, -1) for part in parts]
     return torch.cat(split, -1).flatten(-2)

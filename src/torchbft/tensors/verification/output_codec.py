@@ -35,7 +35,7 @@ class _Encoded(Wire, frozen=True):
     data: bytes
 
 
-def encode_answer(answer: Any) -> bytes:
+def encode_output(answer: Any) -> bytes:
     """The canonical bytes of an ``Answer``. Raises PreconditionError for anything else."""
     if isinstance(answer, str):
         return encode(_Encoded(answer, "", (), b""))
@@ -49,7 +49,7 @@ def encode_answer(answer: Any) -> bytes:
     return encode(_Encoded(text, dtype, tuple(tensor.shape), flat.numpy().tobytes()))
 
 
-def decode_answer(data: Buffer) -> Answer:
+def decode_output(data: Buffer) -> Answer:
     """The answer of canonical bytes, however long. Raises DecodeError, and nothing else."""
     found = decode(bytes(data), _Encoded, limit=len(data))
     if not found.dtype:

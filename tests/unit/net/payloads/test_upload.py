@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.net.aead import Direction, sealed_size
+from torchbft.net.aead import TrafficKey, sealed_size
 from torchbft.net.framing import HEAD, FrameDecoder, frame
 from torchbft.net.messages import (
     DATA,
@@ -44,7 +44,7 @@ class Pipe(asyncio.Protocol):
         self.transport = transport
         transport.set_write_buffer_limits(high=0, low=0)
         descriptor = transport.get_extra_info("socket").fileno()
-        sealing = Direction(self._key) if self._key else None
+        sealing = TrafficKey(self._key) if self._key else None
         self.outgoing = Outgoing(self, descriptor, Buffers(), sealing)
 
     def pause_writing(self) -> None:
@@ -72,7 +72,7 @@ class Pipe(asyncio.Protocol):
 class Rig:
     def __init__(self, pipe: Pipe, far: socket.socket, key: bytes | None) -> None:
         self.pipe, self.far = pipe, far
-        self._opening, self._wire, self._head = Direction(key) if key else None, b"", b""
+        self._opening, self._wire, self._head = TrafficKey(key) if key else None, b"", b""
         self.decoder = FrameDecoder(LIMITS)
         self.frames: list[tuple[int, bytes]] = []
 
@@ -94,8 +94,8 @@ class Rig:
             if len(self._wire) < sealed_size(size):
                 return opened
             assert self._opening is not None
-            seal, room = self._opening.take(size), memoryview(bytearray(size))
-            part = bytes(seal.open(memoryview(self._wire)[: sealed_size(size)], room))
+            seal, room = self._opening.reserve(size), memoryview(bytearray(size))
+            part = bytes(seal.decrypt(memoryview(self._wire)[: sealed_size(size)], room))
             self._wire = self._wire[sealed_size(size) :]
             self._head = b"" if self._head else part
             opened += part

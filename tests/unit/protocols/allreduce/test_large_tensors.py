@@ -8,7 +8,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce import messages as m
 from torchbft.protocols.allreduce.application import CollectiveApplication
-from torchbft.protocols.allreduce.interface import Begin, Submit
+from torchbft.protocols.allreduce.interface import BeginCall, SubmitCallTx
 from torchbft.protocols.allreduce.machine import (
     RESEND_SECONDS,
     AllReduceMachine,
@@ -24,16 +24,20 @@ LARGE = 2**29 + 1000
 """Elements of float32 whose bytes no signed number of 32 bits counts."""
 
 
-def spec(elements: int, mode: m.Mode = "commitment") -> m.Spec:
-    return m.Spec("all_reduce", mode, "sum", "float32", (elements,))
+def spec(elements: int, mode: m.Mode = "commitment") -> m.CallSpec:
+    return m.CallSpec("all_reduce", mode, "sum", "float32", (elements,))
 
 
 @pytest.mark.parametrize(("elements", "more"), [(1000, 0), (25_000_000, 10), (LARGE, 214)])
 def test_a_window_is_longer_by_the_time_that_the_bytes_may_take(elements: int, more: int) -> None:
     config = CollectiveConfig(NAMES[0], TIMEOUT)
     machine = AllReduceMachine(config, KEYS[NAMES[0]], bytes(32), CollectiveApplication(GROUP))
-    now, effects = 0.0, machine.handle(Begin(1, spec(elements), bytes(32), (True,)), 0.0)
-    while not any(isinstance(m.parse(e.tx)[0], m.Closing) for e in effects if type(e) is Submit):
+    now, effects = 0.0, machine.handle(BeginCall(1, spec(elements), bytes(32), (True,)), 0.0)
+    while not any(
+        isinstance(m.parse(e.tx)[0], m.CallWindowTimeout)
+        for e in effects
+        if type(e) is SubmitCallTx
+    ):
         now = machine.deadline() or 0.0
         effects = machine.handle(Tick(), now)
     assert now == pytest.approx(TIMEOUT + more, abs=RESEND_SECONDS)

@@ -22,30 +22,30 @@ from torchbft.protocols.allreduce.transition import apply_block, refusal
 NAMES = tuple(PeerId(name) for name in "abcd")
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
 GROUP = Group(bytes(32), {name: KEYS[name].public for name in NAMES})
-SPEC = m.Spec("all_reduce", "commitment", "sum", "float32", (2,))
+SPEC = m.CallSpec("all_reduce", "commitment", "sum", "float32", (2,))
 SALT = bytes(32)
 LEAVES = bytes(32)
 
 
 def item(author: str, window: int, body: bytes, call: int = 1, signer: str = "") -> bytes:
-    statement = m.Item(1, GROUP.id, call, author, window, body)
+    statement = m.CallItem(1, GROUP.id, call, author, window, body)
     return m.sign(statement, KEYS[PeerId(signer or author)])
 
 
 def commit(
-    author: str, *, digest: bytes | None = None, spec: m.Spec = SPEC, call: int = 1
+    author: str, *, digest: bytes | None = None, spec: m.CallSpec = SPEC, call: int = 1
 ) -> bytes:
     found = m.commitment(GROUP.id, call, author, SALT, LEAVES) if digest is None else digest
-    return item(author, 0, encode(m.Commit(spec, found)), call)
+    return item(author, 0, encode(m.CallCommitment(spec, found)), call)
 
 
 def closing(author: str, window: int, authors: set[int], call: int = 1) -> bytes:
-    statement = m.Closing(1, GROUP.id, call, author, window, m.to_map(authors, 4))
+    statement = m.CallWindowTimeout(1, GROUP.id, call, author, window, m.to_map(authors, 4))
     return m.sign(statement, KEYS[PeerId(author)])
 
 
 def opening(author: str, salt: bytes = SALT, call: int = 1) -> bytes:
-    return m.sign(m.Opening(1, GROUP.id, call, author, salt, LEAVES), KEYS[PeerId(author)])
+    return m.sign(m.CallReveal(1, GROUP.id, call, author, salt, LEAVES), KEYS[PeerId(author)])
 
 
 def test_a_window_closes_when_all_are_there_and_not_before() -> None:
@@ -98,11 +98,13 @@ REFUSED = {
     "noise": b"\x93",
     "another's signature": item("a", 0, b"", signer="b"),
     "an opening": opening("a"),
-    "a stranger": m.sign(m.Item(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
-    "another group": m.sign(m.Item(1, b"\1" * 32, 1, "a", 0, b""), KEYS[NAMES[0]]),
+    "a stranger": m.sign(m.CallItem(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
+    "another group": m.sign(m.CallItem(1, b"\1" * 32, 1, "a", 0, b""), KEYS[NAMES[0]]),
     "a call far ahead": item("a", 0, b"", call=CALLS_AHEAD + 1),
     "a window far ahead": item("a", 3, b""),
-    "a map of too many": m.sign(m.Closing(1, GROUP.id, 1, "a", 0, b"\xff"), KEYS[NAMES[0]]),
+    "a map of too many": m.sign(
+        m.CallWindowTimeout(1, GROUP.id, 1, "a", 0, b"\xff"), KEYS[NAMES[0]]
+    ),
     "the largest call": item("a", 0, b"", call=2**62),
 }
 
@@ -163,7 +165,7 @@ def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
             good,
             statements=(
                 good.statements[0],
-                m.sign(m.Opening(1, GROUP.id, 1, "a", b"\1" * 32, LEAVES), KEYS[NAMES[1]]),
+                m.sign(m.CallReveal(1, GROUP.id, 1, "a", b"\1" * 32, LEAVES), KEYS[NAMES[1]]),
             ),
         ),
         "one statement": replace(good, statements=good.statements[:1]),
@@ -233,21 +235,21 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
 )
 def test_operations_without_a_meaning_are_refused(op: str, dtype: str) -> None:
     with pytest.raises(PreconditionError):
-        arithmetic.check(replace(SPEC, op=op, dtype=dtype), 4)
+        arithmetic.check_spec(replace(SPEC, op=op, dtype=dtype), 4)
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 300), st.integers(1, 33))
 def test_parts_cover_a_tensor_once(elements: int, parts: int) -> None:
     vector = torch.arange(elements, dtype=torch.float32)
-    pieces = arithmetic.cut(vector, parts)
+    pieces = arithmetic.split_parts(vector, parts)
     assert torch.equal(torch.cat(pieces), vector)
     assert max(map(len, pieces)) - min(map(len, pieces)) <= 1
     spec = replace(SPEC, shape=(elements,))
     sizes = [arithmetic.part_bytes(spec, parts, part) for part in range(parts)]
-    assert sizes == [arithmetic.raw(piece).nbytes for piece in pieces]
+    assert sizes == [arithmetic.as_bytes(piece).nbytes for piece in pieces]
     assert all(
-        torch.equal(arithmetic.from_raw(bytes(arithmetic.raw(piece)), spec), piece)
+        torch.equal(arithmetic.tensor_from_bytes(bytes(arithmetic.as_bytes(piece)), spec), piece)
         for piece in pieces
     )
 
@@ -255,7 +257,7 @@ def test_parts_cover_a_tensor_once(elements: int, parts: int) -> None:
 def test_leaves_name_call_and_part() -> None:
     piece = torch.zeros(4)
     found = {
-        arithmetic.part_digest(group, call, part, arithmetic.raw(piece))
+        arithmetic.part_digest(group, call, part, arithmetic.as_bytes(piece))
         for group in (bytes(32), b"\1" * 32)
         for call in (1, 2)
         for part in (0, 1)

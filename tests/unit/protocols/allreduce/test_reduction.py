@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from torchbft.protocols.allreduce import reduction
-from torchbft.protocols.allreduce.interface import Reduce
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.protocols.allreduce.state import Kind
+from torchbft.protocols.allreduce.interface import ReduceSlice
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.protocols.allreduce.state import WindowKind
 from torchbft.tensors.aggregation import get
 
 RULE = "arc+nnm+trimmed_mean"
@@ -19,10 +19,12 @@ RULE = "arc+nnm+trimmed_mean"
 def test_a_slice_has_the_bits_of_one_matrix(dtype: torch.dtype, elements: int) -> None:
     rows_ND = torch.randn(4, elements, generator=torch.Generator().manual_seed(0)).to(dtype)
     rows, name = [row.clone() for row in rows_ND], str(dtype).removeprefix("torch.")
-    spec = Spec("all_reduce", "robust", "mean", name, (elements,), RULE)
-    packed = reduction.work(spec, Reduce(1, Kind.GRAM, 0, ()), rows, 4)
+    spec = CallSpec("all_reduce", "robust", "mean", name, (elements,), RULE)
+    packed = reduction.compute_slice(spec, ReduceSlice(1, WindowKind.GRAM, 0, ()), rows, 4)
     assert isinstance(packed, bytes)
-    found = reduction.work(spec, Reduce(1, Kind.RESULT, 0, (), (packed,), 1), rows, 4)
+    found = reduction.compute_slice(
+        spec, ReduceSlice(1, WindowKind.RESULT, 0, (), (packed,), 1), rows, 4
+    )
     rule = get(RULE)
     plan = rule.plan_for(rule.partial_gram(rows_ND), n=4, f=1)
     assert torch.equal(torch.as_tensor(found), rule.combine_slice(plan, rows_ND))

@@ -10,8 +10,8 @@ from calling import D, added, tensors
 from torchbft.attacks.protocol import collective as liars
 from torchbft.primitives.errors import PreconditionError
 from torchbft.protocols.allreduce import arithmetic
-from torchbft.protocols.allreduce.messages import Spec
-from torchbft.sim.collective.harness import Collectives
+from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.sim.collective.harness import CollectiveCluster
 
 
 class Colluder(liars.CollectiveAgent):
@@ -21,12 +21,12 @@ class Colluder(liars.CollectiveAgent):
         return tensor + 1
 
 
-def spec(parts: int, op: str = "sum") -> Spec:
+def spec(parts: int, op: str = "sum") -> CallSpec:
     kind = ("all_reduce", "replicated", op, "float32", (D,))
-    return Spec(*kind, logical_parts=parts)  # type: ignore[arg-type]
+    return CallSpec(*kind, logical_parts=parts)  # type: ignore[arg-type]
 
 
-def called(group: Collectives, replicas: list[int], op: str = "sum") -> list[Tensor]:
+def called(group: CollectiveCluster, replicas: list[int], op: str = "sum") -> list[Tensor]:
     """Member i computes logical part ``replicas[i]``; the right value of each part."""
     parts = max(replicas) + 1
     values = list(tensors(group, 1).values())[:parts]
@@ -37,37 +37,37 @@ def called(group: Collectives, replicas: list[int], op: str = "sum") -> list[Ten
     return values
 
 
-def disputed(group: Collectives) -> tuple[int, ...]:
-    found = [group.desks[name].decided[1] for name in group.honest]
+def disputed(group: CollectiveCluster) -> tuple[int, ...]:
+    found = [group.hosts[name].decided[1] for name in group.honest]
     assert len({(one.disputed, one.accepted) for one in found}) == 1
     return found[0].disputed
 
 
 @pytest.mark.parametrize(("op", "share"), [("sum", 1), ("mean", 2)])
 def test_the_result_is_that_of_each_part_once(op: str, share: int) -> None:
-    group = Collectives(7)
+    group = CollectiveCluster(7)
     values = called(group, [0, 0, 0, 1, 1, 1, 1], op)
     assert disputed(group) == ()
     for name in group.names:
         assert torch.equal(group.result(name, 1), added(values) / share)
-    assert max(group.moved.values()) <= 4 * D * len(group.names) * 2
+    assert max(group.payload_bytes.values()) <= 4 * D * len(group.names) * 2
 
 
-LIES = [*liars.VALUES, liars.NotANumber, Colluder, liars.Silent, liars.Copier]
+LIES = [*liars.VALUE_ATTACKS, liars.NotANumberElement, Colluder, liars.SilentMember, liars.Copier]
 
 
 @pytest.mark.parametrize("lie", LIES)
 def test_with_2f_plus_1_replicas_the_result_is_right_whatever_f_say(lie: type) -> None:
-    group = Collectives(7, liars={1: lie, 3: lie})
+    group = CollectiveCluster(7, liars={1: lie, 3: lie})
     (value,) = called(group, [0] * 7)
     assert disputed(group) == ()
     for name in group.honest:
         assert torch.equal(group.result(name, 1), value)
-        assert set(group.desks[name].decided[1].excluded) == {group.names[1], group.names[3]}
+        assert set(group.hosts[name].decided[1].excluded) == {group.names[1], group.names[3]}
 
 
 def test_with_f_plus_1_replicas_a_lie_is_reported_and_the_other_part_is_right() -> None:
-    group = Collectives(4, liars={3: liars.Ulp})
+    group = CollectiveCluster(4, liars={3: liars.Ulp})
     values = called(group, [0, 0, 1, 1])
     assert disputed(group) == (1,)
     assert torch.equal(group.result(group.honest[0], 1), values[0])
@@ -75,7 +75,7 @@ def test_with_f_plus_1_replicas_a_lie_is_reported_and_the_other_part_is_right() 
 
 def test_2f_replicas_may_leave_a_part_in_dispute() -> None:
     """The negative control: one replica less than the promise needs."""
-    group = Collectives(7, liars={0: Colluder, 1: Colluder})
+    group = CollectiveCluster(7, liars={0: Colluder, 1: Colluder})
     called(group, [0, 0, 0, 0, 1, 1, 1])
     assert disputed(group) == (0,)
 
@@ -84,7 +84,7 @@ def test_however_replicas_and_liars_are_spread_no_wrong_part_is_ever_added() -> 
     random, whole = Random(0), 0
     for seed in range(25):
         seats = random.sample(range(7), random.randrange(3))
-        group = Collectives(7, seed=seed, liars=dict.fromkeys(seats, Colluder))
+        group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(seats, Colluder))
         replicas = [0, 1, *(random.randrange(2) for _ in range(5))]
         values = called(group, replicas)
         missing = disputed(group)
@@ -96,7 +96,7 @@ def test_however_replicas_and_liars_are_spread_no_wrong_part_is_ever_added() -> 
 
 
 def test_too_few_members_for_the_parts_are_refused() -> None:
-    arithmetic.check(spec(2), 4)
+    arithmetic.check_spec(spec(2), 4)
     for parts, members in ((3, 4), (0, 4), (3, 7)):
         with pytest.raises(PreconditionError, match="f\\+1"):
-            arithmetic.check(spec(parts), members)
+            arithmetic.check_spec(spec(parts), members)

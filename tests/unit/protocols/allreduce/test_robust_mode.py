@@ -15,11 +15,11 @@ from torchbft.attacks.protocol import collective as liars
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import arithmetic, reduction
-from torchbft.protocols.allreduce.interface import Begin, Fetch, Reduce
-from torchbft.protocols.allreduce.messages import Spec, split_leaves
-from torchbft.protocols.allreduce.state import Group, GroupState, Kind
-from torchbft.sim.collective.harness import PACE, Collectives
-from torchbft.sim.runtime.network import Conditions
+from torchbft.protocols.allreduce.interface import BeginCall, FetchPart, ReduceSlice
+from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
+from torchbft.protocols.allreduce.state import Group, GroupState, WindowKind
+from torchbft.sim.collective.harness import PACE, CollectiveCluster
+from torchbft.sim.runtime.network import NetworkConditions
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
 SLACK = 3.0
@@ -28,9 +28,9 @@ SLACK = 3.0
 
 def spec(
     mode: str = "robust", rule: str = BY_DISTANCE, checks: int = 1000, **other: object
-) -> Spec:
+) -> CallSpec:
     kind = {"collective": "all_reduce", "op": "mean", "dtype": "float32", "shape": (D,), **other}
-    return Spec(mode=mode, rule=rule, checks_per_mille=checks, **kind)  # type: ignore[arg-type]
+    return CallSpec(mode=mode, rule=rule, checks_per_mille=checks, **kind)  # type: ignore[arg-type]
 
 
 def whole(rule: str, rows: list[Tensor], f: int) -> Tensor:
@@ -38,7 +38,9 @@ def whole(rule: str, rows: list[Tensor], f: int) -> Tensor:
     return robust.get(rule)(torch.stack(rows), f)
 
 
-def check(group: Collectives, given: dict, rule: str, call: int = 1, f: int | None = None) -> None:
+def check(
+    group: CollectiveCluster, given: dict, rule: str, call: int = 1, f: int | None = None
+) -> None:
     """Everybody has the rule's result of everybody that counts."""
     accepted = agree(group, call)
     assert set(group.honest) <= set(accepted)
@@ -47,7 +49,7 @@ def check(group: Collectives, given: dict, rule: str, call: int = 1, f: int | No
     assert torch.allclose(group.result(group.honest[0], call), want, atol=1e-6)
 
 
-def banned(group: Collectives) -> dict[PeerId, str]:
+def banned(group: CollectiveCluster) -> dict[PeerId, str]:
     """Who was banned, and why; the same at all honest members."""
     found = [group.machine(name).state.banned for name in group.honest]
     assert all(one == found[0] for one in found)
@@ -58,7 +60,7 @@ def banned(group: Collectives) -> dict[PeerId, str]:
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE, "krum(variant=allouah)"])
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 7])
 def test_slices_joined_are_the_rule_on_whole_vectors(mode: str, rule: str, members: int) -> None:
-    group = Collectives(members)
+    group = CollectiveCluster(members)
     given = tensors(group)
     group.call(1, spec(mode, rule), given)
     assert group.run(1)
@@ -68,7 +70,7 @@ def test_slices_joined_are_the_rule_on_whole_vectors(mode: str, rule: str, membe
 
 
 def test_a_sum_is_p_times_the_rule_and_short_tensors_have_empty_slices() -> None:
-    group = Collectives(7)
+    group = CollectiveCluster(7)
     given = tensors(group, d=3)
     group.call(1, spec(op="sum", shape=(3,)), given)
     assert group.run(1)
@@ -78,12 +80,12 @@ def test_a_sum_is_p_times_the_rule_and_short_tensors_have_empty_slices() -> None
 
 
 def test_reduce_scatter_gives_each_member_its_slice() -> None:
-    group = Collectives(4)
+    group = CollectiveCluster(4)
     given = tensors(group)
     group.call(1, spec(collective="reduce_scatter"), given)
     assert group.run(1)
     want = whole(BY_DISTANCE, list(given.values()), 1)
-    for name, slice_B in zip(group.names, arithmetic.cut(want, 4), strict=True):
+    for name, slice_B in zip(group.names, arithmetic.split_parts(want, 4), strict=True):
         assert torch.allclose(group.result(name, 1), slice_B, atol=1e-6)
 
 
@@ -95,7 +97,7 @@ LYING = (liars.WrongSlice, liars.ReversedSlice, liars.NotANumberSlice, liars.Wro
 )
 def test_a_lying_reducer_is_found_and_banned(mode: str, lie: type, seat: int) -> None:
     """With p = 1, or f+1 reducers for each slice: the result is right, and its author gone."""
-    group = Collectives(4, liars={seat: lie})
+    group = CollectiveCluster(4, liars={seat: lie})
     given = tensors(group)
     for call, counted in ((1, group.names), (2, group.honest)):
         group.call(call, spec(mode), given)
@@ -109,7 +111,7 @@ def test_a_lying_reducer_is_found_and_banned(mode: str, lie: type, seat: int) ->
 
 def test_without_checks_the_lie_stays_and_the_risk_says_so() -> None:
     """The negative control of the checks."""
-    group = Collectives(4, liars={2: liars.ReversedSlice})
+    group = CollectiveCluster(4, liars={2: liars.ReversedSlice})
     given = tensors(group)
     group.call(1, spec(checks=0), given)
     assert group.run(1)
@@ -117,24 +119,24 @@ def test_without_checks_the_lie_stays_and_the_risk_says_so() -> None:
     want = whole(BY_DISTANCE, list(given.values()), 1)
     wrong = ~torch.isclose(group.result(group.honest[0], 1), want, atol=1e-6)
     assert wrong.nonzero().flatten().tolist() == list(range(250, 375))
-    assert group.desks[group.honest[0]].decided[1].risk == 1.0
+    assert group.hosts[group.honest[0]].decided[1].risk == 1.0
 
 
 def test_a_lie_is_found_with_the_probability_that_was_asked_for() -> None:
     """p = 0.5, 40 groups: fewer than 5 would have a probability below 1e-6."""
     found = 0
     for seed in range(40):
-        group = Collectives(4, liars={seed % 4: liars.ReversedSlice}, seed=seed)
+        group = CollectiveCluster(4, liars={seed % 4: liars.ReversedSlice}, seed=seed)
         group.call(1, spec(rule=BY_COORDINATE, checks=500, shape=(4,)), tensors(group, d=4))
         assert group.run(1)
-        assert group.desks[group.honest[0]].decided[1].risk == pytest.approx(0.5)
+        assert group.hosts[group.honest[0]].decided[1].risk == pytest.approx(0.5)
         found += bool(banned(group))
     assert 5 <= found < 40
 
 
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE])
 def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
-    group = Collectives(7, liars={1: liars.FalseAccuser})
+    group = CollectiveCluster(7, liars={1: liars.FalseAccuser})
     given = tensors(group)
     group.call(1, spec(rule=rule, checks=100), given)
     assert group.run(1)
@@ -145,7 +147,7 @@ def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
 
 def test_who_complains_about_all_gets_no_slices_any_more() -> None:
     """Nobody can tell who did not deliver, so nobody is banned; from then on it is not heard."""
-    group = Collectives(4, liars={1: liars.Complainer})
+    group = CollectiveCluster(4, liars={1: liars.Complainer})
     given = tensors(group)
     windows = []
     for call in (1, 2):
@@ -162,15 +164,15 @@ def test_who_complains_about_all_gets_no_slices_any_more() -> None:
 class Snubber(liars.CollectiveAgent):
     """Serves all but one honest member."""
 
-    def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+    def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
         return asker != self.others[-1]
 
 
 @pytest.mark.parametrize(
-    "lie", [liars.Idler, liars.Hoarder, liars.Deserter, liars.Withholder, Snubber]
+    "lie", [liars.Idler, liars.Hoarder, liars.Deserter, liars.RevealWithholder, Snubber]
 )
 def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
-    group = Collectives(4, liars={2: lie})
+    group = CollectiveCluster(4, liars={2: lie})
     given, took = tensors(group), []
     for call in (1, 2, 3):
         began = group.cluster.clock.now
@@ -183,10 +185,12 @@ def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
     assert not banned(group)
 
 
-@pytest.mark.parametrize("lie", [liars.Equivocator, liars.BadOpener, liars.Silent, liars.Copier])
+@pytest.mark.parametrize(
+    "lie", [liars.CommitEquivocator, liars.MismatchedReveal, liars.SilentMember, liars.Copier]
+)
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
-    group = Collectives(4, liars={3: lie})
+    group = CollectiveCluster(4, liars={3: lie})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1)
@@ -195,7 +199,7 @@ def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
 
 @pytest.mark.parametrize("mode", ["commitment", "robust", "strict"])
 def test_noise_instead_of_words_harms_nobody(mode: str) -> None:
-    group = Collectives(4, liars={1: liars.Babbler})
+    group = CollectiveCluster(4, liars={1: liars.Babbler})
     rule = "" if mode == "commitment" else BY_DISTANCE
     group.call(1, spec(mode, rule), tensors(group))
     assert group.run(1)
@@ -207,7 +211,7 @@ class Misplacer(liars.CollectiveAgent):
     """Names its slices in another order: they have other lengths than their places."""
 
     def handle(self, event: Any, now: float) -> list[Any]:
-        if isinstance(event, Begin):
+        if isinstance(event, BeginCall):
             turned = b"".join(split_leaves(event.leaves)[::-1])
             event = replace(event, leaves=turned)
         return super().handle(event, now)
@@ -215,7 +219,7 @@ class Misplacer(liars.CollectiveAgent):
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_a_slice_counts_in_its_own_place_only(mode: str) -> None:
-    group = Collectives(4, liars={0: Misplacer})
+    group = CollectiveCluster(4, liars={0: Misplacer})
     given = {name: tensor[:-2] for name, tensor in tensors(group).items()}
     group.call(1, spec(mode, shape=(D - 2,)), given)
     assert group.run(1)
@@ -225,12 +229,12 @@ def test_a_slice_counts_in_its_own_place_only(mode: str) -> None:
 class Mumbler(liars.CollectiveAgent):
     """Says of its slices what no digest of theirs can be."""
 
-    def reduces(self, order: Reduce, found: bytes | Tensor) -> bytes | Tensor:
-        return b"?" * 32 if order.kind is Kind.RESULT else found
+    def reduces(self, order: ReduceSlice, found: bytes | Tensor) -> bytes | Tensor:
+        return b"?" * 32 if order.kind is WindowKind.RESULT else found
 
 
 def test_who_says_nothing_of_its_slice_loses_its_place() -> None:
-    group = Collectives(4, liars={2: Mumbler})
+    group = CollectiveCluster(4, liars={2: Mumbler})
     given = tensors(group)
     group.call(1, spec("robust"), given)
     assert group.run(1)
@@ -238,13 +242,13 @@ def test_who_says_nothing_of_its_slice_loses_its_place() -> None:
     check(group, given, BY_DISTANCE)
 
 
-class Accomplice(liars.Selective):
+class Accomplice(liars.SelectiveRevealer):
     """Hands its slices to the first other member only, which hands out nothing either."""
 
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_an_author_and_its_reducer_cannot_keep_a_slice_to_themselves(mode: str) -> None:
-    group = Collectives(7, liars={0: liars.Hoarder, 4: Accomplice})
+    group = CollectiveCluster(7, liars={0: liars.Hoarder, 4: Accomplice})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1, seconds=120.0)
@@ -256,7 +260,7 @@ PAIRS = [*product((liars.WrongGram, liars.Idler), (liars.FalseAccuser, liars.Rev
 
 @pytest.mark.parametrize(("one", "other"), PAIRS)
 def test_two_liars_of_seven_harm_no_honest_member(one: type, other: type) -> None:
-    group = Collectives(7, liars={1: one, 4: other})
+    group = CollectiveCluster(7, liars={1: one, 4: other})
     given = tensors(group)
     for call in (1, 2):
         group.call(call, spec(rule="krum(variant=allouah)"), given)
@@ -266,9 +270,11 @@ def test_two_liars_of_seven_harm_no_honest_member(one: type, other: type) -> Non
     assert group.names[4] in banned(group)
 
 
-@pytest.mark.parametrize("conditions", [Conditions(loss=0.2), Conditions(latency=0.2, jitter=0.1)])
-def test_bad_networks_ban_nobody(conditions: Conditions) -> None:
-    group = Collectives(4, liars={2: liars.WrongSlice}, conditions=conditions)
+@pytest.mark.parametrize(
+    "conditions", [NetworkConditions(loss=0.2), NetworkConditions(latency=0.2, jitter=0.1)]
+)
+def test_bad_networks_ban_nobody(conditions: NetworkConditions) -> None:
+    group = CollectiveCluster(4, liars={2: liars.WrongSlice}, conditions=conditions)
     group.call(1, spec(), tensors(group))
     assert group.run(1, seconds=300.0)
     assert agree(group)
@@ -278,10 +284,10 @@ def test_bad_networks_ban_nobody(conditions: Conditions) -> None:
 @pytest.mark.parametrize("members", [4, 8, 16])
 def test_bytes_per_peer_grow_like_the_tensor_and_not_like_the_group(members: int) -> None:
     """Sent and received: each slice goes to its reducer and back, as in any all-reduce."""
-    group, d = Collectives(members), 64 * members
+    group, d = CollectiveCluster(members), 64 * members
     group.call(1, spec(rule=BY_COORDINATE, checks=0, shape=(d,)), tensors(group, d=d))
     assert group.run(1)
-    assert set(group.moved.values()) == {4 * (members - 1) * 64 * 4}
+    assert set(group.payload_bytes.values()) == {4 * (members - 1) * 64 * 4}
 
 
 # --- parts -----------------------------------------------------------------------------------
@@ -301,9 +307,9 @@ def test_bytes_per_peer_grow_like_the_tensor_and_not_like_the_group(members: int
     ],
 )
 def test_what_the_mode_cannot_do_is_refused_at_the_call(wrong: dict) -> None:
-    arithmetic.check(spec(), 4)
+    arithmetic.check_spec(spec(), 4)
     with pytest.raises(PreconditionError):
-        arithmetic.check(spec(**wrong), 4)
+        arithmetic.check_spec(spec(**wrong), 4)
 
 
 RULES = (BY_DISTANCE, "nnm+median", "geometric_median", "krum(variant=allouah)", "smea", "mda")
@@ -357,39 +363,39 @@ class OwnInfinity(liars.CollectiveAgent):
     """Contributes an infinity that it alone sees, since it reduces that slice itself."""
 
     def handle(self, event: Any, now: float) -> list:
-        fit = replace(event, fit=(True,) * 4) if isinstance(event, Begin) else event
+        fit = replace(event, fit=(True,) * 4) if isinstance(event, BeginCall) else event
         return super().handle(fit, now)
 
     def contributes(self, tensor: Tensor) -> Tensor:
         wrong = tensor.clone()
-        own = arithmetic.cut(wrong, len(self.group.names))[self.group.names.index(self.me)]
+        own = arithmetic.split_parts(wrong, len(self.group.names))[self.group.names.index(self.me)]
         own[0] = float("inf")
         return wrong
 
 
 def test_whoever_checks_a_slice_with_an_infinity_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """No rule takes one, so only the liar makes up words for it."""
-    honest_work, seen = reduction.work, []
+    honest_work, seen = reduction.compute_slice, []
 
-    def work(spec: Spec, order: Reduce, rows: list[Tensor], members: int) -> Any:
+    def work(spec: CallSpec, order: ReduceSlice, rows: list[Tensor], members: int) -> Any:
         wrong = not all(bool(row.isfinite().all()) for row in rows)
         seen.extend([order.kind] if wrong else [])
         return honest_work(spec, order, [row.nan_to_num(posinf=0.0) for row in rows], members)
 
-    monkeypatch.setattr(reduction, "work", work)
-    group = Collectives(4, liars={2: OwnInfinity})
+    monkeypatch.setattr(reduction, "compute_slice", work)
+    group = CollectiveCluster(4, liars={2: OwnInfinity})
     given = tensors(group)
     group.call(1, spec(), given)
     assert group.run(1)
     assert agree(group) == group.honest
-    assert seen == [Kind.GRAM, Kind.RESULT]
+    assert seen == [WindowKind.GRAM, WindowKind.RESULT]
     assert not banned(group)
-    outcome = group.desks[group.honest[0]].decided[1]
+    outcome = group.hosts[group.honest[0]].decided[1]
     assert "not finite" in outcome.excluded[group.names[2]]
 
 
 def test_one_value_that_is_no_number_does_not_make_empty_slices_unfit() -> None:
-    group = Collectives(4)
+    group = CollectiveCluster(4)
     given = {
         name: torch.tensor([float("nan") if n == 0 else 1.0]) for n, name in enumerate(group.names)
     }

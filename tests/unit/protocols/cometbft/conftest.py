@@ -7,23 +7,23 @@ import pytest
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
-from torchbft.protocols.cometbft.messages import Timestamp, Validator
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.protocols.cometbft.messages import CometValidator, Timestamp
+from torchbft.sim.cometbft_chain import ChainBuilder
 
 
 @pytest.fixture
-def make_chain() -> Callable[..., ChainMaker]:
+def make_chain() -> Callable[..., ChainBuilder]:
     """``make_chain(6)``: six validators of power 10 and no block yet."""
 
-    def make(members: int, power: int = 10) -> ChainMaker:
+    def make(members: int, power: int = 10) -> ChainBuilder:
         keys = [SigningKey.derive(bytes(32), f"chain/{i}") for i in range(members)]
         genesis = Genesis(
             "a-chain",
             Timestamp(1_700_000_000, 0),
-            tuple(Validator(key.public, power) for key in keys),
+            tuple(CometValidator(key.public, power) for key in keys),
             consensus_hash(1 << 20, -1),
             b"start",
         )
-        return ChainMaker(genesis, keys)
+        return ChainBuilder(genesis, keys)
 
     return make

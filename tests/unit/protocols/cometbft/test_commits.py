@@ -10,38 +10,38 @@ from torchbft.primitives.abci import FinalizeResult, TxResult, ValidatorUpdate
 from torchbft.primitives.errors import MisuseError
 from torchbft.protocols.cometbft.checks import (
     Genesis,
-    application_fault,
+    application_error,
+    apply_validator_updates,
     expected_after,
     expected_at_start,
-    first_fault,
+    first_block_error,
     in_order,
-    link_fault,
+    link_error,
     median_time,
-    record_fault,
-    updated,
+    record_error,
 )
 from torchbft.protocols.cometbft.messages import (
     BlockId,
+    BlockIdFlag,
     ChainRecord,
+    CometValidator,
     Commit,
     CommitSig,
-    Flag,
     Timestamp,
-    Validator,
 )
-from torchbft.sim.cometbft_chain import ChainMaker
+from torchbft.sim.cometbft_chain import ChainBuilder
 
 replace = msgspec.structs.replace
-MakeChain = Callable[..., ChainMaker]
+MakeChain = Callable[..., ChainBuilder]
 
 
-def fault(maker: ChainMaker) -> str | None:
+def fault(maker: ChainBuilder) -> str | None:
     """What is wrong with the newest record, or how it follows the one before."""
     record = maker.records[-1]
-    wrong = record_fault(record, maker.genesis.chain_id)
+    wrong = record_error(record, maker.genesis.chain_id)
     if wrong or len(maker.records) == 1:
-        return wrong or first_fault(record, maker.genesis)
-    return link_fault(maker.records[-2], record)
+        return wrong or first_block_error(record, maker.genesis)
+    return link_error(maker.records[-2], record)
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,11 @@ def test_votes_for_no_block_count_for_nothing(make_chain: MakeChain) -> None:
 def test_power_counts_and_not_heads(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     big = maker.validators[0]
-    maker.expect(next_validators=updated(maker.validators, [ValidatorUpdate(big.public, 100)]))
+    maker.expect(
+        next_validators=apply_validator_updates(
+            maker.validators, [ValidatorUpdate(big.public, 100)]
+        )
+    )
     maker.block()
     maker.block(absent=[1, 2, 3])
     assert "power 100 signed" not in str(fault(maker)), "100 of 130 is more than two thirds"
@@ -104,16 +108,16 @@ def test_a_false_signature_that_is_not_needed_is_refused_too(
     maker = make_chain(4)
     record = maker.block(nil=nil)
     false = replace(record, commit=falsified(record.commit, 3))
-    wrong = record_fault(false, "a-chain")
+    wrong = record_error(false, "a-chain")
     assert wrong == f"the signature of {maker.validators[3].address.hex()} is false"
 
 
 def test_a_nil_vote_passed_off_as_one_for_the_block(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     record = maker.block(nil=[2])
-    places = [replace(one, flag=Flag.COMMIT) for one in record.commit.signatures]
+    places = [replace(one, flag=BlockIdFlag.COMMIT) for one in record.commit.signatures]
     lifted = replace(record, commit=replace(record.commit, signatures=tuple(places)))
-    assert "is false" in str(record_fault(lifted, "a-chain"))
+    assert "is false" in str(record_error(lifted, "a-chain"))
 
 
 def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) -> None:
@@ -124,7 +128,7 @@ def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) 
     maker.records[0] = replace(seen, commit=falsified(seen.commit, 1))
     maker.block()
     maker.records[0] = seen
-    assert [record_fault(record, "a-chain") for record in maker.records] == [None, None]
+    assert [record_error(record, "a-chain") for record in maker.records] == [None, None]
     assert str(fault(maker)).startswith("in its last commit, the signature of")
 
 
@@ -133,7 +137,7 @@ def test_a_last_commit_of_another_block_of_that_height(make_chain: MakeChain) ->
     maker.block([b"a"])
     other.block([b"b"])
     other.block()
-    assert link_fault(maker.records[0], other.records[1]) is not None
+    assert link_error(maker.records[0], other.records[1]) is not None
 
 
 def test_heights_follow_and_times_are_medians(make_chain: MakeChain) -> None:
@@ -141,7 +145,7 @@ def test_heights_follow_and_times_are_medians(make_chain: MakeChain) -> None:
     for _ in range(3):
         maker.block()
         assert fault(maker) is None
-    assert "comes after block 1" in str(link_fault(maker.records[0], maker.records[2]))
+    assert "comes after block 1" in str(link_error(maker.records[0], maker.records[2]))
     late = Timestamp(maker.records[2].header.time.seconds + 9, 0)
     maker.block(time=late)
     assert fault(maker) == "its time is not the median of its last commit's"
@@ -182,8 +186,8 @@ def test_validators_that_nobody_announced(make_chain: MakeChain) -> None:
     strangers.block()
     strangers.records[0] = maker.records[0]
     record = strangers.block(time=median_time(maker.records[0].commit, maker.validators))
-    assert record_fault(record, "a-chain") is None
-    wrong = link_fault(maker.records[0], record)
+    assert record_error(record, "a-chain") is None
+    wrong = link_error(maker.records[0], record)
     assert wrong == "its validators are not those that the block before it announced"
 
 
@@ -196,12 +200,12 @@ def test_a_set_that_the_engine_would_not_keep(make_chain: MakeChain) -> None:
         ((first, first, *rest), "share a key"),
         (tuple(replace(v, power=2**60) for v in record.validators), "more power"),
     ):
-        assert says in str(record_fault(replace(record, validators=validators), "a-chain"))
+        assert says in str(record_error(replace(record, validators=validators), "a-chain"))
 
 
 def test_the_order_of_validators_is_by_power_and_then_by_address() -> None:
     random = Random(3)
-    made = [Validator(random.randbytes(32), random.choice([1, 2, 3])) for _ in range(20)]
+    made = [CometValidator(random.randbytes(32), random.choice([1, 2, 3])) for _ in range(20)]
     ordered = in_order(made)
     assert [v.power for v in ordered] == sorted((v.power for v in made), reverse=True)
     threes = [v.address for v in ordered if v.power == 3]
@@ -217,13 +221,14 @@ def test_the_median_is_weighted_and_rounds_as_the_engine_does(
     powers: tuple[int, ...], median: int
 ) -> None:
     """With power 1 each, integer rounding picks the earliest of three."""
-    validators = [Validator(bytes([i]) * 32, power) for i, power in enumerate(powers)]
+    validators = [CometValidator(bytes([i]) * 32, power) for i, power in enumerate(powers)]
     places = tuple(
-        CommitSig(Flag.COMMIT, v.address, Timestamp(i, 0), b"") for i, v in enumerate(validators)
+        CommitSig(BlockIdFlag.COMMIT, v.address, Timestamp(i, 0), b"")
+        for i, v in enumerate(validators)
     )
     commit = Commit(1, 0, BlockId(bytes(32), 1, bytes(32)), places)
     assert median_time(commit, validators) == Timestamp(median, 0)
-    nobody = tuple(replace(one, flag=Flag.NIL) for one in places)
+    nobody = tuple(replace(one, flag=BlockIdFlag.NIL) for one in places)
     with pytest.raises(MisuseError):
         median_time(replace(commit, signatures=nobody), validators)
 
@@ -236,7 +241,7 @@ def test_updates_are_announced_a_block_later_and_vote_two_later(make_chain: Make
     for height in range(1, 5):
         maker.expected = expected
         records.append(maker.block([bytes([height])]))
-        assert application_fault(records[-1], expected) is None
+        assert application_error(records[-1], expected) is None
         assert fault(maker) is None
         updates = (ValidatorUpdate(gone.public, 0),) if height == 1 else ()
         result = FinalizeResult((TxResult(data=b"digest"),), b"hash%d" % height, updates)
@@ -249,6 +254,6 @@ def test_the_first_block_has_no_past(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     maker.block()
     later = maker.block()
-    assert first_fault(later, maker.genesis) == "block 2 is no first block"
+    assert first_block_error(later, maker.genesis) == "block 2 is no first block"
     other = Genesis("a-chain", Timestamp(1, 0), maker.genesis.validators, bytes(32), b"")
-    assert first_fault(maker.records[0], other) == "its time is not the genesis time"
+    assert first_block_error(maker.records[0], other) == "its time is not the genesis time"

@@ -26,12 +26,12 @@ from torchbft.protocols.pbft.messages import (
     MAX_BLOCK_BYTES,
     MAX_TX_BYTES,
     Certificate,
-    Kind,
-    Status,
+    HeightStatus,
+    VoteKind,
 )
 from torchbft.protocols.pbft.outbox import Outbox
-from torchbft.protocols.pbft.state import MAX_BODIES, HeightState, LedgerConfig, Tip
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.protocols.pbft.state import MAX_BODIES, HeightState, PbftConfig, Tip
+from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.sim.pbft.toy_app import ToyApplication
 
 # -- mempool
@@ -257,7 +257,7 @@ def test_questions_have_a_rate_too() -> None:
 )
 def test_settings_that_cannot_work_are_refused(settings: dict[str, float]) -> None:
     with pytest.raises(PreconditionError):
-        LedgerConfig(bytes(32), PeerId("a"), **settings)
+        PbftConfig(bytes(32), PeerId("a"), **settings)
 
 
 def test_an_application_hash_has_32_bytes() -> None:
@@ -276,19 +276,19 @@ def test_votes_of_a_window_of_views_are_kept() -> None:
 
 
 def test_entering_a_view_forgets_old_votes() -> None:
-    table, height = Puppets(), state()
+    table, height = ScriptedValidators(), state()
     for view in range(6):
-        vote = table.vote(PeerId("p1"), Kind.PREPARE, b"d" * 32, view=view)
-        height.slot(Kind.PREPARE, View(view))[PeerId("p1")] = vote
+        vote = table.vote(PeerId("p1"), VoteKind.PREPARE, b"d" * 32, view=view)
+        height.slot(VoteKind.PREPARE, View(view))[PeerId("p1")] = vote
     height.enter(View(5), None)
     assert sorted(view for _, view in height.votes) == [3, 4, 5]
 
 
 def test_blocks_of_one_height_are_bounded_and_the_lock_stays() -> None:
-    table, height = Puppets(), state()
+    table, height = ScriptedValidators(), state()
     blocks = [(bytes([i]) * 32, table.block(b"%d" % i)) for i in range(2 * MAX_BODIES)]
     locked = blocks[0][0]
-    height.signed.learn(Certificate(Kind.PREPARE, Height(1), View(0), locked, (), ()))
+    height.signed.learn(Certificate(VoteKind.PREPARE, Height(1), View(0), locked, (), ()))
     for digest, block in blocks:
         height.keep_body(digest, block)
     assert len(height.bodies) == MAX_BODIES
@@ -299,13 +299,13 @@ def test_blocks_of_one_height_are_bounded_and_the_lock_stays() -> None:
 def test_only_what_others_may_need_is_repeated() -> None:
     height = state()
     for kind, view in (
-        (Kind.PREPARE, 0),
-        (Kind.FINALIZE, 0),
-        (Kind.TIME_OUT, 0),
-        (Kind.PREPARE, 1),
-        (Kind.FINALIZE, 1),
-        (Kind.TIME_OUT, 1),
-        (Kind.PREPARE, 2),
+        (VoteKind.PREPARE, 0),
+        (VoteKind.FINALIZE, 0),
+        (VoteKind.TIME_OUT, 0),
+        (VoteKind.PREPARE, 1),
+        (VoteKind.FINALIZE, 1),
+        (VoteKind.TIME_OUT, 1),
+        (VoteKind.PREPARE, 2),
     ):
         height.mine[kind, View(view)] = f"{kind.name} {view}".encode()
     height.enter(View(2), None)
@@ -315,7 +315,7 @@ def test_only_what_others_may_need_is_repeated() -> None:
 def test_effects_come_out_in_the_order_of_the_contract() -> None:
     out = Outbox()
     out.apply("applied")
-    out.send(PeerId("a"), Status(Height(1)))
+    out.send(PeerId("a"), HeightStatus(Height(1)))
     out.broadcast(b"all")
     out.persist("votes", b"record")
     kinds = [type(effect) for effect in out.drain()]

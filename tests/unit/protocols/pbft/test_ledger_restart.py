@@ -7,26 +7,26 @@ from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
-    Blocks,
-    Kind,
+    BlockBatch,
     Proposal,
-    SignerState,
+    SignerRecord,
     Timeout,
     TimeoutCertificate,
     Vote,
+    VoteKind,
     block_digest,
     decode_finalized,
 )
 from torchbft.protocols.pbft.state import Finalized
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
-def messages(table: Puppets) -> list[bytes]:
+def messages(table: ScriptedValidators) -> list[bytes]:
     return [e.message for e in table.effects if isinstance(e, Broadcast)]
 
 
 def test_c29_a_restarted_leader_sends_its_proposal_again_and_no_other() -> None:
-    table = Puppets(me=1)
+    table = ScriptedValidators(me=1)
     table.give_tx(b"1")
     before = messages(table)
     table.restart()
@@ -36,41 +36,41 @@ def test_c29_a_restarted_leader_sends_its_proposal_again_and_no_other() -> None:
 
 
 def test_c29_a_restarted_validator_prepares_no_second_block() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     table.give("p1", table.proposal(table.block(b"1")))
     before = messages(table)
     table.restart()
     assert messages(table) == before
     table.give("p1", table.proposal(table.block(b"2")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_c29_the_lock_survives() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     block = table.block(b"1")
     table.give("p1", table.proposal(block))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
-    assert len(table.voted(Kind.FINALIZE)) == 1
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
+    assert len(table.voted(VoteKind.FINALIZE)) == 1
     table.restart()
     table.wait(2.1)
-    [vote] = table.voted(Kind.TIME_OUT)
+    [vote] = table.voted(VoteKind.TIME_OUT)
     assert vote.high == 1
 
 
 def test_c29_a_time_out_survives() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     table.give_tx(b"1")
     table.wait(2.1)
     [timeout] = table.sent(Timeout)
     table.restart()
     assert table.sent(Timeout) == [timeout]
     table.give("p1", table.proposal(table.block(b"1")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_the_view_survives_with_its_proposal() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     block = table.block(b"1", view=1)
     table.give(table.leader(1), table.proposal(block, view=1, justification=table.timeouts(0)))
     table.restart()
@@ -80,10 +80,10 @@ def test_the_view_survives_with_its_proposal() -> None:
 def test_what_led_to_a_view_survives_a_time_out_of_it() -> None:
     """A liar may have shown it to us alone. We sign nothing in the view before any more, and the
     others could never leave that."""
-    table = Puppets()
+    table = ScriptedValidators()
     table.give("p1", table.timeouts(0))
     table.wait(10.0)
-    assert {vote.view for vote in table.voted(Kind.TIME_OUT)} == {1}
+    assert {vote.view for vote in table.voted(VoteKind.TIME_OUT)} == {1}
     table.restart()
     assert table.machine.view == 1
     table.wait(10.0)
@@ -91,22 +91,22 @@ def test_what_led_to_a_view_survives_a_time_out_of_it() -> None:
 
 
 def test_a_block_that_was_prepared_can_be_handed_out_after_a_restart() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     block = table.block(b"1")
     table.give("p1", table.proposal(block))
     table.restart()
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, Kind.FINALIZE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.FINALIZE, block_digest(block)))
     assert [f.block for f in table.applied(Finalized)] == [block]
 
 
-def with_blocks(count: int) -> Puppets:
-    table = Puppets()
+def with_blocks(count: int) -> ScriptedValidators:
+    table = ScriptedValidators()
     for i in range(count):
         block = table.finalized(table.block(b"%d" % i))
-        table.give("p1", Blocks(table.machine.height, (encode(block),)))
+        table.give("p1", BlockBatch(table.machine.height, (encode(block),)))
     assert table.machine.height == count + 1
     return table
 
@@ -125,14 +125,14 @@ def test_votes_beyond_the_blocks_count_when_their_height_comes() -> None:
     table = with_blocks(2)
     block = table.block(b"late")
     table.give(table.leader(), table.proposal(block))
-    [vote] = table.voted(Kind.PREPARE)
+    [vote] = table.voted(VoteKind.PREPARE)
     blocks = table.records["blocks"]
     table.restart({"votes": table.records["votes"], "blocks": []})
     assert table.machine.height == 1
-    table.give("p1", Blocks(table.machine.height, tuple(blocks)))
+    table.give("p1", BlockBatch(table.machine.height, tuple(blocks)))
     assert table.machine.height == 3
     table.give(table.leader(), table.proposal(table.block(b"another")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
     table.wait(1.0)
     assert vote in table.sent(Vote)
 
@@ -146,15 +146,15 @@ def test_lost_signing_state_halts() -> None:
 
 @pytest.mark.parametrize("fields", [(bytes(32), None), (None, bytes(32))])
 def test_signing_state_of_another_key_or_run_halts(fields) -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     run_id, public = fields
     own = (run_id or table.run_id, public or table.keys["p0"].public)
     with pytest.raises(HaltError, match="another key or run"):
-        table.restart({"votes": [encode(SignerState(*own))]})
+        table.restart({"votes": [encode(SignerRecord(*own))]})
 
 
 def test_a_log_that_begins_elsewhere_halts() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     table.give("p1", table.proposal(table.block(b"1")))
     with pytest.raises(HaltError, match="does not begin"):
         table.restart({"votes": table.records["votes"][1:]})
@@ -163,10 +163,10 @@ def test_a_log_that_begins_elsewhere_halts() -> None:
 
 
 def test_an_unreadable_record_is_named() -> None:
-    table = Puppets()
+    table = ScriptedValidators()
     with pytest.raises(StorageError, match="votes: record 1 is unreadable"):
         table.restart({"votes": [*table.records["votes"], b"\x00"]})
-    table = Puppets()
+    table = ScriptedValidators()
     with pytest.raises(StorageError, match="blocks: a block is unreadable"):
         table.restart({"votes": table.records["votes"], "blocks": [b"\x00"]})
 
@@ -189,21 +189,21 @@ def test_an_application_with_a_past_is_our_own_mistake() -> None:
 
 def test_signing_state_older_than_the_ledger_halts() -> None:
     """The votes come from a backup: a certificate shows a vote that they do not hold."""
-    table = Puppets()
+    table = ScriptedValidators()
     backup = {log: list(records) for log, records in table.records.items()}
     block = table.block(b"1")
     table.give("p1", table.proposal(block))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
-    [mine] = table.voted(Kind.FINALIZE)
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
+    [mine] = table.voted(VoteKind.FINALIZE)
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, Kind.FINALIZE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.FINALIZE, block_digest(block)))
     [finalized] = table.records["blocks"]
     assert mine.signature in decode_finalized(finalized).certificate.signatures
     whole = table.records
     table.restart(backup)
     with pytest.raises(HaltError, match="lacks one of height 1"):
-        table.give("p1", Blocks(Height(2), (finalized,)))
+        table.give("p1", BlockBatch(Height(2), (finalized,)))
     table.restart({"votes": whole["votes"]})
-    table.give("p1", Blocks(Height(2), (finalized,)))
+    table.give("p1", BlockBatch(Height(2), (finalized,)))
     assert table.machine.height == 2, "with the whole log all is well"

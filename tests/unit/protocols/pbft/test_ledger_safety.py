@@ -8,12 +8,12 @@ from torchbft.primitives.ids import Height, View
 from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
     Certificate,
-    Kind,
     TimeoutCertificate,
     Vote,
+    VoteKind,
 )
 from torchbft.protocols.pbft.safety import (
-    Signed,
+    VotingRecord,
     contradict,
     may_finalize,
     may_prepare,
@@ -27,12 +27,12 @@ A, B = b"A" * 32, b"B" * 32
 
 
 def vote(
-    kind: Kind, view: int, digest: bytes = A, high: int = 0, author: str = "p0", height: int = 1
+    kind: VoteKind, view: int, digest: bytes = A, high: int = 0, author: str = "p0", height: int = 1
 ) -> Vote:
     return Vote(kind, Height(height), View(view), View(high), digest, author, bytes(64))
 
 
-def certificate(view: int, digest: bytes = A, kind: Kind = Kind.PREPARE) -> Certificate:
+def certificate(view: int, digest: bytes = A, kind: VoteKind = VoteKind.PREPARE) -> Certificate:
     return Certificate(kind, Height(1), View(view), digest, (), ())
 
 
@@ -40,8 +40,8 @@ def timeouts(view: int, prepared: Certificate | None = None) -> TimeoutCertifica
     return TimeoutCertificate(Height(1), View(view), (), (), (), prepared)
 
 
-def signed(*votes: Vote, high: Certificate | None = None) -> Signed:
-    state = Signed(high=high)
+def signed(*votes: Vote, high: Certificate | None = None) -> VotingRecord:
+    state = VotingRecord(high=high)
     for each in votes:
         state.record(each)
     return state
@@ -49,7 +49,10 @@ def signed(*votes: Vote, high: Certificate | None = None) -> Signed:
 
 def test_rule_1_each_kind_is_signed_once_per_view() -> None:
     state = signed(
-        vote(Kind.PROPOSE, 0), vote(Kind.PREPARE, 0), vote(Kind.FINALIZE, 0), high=certificate(0)
+        vote(VoteKind.PROPOSE, 0),
+        vote(VoteKind.PREPARE, 0),
+        vote(VoteKind.FINALIZE, 0),
+        high=certificate(0),
     )
     assert not may_propose(state, View(0))
     assert not may_prepare(state, View(0), A, None)
@@ -60,7 +63,7 @@ def test_rule_1_each_kind_is_signed_once_per_view() -> None:
 
 
 def test_after_a_time_out_nothing_is_signed_in_that_view_or_before() -> None:
-    state = signed(vote(Kind.TIME_OUT, 3, NO_DIGEST))
+    state = signed(vote(VoteKind.TIME_OUT, 3, NO_DIGEST))
     for view in range(4):
         assert not may_propose(state, View(view))
         assert not may_prepare(state, View(view), A, timeouts(view - 1) if view else None)
@@ -86,7 +89,7 @@ def test_after_a_time_out_nothing_is_signed_in_that_view_or_before() -> None:
 def test_rule_2_what_justifies_a_proposal(view, digest, justification, reason) -> None:
     found = unjustified(View(view), digest, justification)
     assert found is None if reason is None else reason in found
-    assert may_prepare(Signed(), View(view), digest, justification) == (reason is None)
+    assert may_prepare(VotingRecord(), View(view), digest, justification) == (reason is None)
 
 
 def test_what_must_be_proposed_again() -> None:
@@ -96,12 +99,12 @@ def test_what_must_be_proposed_again() -> None:
 
 
 def test_rule_3_a_finalize_vote_needs_a_prepare_certificate() -> None:
-    assert may_finalize(Signed(), certificate(0))
-    assert not may_finalize(Signed(), certificate(0, kind=Kind.FINALIZE))
+    assert may_finalize(VotingRecord(), certificate(0))
+    assert not may_finalize(VotingRecord(), certificate(0, kind=VoteKind.FINALIZE))
 
 
 def test_rule_4_a_time_out_speaks_of_the_highest_certificate() -> None:
-    state = Signed()
+    state = VotingRecord()
     assert state.high_mark == 0
     for view in (1, 4, 2):
         state.learn(certificate(view))
@@ -114,20 +117,20 @@ def test_rule_4_a_time_out_speaks_of_the_highest_certificate() -> None:
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        (vote(Kind.PREPARE, 0, A), vote(Kind.PREPARE, 0, B), True),
-        (vote(Kind.PREPARE, 0, A), vote(Kind.PREPARE, 0, A), False),
-        (vote(Kind.PREPARE, 0, A), vote(Kind.PREPARE, 1, B), False),
-        (vote(Kind.PREPARE, 0, A), vote(Kind.FINALIZE, 0, B), False),
-        (vote(Kind.PREPARE, 0, A), vote(Kind.PREPARE, 0, B, author="p1"), False),
-        (vote(Kind.PREPARE, 0, A), vote(Kind.PREPARE, 0, B, height=2), False),
-        (vote(Kind.PROPOSE, 2, A), vote(Kind.PROPOSE, 2, B), True),
-        (vote(Kind.TIME_OUT, 2, NO_DIGEST, 1), vote(Kind.TIME_OUT, 2, NO_DIGEST, 2), True),
-        (vote(Kind.TIME_OUT, 2, NO_DIGEST, 1), vote(Kind.TIME_OUT, 3, NO_DIGEST, 2), False),
-        (vote(Kind.FINALIZE, 1, A), vote(Kind.TIME_OUT, 1, NO_DIGEST, 2), False),
-        (vote(Kind.FINALIZE, 1, A), vote(Kind.TIME_OUT, 1, NO_DIGEST, 1), True),
-        (vote(Kind.FINALIZE, 1, A), vote(Kind.TIME_OUT, 7, NO_DIGEST, 1), True),
-        (vote(Kind.FINALIZE, 1, A), vote(Kind.TIME_OUT, 7, NO_DIGEST, 5), False),
-        (vote(Kind.FINALIZE, 1, A), vote(Kind.TIME_OUT, 0, NO_DIGEST, 0), False),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.PREPARE, 0, B), True),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.PREPARE, 0, A), False),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.PREPARE, 1, B), False),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.FINALIZE, 0, B), False),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.PREPARE, 0, B, author="p1"), False),
+        (vote(VoteKind.PREPARE, 0, A), vote(VoteKind.PREPARE, 0, B, height=2), False),
+        (vote(VoteKind.PROPOSE, 2, A), vote(VoteKind.PROPOSE, 2, B), True),
+        (vote(VoteKind.TIME_OUT, 2, NO_DIGEST, 1), vote(VoteKind.TIME_OUT, 2, NO_DIGEST, 2), True),
+        (vote(VoteKind.TIME_OUT, 2, NO_DIGEST, 1), vote(VoteKind.TIME_OUT, 3, NO_DIGEST, 2), False),
+        (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 1, NO_DIGEST, 2), False),
+        (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 1, NO_DIGEST, 1), True),
+        (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 7, NO_DIGEST, 1), True),
+        (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 7, NO_DIGEST, 5), False),
+        (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 0, NO_DIGEST, 0), False),
     ],
 )
 def test_what_contradicts(first: Vote, second: Vote, expected: bool) -> None:
@@ -148,7 +151,7 @@ def test_no_order_of_events_makes_an_honest_validator_contradict_itself() -> Non
         ("time-out", 1, NO_DIGEST),
     ]
     for order in permutations(events):
-        state, votes = Signed(), []
+        state, votes = VotingRecord(), []
         for what, view, digest in order:
             made = react(state, what, View(view), digest)
             if made is not None:
@@ -157,14 +160,14 @@ def test_no_order_of_events_makes_an_honest_validator_contradict_itself() -> Non
         assert not any(contradict(a, b) for a in votes for b in votes)
 
 
-def react(state: Signed, what: str, view: View, digest: bytes) -> Vote | None:
+def react(state: VotingRecord, what: str, view: View, digest: bytes) -> Vote | None:
     if what == "proposal":
         justification = timeouts(0, state.high) if view else None
         allowed = may_prepare(state, view, digest, justification)
-        return vote(Kind.PREPARE, view, digest) if allowed else None
+        return vote(VoteKind.PREPARE, view, digest) if allowed else None
     if what == "certificate":
         state.learn(certificate(view, digest))
         allowed = may_finalize(state, certificate(view, digest))
-        return vote(Kind.FINALIZE, view, digest) if allowed else None
+        return vote(VoteKind.FINALIZE, view, digest) if allowed else None
     allowed = may_time_out(state, view)
-    return vote(Kind.TIME_OUT, view, NO_DIGEST, state.high_mark) if allowed else None
+    return vote(VoteKind.TIME_OUT, view, NO_DIGEST, state.high_mark) if allowed else None

@@ -11,41 +11,41 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
-    Blocks,
-    Body,
+    BlockBatch,
+    BlockRequest,
+    BlockResponse,
     FinalizedBlock,
-    Kind,
+    HeightStatus,
     Proposal,
-    Status,
     Timeout,
     TimeoutCertificate,
     Vote,
-    Want,
+    VoteKind,
     block_digest,
     decode_vote_record,
     vote_is_signed,
 )
 from torchbft.protocols.pbft.state import Finalized
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
-def led_by_me(**options) -> Puppets:
+def led_by_me(**options) -> ScriptedValidators:
     """p1 leads view 0 of height 1."""
-    return Puppets(me=1, **options)
+    return ScriptedValidators(me=1, **options)
 
 
-def led_by_p1(me: int = 0) -> Puppets:
-    return Puppets(me=me)
+def led_by_p1(me: int = 0) -> ScriptedValidators:
+    return ScriptedValidators(me=me)
 
 
-def prepared_by_all(table: Puppets, digest: bytes, view: int = 0) -> None:
+def prepared_by_all(table: ScriptedValidators, digest: bytes, view: int = 0) -> None:
     for name in table.others[:2]:
-        table.give(name, table.vote(name, Kind.PREPARE, digest, view=view))
+        table.give(name, table.vote(name, VoteKind.PREPARE, digest, view=view))
 
 
-def finalized_by_all(table: Puppets, digest: bytes, view: int = 0) -> None:
+def finalized_by_all(table: ScriptedValidators, digest: bytes, view: int = 0) -> None:
     for name in table.others[:2]:
-        table.give(name, table.vote(name, Kind.FINALIZE, digest, view=view))
+        table.give(name, table.vote(name, VoteKind.FINALIZE, digest, view=view))
 
 
 # -- 1. propose
@@ -59,7 +59,7 @@ def test_a_leader_proposes_at_once_when_the_gate_is_open() -> None:
     assert proposal.block.proposer == "p1"
     assert proposal.block.app_hash == table.application.info().last_app_hash
     assert proposal.justification is None
-    assert [v.digest for v in table.voted(Kind.PREPARE)] == [block_digest(proposal.block)]
+    assert [v.digest for v in table.voted(VoteKind.PREPARE)] == [block_digest(proposal.block)]
 
 
 def test_a_leader_waits_for_the_gate_but_not_longer_than_the_proposal_wait() -> None:
@@ -125,12 +125,12 @@ def test_a_valid_block_is_made_durable_and_prepared() -> None:
     table = led_by_p1()
     block = table.block(b"tx")
     table.give(table.leader(), table.proposal(block))
-    assert [v.digest for v in table.voted(Kind.PREPARE)] == [block_digest(block)]
+    assert [v.digest for v in table.voted(VoteKind.PREPARE)] == [block_digest(block)]
     kinds = [type(effect) for effect in table.effects]
     assert kinds == [Persist, Persist, Broadcast]
     proposal, vote = (decode_vote_record(e.record) for e in table.effects[:2])
     assert proposal.block == block
-    assert vote == table.voted(Kind.PREPARE)[0]
+    assert vote == table.voted(VoteKind.PREPARE)[0]
 
 
 @pytest.mark.parametrize(
@@ -149,42 +149,42 @@ def test_a_block_with_one_wrong_field_is_not_prepared(field: str, value: object)
     table = led_by_p1()
     block = replace(table.block(b"tx"), **{field: value})
     table.give(table.leader(), table.proposal(block))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
     assert block_digest(block) not in table.machine._state.bodies
 
 
 def test_a_block_that_the_application_refuses_is_not_prepared() -> None:
     table = led_by_p1()
     table.give(table.leader(), table.proposal(table.block(b"twice", b"twice")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_a_proposal_for_another_block_than_it_signs_is_not_prepared() -> None:
     table = led_by_p1()
     proposal = replace(table.proposal(table.block(b"1")), block=table.block(b"2"))
     table.give(table.leader(), proposal)
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_only_the_leader_of_the_view_may_propose() -> None:
     table = led_by_p1()
     block = table.block(b"1")
-    vote = table.vote("p2", Kind.PROPOSE, block_digest(block))
+    vote = table.vote("p2", VoteKind.PROPOSE, block_digest(block))
     table.give("p2", Proposal(vote, block, None))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_a_proposal_counts_from_its_author_only() -> None:
     table = led_by_p1()
     table.give("p2", table.proposal(table.block(b"1")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 def test_the_second_proposal_of_a_view_is_not_prepared() -> None:
     table = led_by_p1()
     table.give("p1", table.proposal(table.block(b"1")))
     table.give("p1", table.proposal(table.block(b"2")))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
 
 
 # -- 3. finalize
@@ -194,13 +194,13 @@ def test_a_prepare_certificate_is_made_durable_before_the_finalize_vote() -> Non
     table = led_by_p1()
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
-    table.give("p1", table.vote("p1", Kind.PREPARE, block_digest(block)))
-    assert table.voted(Kind.FINALIZE) == []
-    table.give("p2", table.vote("p2", Kind.PREPARE, block_digest(block)))
-    assert [v.digest for v in table.voted(Kind.FINALIZE)] == [block_digest(block)]
+    table.give("p1", table.vote("p1", VoteKind.PREPARE, block_digest(block)))
+    assert table.voted(VoteKind.FINALIZE) == []
+    table.give("p2", table.vote("p2", VoteKind.PREPARE, block_digest(block)))
+    assert [v.digest for v in table.voted(VoteKind.FINALIZE)] == [block_digest(block)]
     records = [decode_vote_record(e.record) for e in table.effects if isinstance(e, Persist)]
     assert records[0].certificate.digest == block_digest(block)
-    assert records[1] == table.voted(Kind.FINALIZE)[0]
+    assert records[1] == table.voted(VoteKind.FINALIZE)[0]
 
 
 def test_a_quorum_of_finalize_votes_executes_the_block() -> None:
@@ -208,10 +208,10 @@ def test_a_quorum_of_finalize_votes_executes_the_block() -> None:
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
     prepared_by_all(table, block_digest(block))
-    table.give("p1", table.vote("p1", Kind.FINALIZE, block_digest(block)))
+    table.give("p1", table.vote("p1", VoteKind.FINALIZE, block_digest(block)))
     assert table.applied(Finalized) == []
     table.now = 0.25
-    table.give("p2", table.vote("p2", Kind.FINALIZE, block_digest(block)))
+    table.give("p2", table.vote("p2", VoteKind.FINALIZE, block_digest(block)))
     [finalized] = table.applied(Finalized)
     assert (finalized.height, finalized.view, finalized.block) == (1, 0, block)
     assert finalized.seconds_pending == 0.25
@@ -226,10 +226,10 @@ def test_votes_for_different_blocks_do_not_add_up() -> None:
     table = led_by_p1()
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
-    table.give("p1", table.vote("p1", Kind.PREPARE, b"1" * 32))
-    table.give("p2", table.vote("p2", Kind.PREPARE, b"2" * 32))
-    table.give("p3", table.vote("p3", Kind.PREPARE, block_digest(block)))
-    assert table.voted(Kind.FINALIZE) == []
+    table.give("p1", table.vote("p1", VoteKind.PREPARE, b"1" * 32))
+    table.give("p2", table.vote("p2", VoteKind.PREPARE, b"2" * 32))
+    table.give("p3", table.vote("p3", VoteKind.PREPARE, block_digest(block)))
+    assert table.voted(VoteKind.FINALIZE) == []
 
 
 def test_a_repeated_vote_counts_once() -> None:
@@ -237,8 +237,8 @@ def test_a_repeated_vote_counts_once() -> None:
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
     for _ in range(5):
-        table.give("p1", table.vote("p1", Kind.PREPARE, block_digest(block)))
-    assert table.voted(Kind.FINALIZE) == []
+        table.give("p1", table.vote("p1", VoteKind.PREPARE, block_digest(block)))
+    assert table.voted(VoteKind.FINALIZE) == []
 
 
 def test_a_block_that_arrives_after_its_certificates_is_asked_for_and_executed() -> None:
@@ -246,14 +246,14 @@ def test_a_block_that_arrives_after_its_certificates_is_asked_for_and_executed()
     block = table.block(b"tx")
     digest = block_digest(block)
     for name in table.others:
-        table.give(name, table.vote(name, Kind.PREPARE, digest))
-    assert len(table.voted(Kind.FINALIZE)) == 1, "the certificate is enough to vote"
+        table.give(name, table.vote(name, VoteKind.PREPARE, digest))
+    assert len(table.voted(VoteKind.FINALIZE)) == 1, "the certificate is enough to vote"
     finalized_by_all(table, digest)
-    assert [w.digest for w in table.sent(Want)] == [digest]
+    assert [w.digest for w in table.sent(BlockRequest)] == [digest]
     assert table.applied(Finalized) == []
-    table.give("p3", Body(table.block(b"another")))
+    table.give("p3", BlockResponse(table.block(b"another")))
     assert table.applied(Finalized) == [], "only the block that was asked for"
-    table.give("p3", Body(block))
+    table.give("p3", BlockResponse(block))
     assert [f.block for f in table.applied(Finalized)] == [block]
 
 
@@ -261,7 +261,7 @@ def test_a_late_proposal_serves_as_the_missing_block() -> None:
     table = led_by_p1()
     block = table.block(b"tx")
     for name in table.others:
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
     finalized_by_all(table, block_digest(block))
     table.give("p1", table.proposal(block))
     assert [f.block for f in table.applied(Finalized)] == [block]
@@ -271,14 +271,14 @@ def test_a_block_in_use_is_handed_out_to_who_wants_it() -> None:
     table = led_by_p1()
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
-    table.give("p2", Want(Height(1), block_digest(block)))
-    assert list(table.posts()) == [("p2", Body(block))]
-    table.give("p2", Want(Height(1), b"?" * 32))
+    table.give("p2", BlockRequest(Height(1), block_digest(block)))
+    assert list(table.posts()) == [("p2", BlockResponse(block))]
+    table.give("p2", BlockRequest(Height(1), b"?" * 32))
     assert list(table.posts()) == []
 
 
 def test_the_next_height_begins_with_what_is_still_pending() -> None:
-    table = Puppets(me=2)  # leads height 2
+    table = ScriptedValidators(me=2)  # leads height 2
     for tx in (b"1", b"2"):
         table.give_tx(tx)
     block = table.block(b"1")
@@ -309,14 +309,14 @@ def test_after_a_time_out_nothing_is_signed_in_that_view() -> None:
     table.wait(2.1)
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
     for name in table.others:
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
-        assert table.voted(Kind.FINALIZE) == []
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
+        assert table.voted(VoteKind.FINALIZE) == []
 
 
 def test_a_quorum_of_time_outs_begins_the_next_view_with_a_fresh_block() -> None:
-    table = Puppets(me=2)  # leads view 1 of height 1
+    table = ScriptedValidators(me=2)  # leads view 1 of height 1
     table.give_tx(b"tx")
     table.wait(2.1)
     table.give("p0", table.timeout("p0"))
@@ -330,11 +330,11 @@ def test_a_quorum_of_time_outs_begins_the_next_view_with_a_fresh_block() -> None
 
 
 def test_the_certified_block_is_proposed_again() -> None:
-    table = Puppets(me=2)
+    table = ScriptedValidators(me=2)
     table.give_tx(b"mine")
     block = table.block(b"theirs")
     table.give("p1", table.proposal(block))
-    prepared = table.certificate(Kind.PREPARE, block_digest(block), signers=["p0", "p1", "p3"])
+    prepared = table.certificate(VoteKind.PREPARE, block_digest(block), signers=["p0", "p1", "p3"])
     table.wait(2.1)
     table.give("p0", table.timeout("p0"))
     table.give("p3", table.timeout("p3", prepared=prepared))
@@ -344,16 +344,16 @@ def test_the_certified_block_is_proposed_again() -> None:
 
 
 def test_a_leader_that_lacks_the_certified_block_asks_for_it_first() -> None:
-    table = Puppets(me=2)
+    table = ScriptedValidators(me=2)
     table.give_tx(b"mine")
     block = table.block(b"theirs")
-    prepared = table.certificate(Kind.PREPARE, block_digest(block), signers=["p0", "p1", "p3"])
+    prepared = table.certificate(VoteKind.PREPARE, block_digest(block), signers=["p0", "p1", "p3"])
     table.wait(2.1)
     table.give("p0", table.timeout("p0"))
     table.give("p3", table.timeout("p3", prepared=prepared))
     assert table.sent(Proposal) == []
-    assert [w.digest for w in table.sent(Want)] == [block_digest(block)]
-    table.give("p3", Body(block))
+    assert [w.digest for w in table.sent(BlockRequest)] == [block_digest(block)]
+    table.give("p3", BlockResponse(block))
     assert [p.block for p in table.sent(Proposal)] == [block]
 
 
@@ -379,14 +379,14 @@ def test_time_outs_of_more_than_f_pull_along() -> None:
 def test_one_liar_makes_no_idle_validator_change_views() -> None:
     table = led_by_p1()
     table.give("p2", table.timeout("p2", view=0))
-    table.give("p2", table.vote("p2", Kind.PREPARE, b"x" * 32))
+    table.give("p2", table.vote("p2", VoteKind.PREPARE, b"x" * 32))
     table.wait(100)
-    assert table.voted(Kind.TIME_OUT) == []
+    assert table.voted(VoteKind.TIME_OUT) == []
     assert table.machine.view == 0
 
 
 def test_views_double_up_to_a_bound() -> None:
-    config = Puppets().config
+    config = ScriptedValidators().config
     assert [config.view_seconds(v) for v in range(8)] == [2, 4, 8, 16, 32, 64, 64, 64]
 
 
@@ -394,31 +394,31 @@ def test_a_proposal_of_a_later_view_needs_the_time_outs_of_the_view_before() -> 
     table = led_by_p1()
     block = table.block(b"tx", view=1)
     table.give(table.leader(1), table.proposal(block, view=1))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
     table = led_by_p1()
     justification = table.timeouts(0)
     table.give(table.leader(1), table.proposal(block, view=1, justification=justification))
-    assert [v.view for v in table.voted(Kind.PREPARE)] == [1]
+    assert [v.view for v in table.voted(VoteKind.PREPARE)] == [1]
     assert table.machine.view == 1
 
 
 def test_a_proposal_that_ignores_the_certified_block_is_refused() -> None:
     table = led_by_p1()
     first = table.block(b"first")
-    prepared = table.certificate(Kind.PREPARE, block_digest(first))
+    prepared = table.certificate(VoteKind.PREPARE, block_digest(first))
     other = table.block(b"other", view=1)
     justification = table.timeouts(0, prepared)
     table.give(table.leader(1), table.proposal(other, view=1, justification=justification))
-    assert table.voted(Kind.PREPARE) == []
+    assert table.voted(VoteKind.PREPARE) == []
     again = table.proposal(first, view=1, justification=justification)
     table = led_by_p1()
     table.give(table.leader(1), again)
-    assert [v.digest for v in table.voted(Kind.PREPARE)] == [block_digest(first)]
+    assert [v.digest for v in table.voted(VoteKind.PREPARE)] == [block_digest(first)]
 
 
 def test_a_certificate_of_a_later_view_moves_a_laggard_there() -> None:
     table = led_by_p1()
-    prepared = table.certificate(Kind.PREPARE, b"d" * 32, view=5)
+    prepared = table.certificate(VoteKind.PREPARE, b"d" * 32, view=5)
     table.give("p3", table.timeout("p3", view=6, prepared=prepared))
     assert table.machine.view == 5
     table.give("p3", table.timeouts(8))
@@ -430,7 +430,7 @@ def test_far_time_outs_of_one_author_take_bounded_room() -> None:
     for view in range(20, 60):
         table.give("p2", table.timeout("p2", view=view))
     held = [slot for slot, votes in table.machine._state.votes.items() if votes]
-    assert held == [(Kind.TIME_OUT, 59)]
+    assert held == [(VoteKind.TIME_OUT, 59)]
 
 
 # -- 5. repetition and catching up
@@ -459,10 +459,10 @@ def test_a_laggard_is_given_finalized_blocks_and_takes_them() -> None:
     table.give("p1", table.proposal(block))
     prepared_by_all(table, block_digest(block))
     finalized_by_all(table, block_digest(block))
-    table.give("p3", Status(Height(1)))
-    [blocks] = table.sent(Blocks)
+    table.give("p3", HeightStatus(Height(1)))
+    [blocks] = table.sent(BlockBatch)
     assert blocks.height == 2
-    laggard = Puppets(me=3)
+    laggard = ScriptedValidators(me=3)
     laggard.give("p0", blocks)
     assert [f.block for f in laggard.applied(Finalized)] == [block]
     assert laggard.machine.tip == table.machine.tip
@@ -470,33 +470,33 @@ def test_a_laggard_is_given_finalized_blocks_and_takes_them() -> None:
 
 def test_who_hears_of_a_greater_height_asks_the_sender() -> None:
     table = led_by_p1()
-    table.give("p2", table.vote("p2", Kind.PREPARE, b"x" * 32, height=9))
-    assert list(table.posts()) == [("p2", Status(Height(1)))]
-    table.give("p3", Status(Height(9)))
+    table.give("p2", table.vote("p2", VoteKind.PREPARE, b"x" * 32, height=9))
+    assert list(table.posts()) == [("p2", HeightStatus(Height(1)))]
+    table.give("p3", HeightStatus(Height(9)))
     assert list(table.posts()) == [], "not more often than every quarter of a second"
     table.now = 0.3
-    table.give("p3", Status(Height(9)))
-    assert list(table.posts()) == [("p3", Status(Height(1)))]
+    table.give("p3", HeightStatus(Height(9)))
+    assert list(table.posts()) == [("p3", HeightStatus(Height(1)))]
 
 
 def test_after_a_batch_the_rest_is_asked_for() -> None:
     table = led_by_p1()
     first = table.finalized(table.block(b"1"))
-    table.give("p2", Blocks(Height(7), (encode(first),)))
+    table.give("p2", BlockBatch(Height(7), (encode(first),)))
     assert table.machine.height == 2
-    assert ("p2", Status(Height(2))) in list(table.posts())
+    assert ("p2", HeightStatus(Height(2))) in list(table.posts())
 
 
 def test_messages_of_the_next_height_wait_until_it_begins() -> None:
-    ahead = Puppets(me=0)
-    table = Puppets(me=0)
+    ahead = ScriptedValidators(me=0)
+    table = ScriptedValidators(me=0)
     first = table.finalized(table.block(b"1"))
-    ahead.give("p1", Blocks(Height(2), (encode(first),)))
+    ahead.give("p1", BlockBatch(Height(2), (encode(first),)))
     second = ahead.proposal(ahead.block(b"2"))
     table.give(ahead.leader(), second)
-    assert table.voted(Kind.PREPARE) == []
-    table.give("p1", Blocks(Height(2), (encode(first),)))
-    assert [v.height for v in table.voted(Kind.PREPARE)] == [2]
+    assert table.voted(VoteKind.PREPARE) == []
+    table.give("p1", BlockBatch(Height(2), (encode(first),)))
+    assert [v.height for v in table.voted(VoteKind.PREPARE)] == [2]
 
 
 @pytest.mark.parametrize("flaw", ["few signers", "other run", "garbage", "wrong tip"])
@@ -507,17 +507,17 @@ def test_a_false_finalized_block_is_refused(flaw: str) -> None:
         "few signers": replace(
             good,
             certificate=table.certificate(
-                Kind.FINALIZE, block_digest(good.block), signers=["p1", "p2"]
+                VoteKind.FINALIZE, block_digest(good.block), signers=["p1", "p2"]
             ),
         ),
         "other run": table.finalized(replace(good.block, run_id=bytes(32))),
         "wrong tip": table.finalized(replace(good.block, previous=b"?" * 32)),
-        "garbage": Status(Height(1)),
+        "garbage": HeightStatus(Height(1)),
     }[flaw]
-    table.give("p2", Blocks(Height(2), (encode(bad),)))
+    table.give("p2", BlockBatch(Height(2), (encode(bad),)))
     assert table.machine.height == 1
     assert len(table.effects) == 1
-    table.give("p2", Blocks(Height(2), (encode(good),)))
+    table.give("p2", BlockBatch(Height(2), (encode(good),)))
     assert table.machine.height == 2
 
 
@@ -540,25 +540,25 @@ def test_what_is_no_input_is_our_own_mistake() -> None:
 
 
 def test_an_observer_follows_without_voting() -> None:
-    table = Puppets(me=0)
+    table = ScriptedValidators(me=0)
     table.keys["p0"] = SigningKey.derive(bytes(32), "a stranger")
     table.records = {}
     table.restart()
     block = table.block(b"tx")
     table.give("p1", table.proposal(block))
     for name in table.others:
-        table.give(name, table.vote(name, Kind.PREPARE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
         assert table.sent(Vote) == []
     for name in table.others:
-        table.give(name, table.vote(name, Kind.FINALIZE, block_digest(block)))
+        table.give(name, table.vote(name, VoteKind.FINALIZE, block_digest(block)))
     assert table.machine.height == 2
     assert set(table.records) == {"votes", "blocks"}
     assert len(table.records["votes"]) == 1, "its signer state alone"
     table.keys["p0"] = SigningKey.derive(bytes(32), "p0")
     second = table.block(b"2")
     signers = ["p0", "p1", "p2"]
-    certificate = table.certificate(Kind.FINALIZE, block_digest(second), signers=signers)
-    table.give("p1", Blocks(Height(3), (encode(FinalizedBlock(second, certificate)),)))
+    certificate = table.certificate(VoteKind.FINALIZE, block_digest(second), signers=signers)
+    table.give("p1", BlockBatch(Height(3), (encode(FinalizedBlock(second, certificate)),)))
     assert table.machine.height == 3, "votes of its name's old key are not its own"
 
 
@@ -568,14 +568,14 @@ def test_validator_updates_are_in_force_two_heights_later() -> None:
     result = FinalizeResult((), b"h" * 32, (ValidatorUpdate(gone, 0),))
     table.application.finalize_block = lambda *a: result
     first = table.finalized(table.block(b"1"))
-    table.give("p1", Blocks(Height(2), (encode(first),)))
+    table.give("p1", BlockBatch(Height(2), (encode(first),)))
     assert table.machine.validators.names == table.names, "height 2 is still the old set's"
     table.application.finalize_block = lambda *a: FinalizeResult((), b"h" * 32, ())
     certificate_of_two = table.finalized(table.block(b"2"))
-    table.give("p1", Blocks(Height(3), (encode(certificate_of_two),)))
+    table.give("p1", BlockBatch(Height(3), (encode(certificate_of_two),)))
     assert table.machine.validators.names == ("p0", "p1", "p2")
-    table.give("p3", table.vote("p3", Kind.PREPARE, b"x" * 32))
-    assert table.machine._state.slot(Kind.PREPARE, 0) == {}
+    table.give("p3", table.vote("p3", VoteKind.PREPARE, b"x" * 32))
+    assert table.machine._state.slot(VoteKind.PREPARE, 0) == {}
 
 
 def test_a_key_that_joins_votes_from_its_first_height_on_and_not_before() -> None:
@@ -595,9 +595,9 @@ def test_a_key_that_joins_votes_from_its_first_height_on_and_not_before() -> Non
         block = table.block(b"%d" % height)
         if block.proposer != "p0":
             table.give(block.proposer, table.proposal(block))
-            (vote,) = table.voted(Kind.PREPARE)
+            (vote,) = table.voted(VoteKind.PREPARE)
             assert vote_is_signed(publics[-1], table.run_id, vote)
-        table.give("p1", Blocks(Height(height + 1), (encode(table.finalized(block)),)))
+        table.give("p1", BlockBatch(Height(height + 1), (encode(table.finalized(block)),)))
     assert publics == [old.public, old.public, new.public]
 
 
@@ -607,10 +607,10 @@ def test_messages_of_a_validator_to_be_are_kept_until_its_first_height() -> None
     table.machine._config.names[key.public] = PeerId("p9")
     result = FinalizeResult((), b"h" * 32, (ValidatorUpdate(key.public, 1),))
     table.application.finalize_block = lambda *a: result
-    table.give("p1", Blocks(Height(2), (encode(table.finalized(table.block(b"1"))),)))
-    early = table.vote("p9", Kind.PREPARE, b"x" * 32, height=3)
+    table.give("p1", BlockBatch(Height(2), (encode(table.finalized(table.block(b"1"))),)))
+    early = table.vote("p9", VoteKind.PREPARE, b"x" * 32, height=3)
     table.give("p9", early)
     table.give("p8", early)
     table.application.finalize_block = lambda *a: FinalizeResult((), b"h" * 32, ())
-    table.give("p1", Blocks(Height(3), (encode(table.finalized(table.block(b"2"))),)))
-    assert table.machine._state.slot(Kind.PREPARE, 0) == {"p9": early}
+    table.give("p1", BlockBatch(Height(3), (encode(table.finalized(table.block(b"2"))),)))
+    assert table.machine._state.slot(VoteKind.PREPARE, 0) == {"p9": early}

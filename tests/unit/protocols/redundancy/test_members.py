@@ -11,14 +11,14 @@ from torch import Tensor
 from torchbft.attacks.protocol import collective as liars
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Send
-from torchbft.primitives.errors import ForeignError, PreconditionError
+from torchbft.primitives.errors import PreconditionError, UserCodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols import vote_evidence as outvoted
-from torchbft.protocols.allreduce.interface import Fetch
-from torchbft.protocols.allreduce.messages import Opening, Spec
+from torchbft.protocols.allreduce.interface import FetchPart
+from torchbft.protocols.allreduce.messages import CallReveal, CallSpec
 from torchbft.protocols.redundancy.committee import Committee
-from torchbft.protocols.redundancy.interface import Answered, Decided, Failed
+from torchbft.protocols.redundancy.interface import VoteResult, WorkerAnswered, WorkerFailed
 from torchbft.protocols.redundancy.machine import VotingMachine
 from torchbft.protocols.redundancy.members import (
     BROKE_DOWN,
@@ -26,11 +26,11 @@ from torchbft.protocols.redundancy.members import (
     SUBJECT_BYTES,
     Ballot,
     Gather,
-    Gathered,
-    Steps,
-    steps,
+    GatherResult,
+    VoteSteps,
+    vote_steps,
 )
-from torchbft.sim.collective.harness import Collectives
+from torchbft.sim.collective.harness import CollectiveCluster
 from torchbft.tensors.verification.tolerance import Tolerance
 
 ROOM = 256
@@ -55,23 +55,25 @@ class Garbage(liars.CollectiveAgent):
         return torch.full_like(tensor, 255) if len(tensor) == ROOM else tensor
 
 
-class Keeper(liars.Withholder):
+class Keeper(liars.RevealWithholder):
     """Keeps its opening back even from who asks for it. An answer that others gave as well needs no
     bytes of its own."""
 
-    def says(self, effect: Effect) -> list[Effect]:
+    def on_effect(self, effect: Effect) -> list[Effect]:
         told = liars.statement_of(effect.message) if isinstance(effect, Send) else None
-        own = isinstance(told, Opening) and told.author == self.me and told.call > 1
-        return [] if own else super().says(effect)
+        own = isinstance(told, CallReveal) and told.author == self.me and told.call > 1
+        return [] if own else super().on_effect(effect)
 
 
 def gathered(
-    group: Collectives, number: int, wanted: dict[PeerId, Gather]
-) -> dict[PeerId, Gathered]:
+    group: CollectiveCluster, number: int, wanted: dict[PeerId, Gather]
+) -> dict[PeerId, GatherResult]:
     """Let all members make one call; what each honest one got."""
     first = wanted[group.honest[0]]
     assert all((g.authors, g.size) == (first.authors, first.size) for g in wanted.values())
-    spec = Spec("all_gather", "commitment", "gather", "uint8", (first.size,), authors=first.authors)
+    spec = CallSpec(
+        "all_gather", "commitment", "gather", "uint8", (first.size,), authors=first.authors
+    )
     rows = {
         name: None if g.row is None else torch.frombuffer(bytearray(g.row), dtype=torch.uint8)
         for name, g in wanted.items()
@@ -80,36 +82,38 @@ def gathered(
     assert group.run(number)
     found = {}
     for name in group.honest:
-        desk = group.desks[name]
+        desk = group.hosts[name]
         decided = desk.decided[number]
         assert not decided.failure
         got = {
             a: desk.tensors[number, leaf].numpy().tobytes() for a, (leaf,) in decided.leaves.items()
         }
-        found[name] = Gathered(got, decided.excluded, decided.openings)
+        found[name] = GatherResult(got, decided.excluded, decided.reveals)
     return found
 
 
 def voted(
-    group: Collectives,
+    group: CollectiveCluster,
     answer: Callable[[PeerId], Any],
     *,
     k: int = -1,
     exact: bool = True,
     requests: dict[PeerId, bytes] | None = None,
-) -> dict[PeerId, Decided]:
+) -> dict[PeerId, VoteResult]:
     """A vote of all members; the decision of each honest one. A liar follows the first of them."""
     f = group.group.faults.f
 
-    def member(name: PeerId) -> Steps:
+    def member(name: PeerId) -> VoteSteps:
         machine = VotingMachine(Committee(group.names, f, k), Tolerance())
         request = (requests or {}).get(name, REQUEST)
         secret = sha256("test/secret", group.group.id, name.encode())
-        return steps(machine, name, request, secret, lambda: answer(name), room=ROOM, exact=exact)
+        return vote_steps(
+            machine, name, request, secret, lambda: answer(name), room=ROOM, exact=exact
+        )
 
     members = {name: member(name) for name in group.names}
     wanted = {name: next(each) for name, each in members.items()}
-    decided: dict[PeerId, Decided] = {}
+    decided: dict[PeerId, VoteResult] = {}
     for number in range(1, 9):
         found = gathered(group, number, wanted)
         for name, each in members.items():
@@ -127,7 +131,7 @@ def one_differs(name: PeerId) -> Tensor:
     return torch.tensor(float(name == "peer-00"))
 
 
-def agreed(decisions: dict[PeerId, Decided]) -> Decided:
+def agreed(decisions: dict[PeerId, VoteResult]) -> VoteResult:
     first, *others = decisions.values()
     assert all(other == first for other in others)
     return first
@@ -141,18 +145,24 @@ def patient(lie: type[liars.CollectiveAgent]) -> type[liars.CollectiveAgent]:
     """The same, but honest in the first call, whose failures are drawn last."""
 
     class Patient(lie):  # type: ignore[misc, valid-type]
-        def says(self, effect: Effect) -> list[Effect]:
-            statement = self.own(effect)
+        def on_effect(self, effect: Effect) -> list[Effect]:
+            statement = self.own_statement(effect)
             honest = statement is not None and statement.call == 1
-            return [effect] if honest else super().says(effect)
+            return [effect] if honest else super().on_effect(effect)
 
-        def serves(self, asker: PeerId, fetch: Fetch) -> bool:
+        def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
             return fetch.call == 1 or super().serves(asker, fetch)
 
     return Patient
 
 
-PROTOCOL = (liars.Copier, liars.Equivocator, Keeper, liars.BadOpener, liars.Silent)
+PROTOCOL = (
+    liars.Copier,
+    liars.CommitEquivocator,
+    Keeper,
+    liars.MismatchedReveal,
+    liars.SilentMember,
+)
 
 
 @pytest.mark.parametrize("lie", [Colluder, Garbage, *map(patient, PROTOCOL)])
@@ -160,7 +170,7 @@ def test_two_liars_of_seven_change_no_answer(lie: type) -> None:
     """Whoever of them was drawn is known afterwards, and nobody else is."""
     met = 0
     for seed in range(6):
-        group = Collectives(7, seed=seed, liars={1: lie, 4: lie})
+        group = CollectiveCluster(7, seed=seed, liars={1: lie, 4: lie})
         decided = agreed(voted(group, right))
         assert decided.answer == "right"
         assert decided.risk == 0.0
@@ -170,19 +180,19 @@ def test_two_liars_of_seven_change_no_answer(lie: type) -> None:
     assert met > 0
 
 
-@pytest.mark.parametrize("lie", [*PROTOCOL, liars.Deserter, liars.Selective])
+@pytest.mark.parametrize("lie", [*PROTOCOL, liars.Deserter, liars.SelectiveRevealer])
 def test_who_breaks_the_protocol_of_the_draw_is_drawn_last(lie: type) -> None:
-    group = Collectives(7, liars={1: lie, 4: lie})
+    group = CollectiveCluster(7, liars={1: lie, 4: lie})
     decided = agreed(voted(group, right))
     assert decided.answer == "right"
     assert {*decided.outliers, *decided.failed} <= {group.names[1], group.names[4]}
-    if lie is not liars.Selective:  # who serves one member may be served by it
+    if lie is not liars.SelectiveRevealer:  # who serves one member may be served by it
         assert len(decided.asked) == 3
         assert not {group.names[1], group.names[4]} & {*decided.asked}
 
 
 def test_f_plus_1_answer_while_nobody_lies() -> None:
-    group, computed = Collectives(7), []
+    group, computed = CollectiveCluster(7), []
 
     def answer(name: PeerId) -> str:
         computed.append(name)
@@ -196,11 +206,11 @@ def test_f_plus_1_answer_while_nobody_lies() -> None:
 def test_whose_worker_breaks_down_is_replaced_and_never_held_to_it() -> None:
     broken = 0
     for seed in range(8):
-        group = Collectives(4, seed=seed, liars={1: Colluder})
+        group = CollectiveCluster(4, seed=seed, liars={1: Colluder})
 
         def answer(name: PeerId, broken: PeerId = group.names[0]) -> str:
             if name == broken:
-                raise ForeignError("out of memory")
+                raise UserCodeError("out of memory")
             return "right"
 
         decided = agreed(voted(group, answer))
@@ -219,20 +229,20 @@ def test_whose_worker_breaks_down_is_replaced_and_never_held_to_it() -> None:
 
 def test_colluders_get_through_a_small_committee_only_with_a_risk_that_is_told() -> None:
     for seed in range(15):
-        group = Collectives(7, seed=seed, liars={0: Colluder, 1: Colluder})
+        group = CollectiveCluster(7, seed=seed, liars={0: Colluder, 1: Colluder})
         decided = agreed(voted(group, right, k=3))
         assert decided.risk == (pytest.approx(1 / 21) if len(decided.asked) == 2 else 0.0)
         assert decided.answer == "right" or decided.risk
 
 
 def test_kept_back_secrets_are_counted_in_the_risk() -> None:
-    group = Collectives(7, liars={0: liars.Withholder})
+    group = CollectiveCluster(7, liars={0: liars.RevealWithholder})
     decided = agreed(voted(group, right, k=3))
     assert decided.risk == pytest.approx(1 - (1 - 1 / 15) ** 2)  # 2 of the 6 in the draw
 
 
 def test_who_was_asked_something_else_is_told_so() -> None:
-    group = Collectives(4)
+    group = CollectiveCluster(4)
     other = group.names[3]
     decisions = voted(group, right, requests={other: sha256("test/other")})
     assert "asked something else" in decisions.pop(other).failure
@@ -249,23 +259,23 @@ def test_a_row_has_one_way_to_be_written() -> None:
     ballot, worker = Ballot(bytes(SUBJECT_BYTES), ROOM), PeerId("worker")
     row = ballot.filled("yes")
 
-    def heard(written: bytes) -> Answered | Failed:
-        return ballot.heard(worker, Gathered({worker: written}, {}, {}))
+    def heard(written: bytes) -> WorkerAnswered | WorkerFailed:
+        return ballot.heard(worker, GatherResult({worker: written}, {}, {}))
 
-    assert heard(row) == Answered(worker, "yes")
+    assert heard(row) == WorkerAnswered(worker, "yes")
     longer = (
         row[: SUBJECT_BYTES + 7] + bytes([row[SUBJECT_BYTES + 7] + 1]) + row[SUBJECT_BYTES + 8 :]
     )
     for other in (row[:-1] + b"x", b"\x01" + row[1:], longer, b"", bytes(ROOM)):
-        assert isinstance(heard(other), Failed)
+        assert isinstance(heard(other), WorkerFailed)
 
 
 def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
     """Evidence is checked with the group's keys alone; changed, it proves nothing."""
     for seed in range(9):
-        group = Collectives(7, seed=seed, liars={1: Colluder, 4: Colluder})
+        group = CollectiveCluster(7, seed=seed, liars={1: Colluder, 4: Colluder})
         decided = voted(group, right)[group.honest[0]]
-        found = outvoted.evidence(decided, group.group)
+        found = outvoted.find_outlier_evidence(decided, group.group)
         assert {*found} == {*decided.outliers}
         for accused, shown in found.items():
             assert outvoted.check(shown, group.group)
@@ -296,9 +306,9 @@ def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
 def test_nobody_is_held_to_equal_bits_without_having_promised_them(exact: bool) -> None:
     outliers, convicted = set(), set()
     for seed in range(8):
-        group = Collectives(4, seed=seed)
+        group = CollectiveCluster(4, seed=seed)
         decided = voted(group, one_differs, exact=exact)[group.names[0]]
         outliers |= {*decided.outliers}
-        convicted |= {*outvoted.evidence(decided, group.group)}
+        convicted |= {*outvoted.find_outlier_evidence(decided, group.group)}
     assert outliers == {"peer-00"}
     assert convicted == (outliers if exact else set())

@@ -13,7 +13,13 @@ from torchbft.primitives.effects import Tick
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.redundancy.committee import Committee
-from torchbft.protocols.redundancy.interface import Answered, Ask, Begin, Decided, Failed
+from torchbft.protocols.redundancy.interface import (
+    AskWorkers,
+    BeginVote,
+    VoteResult,
+    WorkerAnswered,
+    WorkerFailed,
+)
 from torchbft.protocols.redundancy.machine import LATE, VotingMachine
 
 RIGHT, WRONG = "right", "wrong"
@@ -122,18 +128,18 @@ def test_the_draw_follows_the_beacon_and_nothing_else() -> None:
 
 def test_who_is_silent_is_replaced_after_the_time_out() -> None:
     machine = VotingMachine(Committee(names(5)), number_apart, timeout=TIMEOUT)
-    (first,) = machine.handle(Begin(bytes(32)), 0.0)
-    assert isinstance(first, Ask)
+    (first,) = machine.handle(BeginVote(bytes(32)), 0.0)
+    assert isinstance(first, AskWorkers)
     assert machine.deadline() == TIMEOUT
-    machine.handle(Answered(first.workers[0], 1), 1.0)
-    (more,) = machine.handle(Failed(first.workers[1], "broke down"), 2.0)
-    assert isinstance(more, Ask)
+    machine.handle(WorkerAnswered(first.workers[0], 1), 1.0)
+    (more,) = machine.handle(WorkerFailed(first.workers[1], "broke down"), 2.0)
+    assert isinstance(more, AskWorkers)
     assert len(more.workers) == 1
-    machine.handle(Answered(more.workers[0], 1), 3.0)
+    machine.handle(WorkerAnswered(more.workers[0], 1), 3.0)
     (last,) = machine.handle(Tick(), TIMEOUT)
-    assert isinstance(last, Ask)
-    (decided,) = machine.handle(Answered(last.workers[0], 1), 11.0)
-    assert isinstance(decided, Decided)
+    assert isinstance(last, AskWorkers)
+    (decided,) = machine.handle(WorkerAnswered(last.workers[0], 1), 11.0)
+    assert isinstance(decided, VoteResult)
     assert decided.failed == {first.workers[1]: "broke down", first.workers[2]: LATE}
     assert machine.handle(Tick(), 99.0) == []
     assert machine.deadline() is None
@@ -141,17 +147,17 @@ def test_who_is_silent_is_replaced_after_the_time_out() -> None:
 
 def test_answers_that_nobody_asked_for_and_second_ones_do_not_count() -> None:
     machine = VotingMachine(Committee(names(5)), number_apart)
-    (ask,) = machine.handle(Begin(bytes(32)), 0.0)
-    assert isinstance(ask, Ask)
+    (ask,) = machine.handle(BeginVote(bytes(32)), 0.0)
+    assert isinstance(ask, AskWorkers)
     stranger = next(name for name in names(5) if name not in ask.workers)
     liar = ask.workers[0]
     for worker in (stranger, PeerId("nobody"), liar, liar, liar):
-        assert machine.handle(Answered(worker, 9), 0.0) == []
-    machine.handle(Answered(liar, 1), 0.0)  # it thinks again
-    said = [machine.handle(Answered(worker, 1), 0.0) for worker in ask.workers[1:]]
-    assert all(isinstance(effect, Ask) for effects in said for effect in effects)
+        assert machine.handle(WorkerAnswered(worker, 9), 0.0) == []
+    machine.handle(WorkerAnswered(liar, 1), 0.0)  # it thinks again
+    said = [machine.handle(WorkerAnswered(worker, 1), 0.0) for worker in ask.workers[1:]]
+    assert all(isinstance(effect, AskWorkers) for effects in said for effect in effects)
     with pytest.raises(MisuseError):
-        machine.handle(Begin(bytes(32)), 0.0)
+        machine.handle(BeginVote(bytes(32)), 0.0)
 
 
 @settings(max_examples=200, deadline=None)

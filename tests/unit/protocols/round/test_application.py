@@ -16,11 +16,11 @@ from torchbft.protocols.round.application import (
     MAX_UNCONVINCING,
     SNAPSHOTS_KEPT,
     TX_FRAME_BYTES,
-    Application,
+    RoundApplication,
 )
 from torchbft.protocols.round.state import decode_state
 from torchbft.protocols.round.transition import CODE_REFUSED, record
-from torchbft.protocols.round.validation import UNCONVINCING, admissible
+from torchbft.protocols.round.validation import UNCONVINCING, tx_error
 
 
 class Driven(World):
@@ -28,7 +28,7 @@ class Driven(World):
 
     def __init__(self, n: int = 4, **genesis: object) -> None:
         super().__init__(n, **genesis)
-        self.application = Application(self.genesis)
+        self.application = RoundApplication(self.genesis)
         self.hashes = [self.application.info().last_app_hash]
 
     def block(self, *txs: bytes):
@@ -43,7 +43,7 @@ class Driven(World):
 
 def test_finalize_computes_and_commit_makes_visible() -> None:
     world = World(4)
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     before = application.state
     result = application.finalize_block(1, [world.ready(name) for name in world.names])
     assert application.state is before
@@ -55,7 +55,7 @@ def test_finalize_computes_and_commit_makes_visible() -> None:
 
 
 def test_only_the_next_height_is_finalized_and_only_what_was_finalized_commits() -> None:
-    application = Application(World(4).genesis)
+    application = RoundApplication(World(4).genesis)
     for height in (0, 2):
         with pytest.raises(MisuseError):
             application.finalize_block(height, [])
@@ -83,8 +83,8 @@ def test_the_hash_moves_only_when_a_round_is_fixed_or_void() -> None:
 def test_a_genesis_that_cannot_work_is_refused() -> None:
     for wrong in ({"m_min": 4}, {"m_min": 0}, {"f": 2}, {"rounds": 0}, {"samples": 0}):
         with pytest.raises(PreconditionError):
-            Application(World(4, **wrong).genesis)
-    application = Application(World(4).genesis)
+            RoundApplication(World(4, **wrong).genesis)
+    application = RoundApplication(World(4).genesis)
     assert application.init_chain(encode(World(4).genesis)) == application.info().last_app_hash
     with pytest.raises(MisuseError):
         application.init_chain(encode(World(7).genesis))
@@ -103,7 +103,7 @@ def test_round_17_a_block_with_anything_inadmissible_is_rejected_whatever_its_or
         good[0],
         good[0][:-1] + bytes([good[0][-1] ^ 1]),
     ]
-    for process in (Application(world.genesis), world.application):
+    for process in (RoundApplication(world.genesis), world.application):
         process.state = world.state
         assert process.process_proposal(2, good)
         for tx in bad:
@@ -141,7 +141,7 @@ def test_round_17_judging_by_what_is_known_of_each_alone_is_judging_in_full(seed
         txs = drawn.choices(pool, k=drawn.randrange(1, 8))
         state, good = world.state, True
         for tx in txs:
-            good = good and admissible(tx, state) is None
+            good = good and tx_error(tx, state) is None
             state = record(state, tx) if good else state
         assert world.application.process_proposal(5, txs) == good
         chosen = world.application.prepare_proposal(5, txs, 1 << 20)
@@ -186,13 +186,13 @@ def test_round_17_false_evidence_of_one_author_is_looked_at_a_few_times_between_
         return evidence.statements == (b"true",)
 
     world = Driven(4)
-    world.application = application = Application(world.genesis, {Fault.DOUBLE_VOTE: check})
+    world.application = application = RoundApplication(world.genesis, {Fault.DOUBLE_VOTE: check})
     world.start()
 
     def shown(author: str, statement: bytes, signer: str = "") -> str | None:
         evidence = Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (statement,))
         tx = m.EvidenceTx(*world.head(author, 0), evidence)
-        return application.unwelcome(world.sign(tx, signer or author))
+        return application.mempool_error(world.sign(tx, signer or author))
 
     assert {shown("peer-0", b"%d" % i, "peer-3") for i in range(9)} == {"not signed by peer-0"}
     said = [shown("peer-3", b"%d" % i) for i in range(50)]
@@ -200,7 +200,7 @@ def test_round_17_false_evidence_of_one_author_is_looked_at_a_few_times_between_
     assert set(said[MAX_UNCONVINCING:]) == {"peer-3 has shown too much false evidence"}
     assert len(looks) == MAX_UNCONVINCING
     assert shown("peer-0", b"true") is None, "nobody else is concerned"
-    assert application.unwelcome(world.commit("peer-3", 0)) is None
+    assert application.mempool_error(world.commit("peer-3", 0)) is None
     true = m.EvidenceTx(
         *world.head("peer-3", 0), Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (b"true",))
     )
@@ -260,7 +260,7 @@ def test_a_saved_state_is_taken_up_at_any_height_and_goes_on_alike() -> None:
     blocks = [[world.ready(name) for name in world.names], [world.commit("peer-0", 0)], []]
     for txs in blocks:
         world.block(*txs)
-        again = Application(world.genesis)
+        again = RoundApplication(world.genesis)
         again.resume(world.application.saved())
         assert again.info() == world.application.info()
         assert again.state == world.state
@@ -277,7 +277,7 @@ def test_what_was_finalized_and_not_committed_is_finalized_again_alike() -> None
     txs = [world.commit(name, 0) for name in world.names]
     first = world.application.finalize_block(2, txs)
     assert world.application.saved() == saved, "only a commit changes what is saved"
-    restarted = Application(world.genesis)
+    restarted = RoundApplication(world.genesis)
     restarted.resume(saved)
     with pytest.raises(MisuseError):
         restarted.commit()
@@ -291,8 +291,8 @@ def test_a_saved_state_that_is_damaged_or_of_another_run_is_refused() -> None:
     world = Driven(4)
     world.block(*(world.ready(name) for name in world.names))
     saved = world.application.saved()
-    fresh = Application(world.genesis)
-    other = Application(World(7).genesis)
+    fresh = RoundApplication(world.genesis)
+    other = RoundApplication(World(7).genesis)
     for bad in (b"", b"junk", saved[:-1], saved + b"x", other.saved()):
         with pytest.raises(DecodeError):
             fresh.resume(bad)
@@ -310,7 +310,7 @@ def test_round_19_snapshots_exist_for_heights_where_the_hash_moved_and_restore_t
     assert [s.height for s in snapshots] == [10, 13][-SNAPSHOTS_KEPT:]
     newest = snapshots[-1]
     chunks = [world.application.load_snapshot_chunk(newest.height, i) for i in range(newest.chunks)]
-    joiner = Application(world.genesis)
+    joiner = RoundApplication(world.genesis)
     assert joiner.offer_snapshot(newest, world.hashes[-1])
     for index, chunk in enumerate(chunks):
         assert joiner.apply_snapshot_chunk(index, chunk)
@@ -328,7 +328,7 @@ def test_a_snapshot_that_is_not_the_ledgers_is_refused(monkeypatch: pytest.Monke
     world.play_round(0)
     newest = world.application.list_snapshots()[-1]
     whole = world.application.load_snapshot_chunk(newest.height, 0)
-    joiner = Application(world.genesis)
+    joiner = RoundApplication(world.genesis)
     assert not joiner.apply_snapshot_chunk(0, whole), "none was offered"
     for data, app_hash in (
         (whole, b"h" * 32),
@@ -356,8 +356,8 @@ def test_queries() -> None:
 
 
 def test_a_refusal_of_what_is_too_large_is_not_kept() -> None:
-    application = Application(World(4).genesis)
+    application = RoundApplication(World(4).genesis)
     huge = bytes(MAX_ITEM_BYTES + 1)
-    assert "more than" in str(application.refusal(huge))
-    assert "more than" in str(application.unwelcome(huge))
+    assert "more than" in str(application.validation_error(huge))
+    assert "more than" in str(application.mempool_error(huge))
     assert huge not in application._verdicts

@@ -9,11 +9,11 @@ from torchbft.primitives.digests import sha256
 from torchbft.protocols.round.assignment import (
     Cursor,
     Slice,
-    deal,
+    assign_samples,
     genesis_beacon,
     mix_beacon,
     pass_key,
-    positions,
+    sample_indices,
 )
 
 RUN = b"r" * 32
@@ -27,21 +27,21 @@ def start() -> Cursor:
 
 @pytest.mark.parametrize("samples", [*range(1, 40), 1000, 1347, 1797, 4096, 4097])
 def test_a_pass_is_a_permutation(samples: int) -> None:
-    whole = positions(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
+    whole = sample_indices(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
     assert sorted(whole) == list(range(samples))
     assert samples < 15 or whole != sorted(whole)
 
 
 def test_passes_and_runs_are_permuted_differently() -> None:
     keys = {pass_key(BEACON, RUN, 0), pass_key(BEACON, RUN, 1), pass_key(BEACON, b"q" * 32, 0)}
-    orders = {tuple(positions(Slice(key, 0, 100, 0, 100))) for key in keys}
+    orders = {tuple(sample_indices(Slice(key, 0, 100, 0, 100))) for key in keys}
     assert len(orders) == 3
 
 
 def test_a_permutation_leaves_no_visible_structure() -> None:
     """Fixed points and ascents of a random permutation: about 1, and about half."""
     samples = 4000
-    order = positions(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
+    order = sample_indices(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
     assert sum(i == p for i, p in enumerate(order)) <= 8
     ascents = sum(a < b for a, b in itertools.pairwise(order))
     assert abs(ascents - samples / 2) < 5 * (samples / 12) ** 0.5
@@ -50,7 +50,7 @@ def test_a_permutation_leaves_no_visible_structure() -> None:
 def test_neighbouring_positions_are_sent_apart_on_both_sides_of_the_pair() -> None:
     """Chi-square of the quotient and the remainder by a side: 63 degrees of freedom each."""
     samples, side = 4096, 64
-    order = positions(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
+    order = sample_indices(Slice(pass_key(BEACON, RUN, 0), 0, samples, 0, samples))
     for part in ([p // side for p in order], [p % side for p in order]):
         steps = Counter((b - a) % side for a, b in itertools.pairwise(part))
         expected = (samples - 1) / side
@@ -59,7 +59,7 @@ def test_neighbouring_positions_are_sent_apart_on_both_sides_of_the_pair() -> No
 
 def test_large_data_sets_cost_no_more_than_their_slice() -> None:
     part = Slice(pass_key(BEACON, RUN, 0), 0, 2**40 + 7, 2**39, 64)
-    found = positions(part)
+    found = sample_indices(part)
     assert len(set(found)) == 64
     assert all(0 <= p < 2**40 + 7 for p in found)
 
@@ -69,7 +69,7 @@ def dealt(rounds: int, *, samples: int, share: int, lost: frozenset[str] = froze
     cursor, requeue, counted = start(), (), []
     for number in range(rounds):
         beacon = sha256("test/beacon", bytes([number]))
-        given = deal(
+        given = assign_samples(
             NAMES,
             cursor,
             requeue,
@@ -85,7 +85,9 @@ def dealt(rounds: int, *, samples: int, share: int, lost: frozenset[str] = froze
 
 
 def consumed(shares: list) -> list[tuple[int, int]]:
-    return [(part.pass_index, p) for share in shares for part in share for p in positions(part)]
+    return [
+        (part.pass_index, p) for share in shares for part in share for p in sample_indices(part)
+    ]
 
 
 def test_no_sample_is_counted_twice_and_none_is_left_out() -> None:
@@ -113,7 +115,9 @@ def test_a_pass_that_ends_inside_a_share_goes_on_in_the_next() -> None:
 
 def test_the_beacon_decides_who_gets_which_share() -> None:
     def first(beacon: bytes) -> str:
-        given = deal(NAMES, start(), (), share_size=10, samples=500, beacon=beacon, run_id=RUN)
+        given = assign_samples(
+            NAMES, start(), (), share_size=10, samples=500, beacon=beacon, run_id=RUN
+        )
         return next(name for name, share in given.shares if share[0].start == 0)
 
     assert {first(bytes([i]) * 32) for i in range(40)} == set(NAMES)

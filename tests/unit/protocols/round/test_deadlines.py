@@ -10,7 +10,7 @@ from torchbft.protocols.round.timeouts import (
     SLOWEST_LINK,
     TRANSFER_GRACE,
     UNMEASURED,
-    Deadlines,
+    AdaptiveTimeouts,
 )
 
 TIMING = Timing(
@@ -19,20 +19,20 @@ TIMING = Timing(
 
 
 def test_round_16_a_constant_times_the_n_minus_f_th_fastest_arrival() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("commit", [9.0, 1.0, 2.0, 500.0], 3, 500.0)
     assert deadlines.timeout("commit") == 3 * 9.0
 
 
 def test_round_16_a_liar_cannot_stretch_it_beyond_the_honest() -> None:
-    slow, fast = Deadlines(TIMING), Deadlines(TIMING)
+    slow, fast = AdaptiveTimeouts(TIMING), AdaptiveTimeouts(TIMING)
     slow.observe("commit", [4.0, 5.0, 6.0, 1e6], 3, 10.0)
     fast.observe("commit", [4.0, 5.0, 6.0], 3, 10.0)
     assert slow.timeout("commit") == fast.timeout("commit") == 18.0
 
 
 def test_round_16_floors_grow_with_bytes() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("attest", [0.0] * 4, 3, 0.0)
     assert deadlines.timeout("attest") == 1.0
     size = 758_000_000
@@ -41,17 +41,17 @@ def test_round_16_floors_grow_with_bytes() -> None:
 
 def test_c14_a_large_update_over_a_slow_link_is_given_its_time() -> None:
     """758 MB at 10 Mbit/s take 606 s."""
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     assert deadlines.timeout("attest", size=758_000_000) > 606
 
 
 def test_payloads_of_a_7b_model_get_their_time_on_the_slowest_link() -> None:
     size = 64 * 28 * 10**9
-    assert Deadlines(TIMING).timeout("attest", size=size) > size / SLOWEST_LINK
+    assert AdaptiveTimeouts(TIMING).timeout("attest", size=size) > size / SLOWEST_LINK
 
 
 def test_a_withheld_large_payload_is_awaited_in_proportion_to_the_others() -> None:
-    deadlines, size = Deadlines(TIMING), 4 * 28 * 10**9
+    deadlines, size = AdaptiveTimeouts(TIMING), 4 * 28 * 10**9
     deadlines.observe("attest", [0.0] * 4, 3, 0.0)
 
     def timeout(*arrivals: float) -> float:
@@ -63,7 +63,7 @@ def test_a_withheld_large_payload_is_awaited_in_proportion_to_the_others() -> No
 
 
 def test_round_16_doubled_after_each_void_round_until_one_counts() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("commit", [4.0] * 4, 3, 4.0)
     for k in range(1, MAX_DOUBLINGS + 3):
         deadlines.round_ended(void=True)
@@ -73,13 +73,13 @@ def test_round_16_doubled_after_each_void_round_until_one_counts() -> None:
 
 
 def test_a_window_that_fewer_than_n_minus_f_reached_is_twice_as_long_the_next_time() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("open", [0.1, 0.1], 3, 4.0)
     assert deadlines.timeout("open") == 8.0
 
 
 def test_a_spell_is_forgotten() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("commit", [400.0] * 4, 3, 400.0)
     for _ in range(RECENT_ROUNDS):
         deadlines.observe("commit", [1.0] * 4, 3, 1.0)
@@ -87,7 +87,7 @@ def test_a_spell_is_forgotten() -> None:
 
 
 def test_before_anything_was_measured_the_first_n_minus_f_arrivals_set_it() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     assert deadlines.timeout("commit") == 60.0
     assert deadlines.timeout("commit", arrivals=[5.0, 6.0], need=3) == 60.0
     assert deadlines.timeout("commit", arrivals=[5.0, 6.0, 7.0], need=3) == 21.0
@@ -96,14 +96,14 @@ def test_before_anything_was_measured_the_first_n_minus_f_arrivals_set_it() -> N
 
 @pytest.mark.parametrize("size", [0, 2**62])
 def test_no_time_out_is_longer_than_the_bound(size: int) -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     for _ in range(24):
         deadlines.observe("root", [1e9], 1, 1e9)
     assert deadlines.timeout("root", size=size) == MAX_SECONDS
 
 
 def test_what_void_rounds_taught_is_not_forgotten_with_the_first_that_counts() -> None:
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     for _ in range(3):
         deadlines.round_ended(void=True)
         deadlines.timeout("attest")
@@ -115,7 +115,7 @@ def test_what_void_rounds_taught_is_not_forgotten_with_the_first_that_counts() -
 def test_an_outage_is_no_measure_of_how_long_members_take() -> None:
     """While more than f are away, a window stands open; those who wait for one the next time would
     wait as long again."""
-    deadlines = Deadlines(TIMING)
+    deadlines = AdaptiveTimeouts(TIMING)
     deadlines.observe("commit", [4.0] * 4, 3, 4.0)
     deadlines.observe("commit", [4.0, 4.0, 3000.0], 3, 3000.0)
     assert deadlines.timeout("commit") == 24.0

@@ -23,14 +23,14 @@ from round_swarm import TIMING, Peer, Swarm
 from round_world import World
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Persist, Received, Tick
-from torchbft.primitives.evidence import Evidence, Fault, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round import arrivals as sightings
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import machine as machines
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 
 LEAVE_EVIDENCE = {Equivocator, BadOpener, Malformed, Replayer}
@@ -86,20 +86,22 @@ def test_two_of_seven_lie(liars: tuple[type[Liar], ...]) -> None:
 @pytest.mark.parametrize(
     ("liar", "outcome", "reason"),
     [
-        (Absent, Outcome.ABSENT, "no-commitment"),
-        (Withholder, Outcome.UNOPENED, "no-opening"),
-        (Straggler, Outcome.ABSENT, "no-commitment"),
-        (PayloadWithholder, Outcome.MISSING, "payload-not-held"),
-        (BadOpener, Outcome.MALFORMED, "bad-opening"),
-        (Malformed, Outcome.MALFORMED, "payload"),
-        (Equivocator, Outcome.EQUIVOCATED, "two-commitments"),
+        (Absent, ContributionOutcome.ABSENT, "no-commitment"),
+        (Withholder, ContributionOutcome.UNOPENED, "no-opening"),
+        (Straggler, ContributionOutcome.ABSENT, "no-commitment"),
+        (PayloadWithholder, ContributionOutcome.MISSING, "payload-not-held"),
+        (BadOpener, ContributionOutcome.MALFORMED, "bad-opening"),
+        (Malformed, ContributionOutcome.MALFORMED, "payload"),
+        (Equivocator, ContributionOutcome.EQUIVOCATED, "two-commitments"),
     ],
 )
 def test_each_contribution_ends_with_an_outcome_and_a_reason(liar, outcome, reason) -> None:
     swarm = among(liar, 4, 1, rounds=2).start().play()
     told = swarm.outcomes[0]["peer-3"]
     assert (told.outcome, told.reason) == (outcome, reason)
-    assert all(swarm.outcomes[0][p.name].outcome == Outcome.ACCEPTED for p in swarm.honest)
+    assert all(
+        swarm.outcomes[0][p.name].outcome == ContributionOutcome.ACCEPTED for p in swarm.honest
+    )
 
 
 def test_a_late_commitment_is_told_from_an_absent_one() -> None:
@@ -108,8 +110,12 @@ def test_a_late_commitment_is_told_from_an_absent_one() -> None:
 
     swarm = among(Late, 4, 1, rounds=3, samples=0, assigned=False).start().play().check()
     told = {swarm.outcomes[number]["peer-3"].outcome for number in range(1, 3)}
-    assert told <= {Outcome.LATE, Outcome.ABSENT, Outcome.ACCEPTED}
-    assert Outcome.ACCEPTED not in {swarm.outcomes[0]["peer-3"].outcome} | told
+    assert told <= {
+        ContributionOutcome.LATE,
+        ContributionOutcome.ABSENT,
+        ContributionOutcome.ACCEPTED,
+    }
+    assert ContributionOutcome.ACCEPTED not in {swarm.outcomes[0]["peer-3"].outcome} | told
 
 
 def test_c18_a_dead_member_costs_time_outs_for_two_rounds_and_then_none() -> None:
@@ -173,11 +179,11 @@ def test_c13_after_its_own_closing_a_peer_names_those_whose_closings_are_missing
     assert waits()[0] == ("commit", ("peer-2", "peer-3"))
 
 
-def lone_machine(n: int = 4, guard: bool = True) -> tuple[World, Application, RoundMachine]:
+def lone_machine(n: int = 4, guard: bool = True) -> tuple[World, RoundApplication, RoundMachine]:
     """The machine of peer-0 on a ledger that the test drives. Without ``guard`` the test may sign
     for peer-0."""
     world = World(n)
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     machine = RoundMachine(
         RoundConfig(PeerId("peer-0"), TIMING, guard_log=guard),
         world.keys["peer-0"],
@@ -187,7 +193,9 @@ def lone_machine(n: int = 4, guard: bool = True) -> tuple[World, Application, Ro
     return world, application, machine
 
 
-def feed(world: World, application: Application, machine: RoundMachine, now: float, *txs: bytes):
+def feed(
+    world: World, application: RoundApplication, machine: RoundMachine, now: float, *txs: bytes
+):
     height = application.info().last_height + 1
     result = application.finalize_block(height, txs)
     application.commit()
@@ -200,7 +208,7 @@ def of(effects: list, kind: type) -> list:
 
 
 def statements(effects: list, kind: type) -> list:
-    said = [m.parse(effect.tx).statement for effect in of(effects, io.Submit)]
+    said = [m.parse(effect.tx).statement for effect in of(effects, io.SubmitTx)]
     return [statement for statement in said if isinstance(statement, kind)]
 
 
@@ -215,7 +223,7 @@ def test_c16_a_deadline_fires_without_any_message() -> None:
     for _ in range(50):
         at = machine.deadline()
         assert at is not None
-        closings += statements(machine.handle(Tick(), at), m.Closing)
+        closings += statements(machine.handle(Tick(), at), m.WindowTimeout)
         if closings:
             break
     assert closings[0].window == "commit"
@@ -228,16 +236,16 @@ def test_round_06_a_closing_lists_what_is_held_and_its_sender_passes_it_on() -> 
     machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
     feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
     feed(world, application, machine, 0.1, world.commit("peer-1", 0))
-    machine.handle(io.Heard(world.commit("peer-2", 0)), 0.2)
+    machine.handle(io.TxReceived(world.commit("peer-2", 0)), 0.2)
     effects = machine.handle(Tick(), 0.0 + TIMING.first_round)
-    closing = statements(effects, m.Closing)[0]
-    assert m.seats_in(closing.authors, 4) == (1, 2)
-    submitted = [effect.tx for effect in of(effects, io.Submit)]
+    closing = statements(effects, m.WindowTimeout)[0]
+    assert m.decode_bitmap(closing.authors, 4) == (1, 2)
+    submitted = [effect.tx for effect in of(effects, io.SubmitTx)]
     assert world.commit("peer-2", 0) in submitted
     assert world.commit("peer-1", 0) not in submitted, "it is final already"
     records = [effect.record for effect in of(effects, Persist)]
     assert world.commit("peer-2", 0) in records, "a crash must not make the closing a lie"
-    assert effects.index(of(effects, Persist)[-1]) < effects.index(of(effects, io.Submit)[0])
+    assert effects.index(of(effects, Persist)[-1]) < effects.index(of(effects, io.SubmitTx)[0])
 
 
 def test_round_10_attests_at_the_time_out_counted_from_the_final_close() -> None:
@@ -247,12 +255,12 @@ def test_round_10_attests_at_the_time_out_counted_from_the_final_close() -> None
     feed(world, application, machine, 1.0, *(world.commit(n, 0) for n in world.names))
     effects = feed(world, application, machine, 2.0, *(world.open(n, 0) for n in world.names))
     assert {e.author for e in of(effects, io.FetchPayload)} == set(world.names)
-    opened = {item.author: item.payload_root for item in application.state.current.opened}
+    opened = {item.author: item.payload_root for item in application.state.current.revealed}
     machine.handle(io.PayloadStored(0, PeerId("peer-1"), opened["peer-1"]), 2.1)
-    machine.handle(io.PayloadRefused(0, PeerId("peer-2"), opened["peer-2"], "nan"), 2.1)
+    machine.handle(io.PayloadRejected(0, PeerId("peer-2"), opened["peer-2"], "nan"), 2.1)
     assert statements(machine.handle(Tick(), 2.9), m.Attestation) == []
     said = statements(machine.handle(Tick(), 2.0 + 4 * TIMING.attest_floor + 0.1), m.Attestation)
-    S = m.Status
+    S = m.PayloadStatus
     assert said[0].statuses == bytes([S.MISSING, S.HELD, S.MALFORMED, S.MISSING])
 
 
@@ -264,25 +272,25 @@ def test_round_08_nothing_is_opened_before_the_close_of_commitments_is_final() -
     effects = machine.handle(io.Trained(0, 10, b"p" * 32, b"t" * 32), 0.5)
     commit = statements(effects, m.Commitment)
     assert len(commit) == 1
-    assert statements(effects, m.Opening) == []
+    assert statements(effects, m.Reveal) == []
     assert len(of(effects, Persist)) == 2, "the opening is durable with the commitment"
-    mine = of(effects, io.Submit)[0].tx
+    mine = of(effects, io.SubmitTx)[0].tx
     effects = feed(
         world, application, machine, 1.0, mine, *(world.commit(n, 0) for n in world.names[1:])
     )
-    opening = statements(effects, m.Opening)[0]
+    opening = statements(effects, m.Reveal)[0]
     assert m.commitment_digest(opening) == commit[0].digest
     assert of(effects, io.OfferPayload) == [io.OfferPayload(0, b"p" * 32, 10)]
 
 
 def test_what_is_not_final_is_sent_again_as_the_same_bytes_and_then_no_more() -> None:
     world, application, machine = lone_machine()
-    first = of(machine.start(0.0), io.Submit)
-    again = of(machine.handle(Tick(), machines.RESEND_SECONDS), io.Submit)
+    first = of(machine.start(0.0), io.SubmitTx)
+    again = of(machine.handle(Tick(), machines.RESEND_SECONDS), io.SubmitTx)
     assert first == again
     feed(world, application, machine, 2.0, *(world.ready(n) for n in world.names))
     for at in (3.0, 4.0, 5.0):
-        assert of(machine.handle(Tick(), at), io.Submit) == []
+        assert of(machine.handle(Tick(), at), io.SubmitTx) == []
 
 
 # --- roots ----------------------------------------------------------------------------------------
@@ -329,7 +337,7 @@ def test_round_14_a_quorum_may_void_the_round_instead() -> None:
     swarm = Swarm(4, rounds=4, liars=dict.fromkeys(range(4), Undecided)).start()
     swarm.run(lambda: 1 in swarm.fixed)
     for peer in swarm.peers:
-        swarm.at(0.5, lambda peer=peer: peer.tell(io.PreferVoid(1, "no equal roots")))
+        swarm.at(0.5, lambda peer=peer: peer.tell(io.VoidRequested(1, "no equal roots")))
     swarm.play()
     assert sorted(swarm.void) == [1, 2]
     assert {p.disk.states[3] for p in swarm.peers} == {swarm.peers[0].roots[3]}
@@ -349,7 +357,7 @@ def test_round_13_two_roots_of_one_round_are_never_signed() -> None:
         )
     ):
         feed(world, application, machine, float(at), *txs)
-    assert application.state.unsigned is not None
+    assert application.state.unsigned_round is not None
     first = machine.handle(io.StateAdvanced(0, b"A" * 32), 4.0)
     votes = [m.parse(e.message).statement for e in of(first, Broadcast)]
     assert [vote.root for vote in votes] == [b"A" * 32]
@@ -360,15 +368,15 @@ def test_round_13_two_roots_of_one_round_are_never_signed() -> None:
 
 def test_a_root_vote_with_a_false_signature_does_not_count_and_is_told() -> None:
     swarm = Swarm(4, rounds=3)
-    swarm.start().run(lambda: swarm.reference.state.unsigned is not None)
+    swarm.start().run(lambda: swarm.reference.state.unsigned_round is not None)
     target = swarm.peers[0]
-    swarm.run(lambda: target.application.state.unsigned is not None)
-    number = target.application.state.unsigned.number
+    swarm.run(lambda: target.application.state.unsigned_round is not None)
+    number = target.application.state.unsigned_round.number
     forged = m.sign(
         m.RootVote(*swarm.world.head("peer-1", number), b"F" * 32), swarm.world.keys["peer-2"]
     )
     effects = target.machine.handle(Received(PeerId("peer-1"), forged), swarm.now)
-    accused = of(effects, io.Accuse)
+    accused = of(effects, io.ReportFault)
     assert [(a.peer, a.fault, a.named) for a in accused] in (
         [("peer-1", Fault.BAD_SIGNATURE, False)],
         [],
@@ -487,7 +495,7 @@ def test_as_many_convicts_as_f_leave_and_the_rest_go_on_in_the_next_epoch() -> N
     swarm.run(lambda: all(p.finished for p in swarm.honest), limit=600.0)
     assert swarm.accused(named=True) == names(swarm)
     state = swarm.honest[0].application.state
-    assert len(state.current.seats) == 5
+    assert len(state.current.members) == 5
     assert (state.epoch, state.current.f, state.current.m_min) == (1, 1, 4)
     assert swarm.fixed
 
@@ -564,7 +572,7 @@ def test_secrets_open_in_their_time_and_derive_the_same_for_everybody() -> None:
     for txs in swarm.chain:
         for tx in txs:
             said = m.parse(tx).statement
-            if isinstance(said, m.Opening):
+            if isinstance(said, m.Reveal):
                 openings[said.author, said.round] = said
             if isinstance(said, m.Commitment):
                 commits[said.author, said.round] = said
@@ -590,7 +598,7 @@ def test_every_double_voter_found_is_reported_until_it_is_convicted() -> None:
     """One author reports several liars in one round; after a restart it reports them still."""
     world = World(7)
     checks = {Fault.DOUBLE_VOTE: lambda evidence, public: evidence.statements == (b"a", b"b")}
-    application = Application(world.genesis, checks)
+    application = RoundApplication(world.genesis, checks)
     key, secret = world.keys["peer-0"], b"s" * 32
     config = RoundConfig(PeerId("peer-0"), TIMING)
     machine = RoundMachine(config, key, secret, application)
@@ -598,18 +606,18 @@ def test_every_double_voter_found_is_reported_until_it_is_convicted() -> None:
     feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names[1:]))
 
     def found(liar: str, *said: bytes) -> list:
-        return machine.handle(io.Found(Evidence(Fault.DOUBLE_VOTE, liar, 0, said)), 1.0)
+        return machine.handle(io.EvidenceFound(Evidence(Fault.DOUBLE_VOTE, liar, 0, said)), 1.0)
 
     effects = [*found("peer-5", b"a", b"b"), *found("peer-6", b"a", b"b")]
     assert found("peer-4", b"a", b"a") == [], "it would convince nobody"
-    txs = [effect.tx for effect in of(effects, io.Submit)]
+    txs = [effect.tx for effect in of(effects, io.SubmitTx)]
     accused = [m.parse(tx).statement.evidence.accused for tx in txs]
     assert accused == ["peer-5", "peer-6"]
     records = tuple(effect.record for effect in of(effects, Persist))
     restarted = RoundMachine(config, key, secret, application, (world.ready("peer-0"), *records))
-    assert set(txs) <= {effect.tx for effect in of(restarted.start(2.0), io.Submit)}
+    assert set(txs) <= {effect.tx for effect in of(restarted.start(2.0), io.SubmitTx)}
     told = feed(world, application, machine, 3.0, *txs)
-    assert {a.peer for a in of(told, io.Accuse) if a.named} == {"peer-5", "peer-6"}
+    assert {a.peer for a in of(told, io.ReportFault) if a.named} == {"peer-5", "peer-6"}
     assert statements(machine.handle(Tick(), 9.0), m.EvidenceTx) == []
 
 
@@ -625,15 +633,15 @@ def test_any_number_of_votes_for_changes_displaces_nobodys_commitment(
     feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
     for port in range(1, 21):
         vote = world.vote("peer-3", world.admit("new", port=port))
-        assert application.refusal(vote) is None
-        assert machine.handle(io.Heard(vote), 0.1) == []
+        assert application.validation_error(vote) is None
+        assert machine.handle(io.TxReceived(vote), 0.1) == []
     commitment = world.commit("peer-1", 0)
-    machine.handle(io.Heard(commitment), 0.2)
-    machine.handle(io.Heard(world.commit("peer-2", 0)), 0.2)
+    machine.handle(io.TxReceived(commitment), 0.2)
+    machine.handle(io.TxReceived(world.commit("peer-2", 0)), 0.2)
     effects = machine.handle(Tick(), TIMING.first_round + 1.0)
-    [closing] = statements(effects, m.Closing)
-    assert m.seats_in(closing.authors, 4) == (1, 2)
-    assert commitment in {effect.tx for effect in of(effects, io.Submit)}
+    [closing] = statements(effects, m.WindowTimeout)
+    assert m.decode_bitmap(closing.authors, 4) == (1, 2)
+    assert commitment in {effect.tx for effect in of(effects, io.SubmitTx)}
     assert len(machine._seen._seen) < 20, "nor does it cost memory"
 
 

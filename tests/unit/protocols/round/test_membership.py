@@ -14,35 +14,39 @@ from torchbft.primitives.runspec import VOTED_DOMAIN, VOTING_DOMAIN, voted_body,
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import Application, Saved, proposal_complete
-from torchbft.protocols.round.changes import Admit, Remove, described
+from torchbft.protocols.round.application import (
+    RoundApplication,
+    SavedApplication,
+    is_proposal_complete,
+)
+from torchbft.protocols.round.changes import Admit, Remove, describe_change
 from torchbft.protocols.round.membership import (
     bounds,
     bounds_met,
-    in_force,
+    is_in_force,
     spent_keys,
     validator_updates,
     vote_counts,
 )
 from torchbft.protocols.round.messages import MEMBER_SLOT, parse
 from torchbft.protocols.round.state import (
-    Phase,
-    Seat,
+    RoundMember,
+    RoundPhase,
     changed,
     decode_state,
     ledger_fields,
-    seats_of,
+    next_round_members,
 )
 from torchbft.protocols.round.transition import CODE_NO_EFFECT, apply_block
-from torchbft.protocols.round.validation import MAX_CHANGES, admissible
+from torchbft.protocols.round.validation import MAX_CHANGES, tx_error
 
 
 def refused(world: World, change: object, author: str = "peer-0") -> str | None:
-    return admissible(world.vote(author, change), world.state)
+    return tx_error(world.vote(author, change), world.state)
 
 
 def names(world: World) -> list[str]:
-    return [seat.name for seat in world.state.current.seats]
+    return [seat.name for seat in world.state.current.members]
 
 
 def convicted(world: World, *liars: str) -> World:
@@ -170,7 +174,7 @@ def test_round_04_contributors_change_at_the_next_opening_within_the_epoch() -> 
     world.pass_change(world.admit("peer-8", validator=False))
     assert names(world) == list(world.names)
     applied = world.play_round(0)
-    assert (world.state.phase, world.state.epoch) == (Phase.COMMIT, 0)
+    assert (world.state.phase, world.state.epoch) == (RoundPhase.COMMIT, 0)
     assert names(world) == [*world.names, "peer-8"]
     assert any(isinstance(event, ev.RoundOpened) for event in applied.events)
     assert "peer-8" in world.state.current.waited
@@ -184,7 +188,7 @@ def test_round_04_an_epochs_updates_come_with_its_last_round_and_the_next_opens_
 ):
     """Sentence 4 as a whole: the set of a round is frozen; the next epoch's validators open it."""
     world = World(4)
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     heights = iter(range(1, 99))
 
     def block(*txs: bytes) -> tuple[ValidatorUpdate, ...]:
@@ -202,23 +206,23 @@ def test_round_04_an_epochs_updates_come_with_its_last_round_and_the_next_opens_
     updates = block(*(world.attest(name, 0) for name in world.names))
     assert updates == (ValidatorUpdate(change.voting, 1),)
     state = world.state
-    assert (state.phase, state.epoch, state.current.number) == (Phase.READY, 1, 1)
+    assert (state.phase, state.epoch, state.current.number) == (RoundPhase.READY, 1, 1)
     assert application.names[change.voting] == "peer-8"
     # The last round's root is signed by its own set, with its epoch; the newcomer has no say.
-    assert admissible(world.rooted("peer-0", 0), world.state) is None
-    assert admissible(world.commit("peer-0", 1), world.state) is None
+    assert tx_error(world.rooted("peer-0", 0), world.state) is None
+    assert tx_error(world.commit("peer-0", 1), world.state) is None
     with_stranger = world.sign(m.VoidVote(*world.head("peer-8", 0), "no"))
-    assert admissible(with_stranger, world.state) == "peer-8 is no member in round 0"
+    assert tx_error(with_stranger, world.state) == "peer-8 is no member in round 0"
     # Nothing happens before a quorum of the new set is ready: 4 of 5.
     assert block(*(world.ready(name) for name in world.names[:3])) == ()
-    assert world.state.phase == Phase.READY
+    assert world.state.phase == RoundPhase.READY
     stale = m.Ready(*world.head("peer-3", 1, epoch=0))
-    assert admissible(world.sign(stale), world.state) == "of epoch 0, not 1"
+    assert tx_error(world.sign(stale), world.state) == "of epoch 0, not 1"
     assert block(world.ready("peer-8")) == ()
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     assert world.state.current.voting.n == 5
     block(world.rooted("peer-0", 0), *(world.commit(name, 1) for name in names(world)))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_the_next_epochs_gate_waits_for_all_its_validators() -> None:
@@ -226,8 +230,8 @@ def test_the_next_epochs_gate_waits_for_all_its_validators() -> None:
     world.pass_change(world.admit("peer-8"))
     world.play_round(0)
     up = [world.ready(name) for name in names(world)]
-    assert not proposal_complete(world.state, up[:-1])
-    assert proposal_complete(world.state, up)
+    assert not is_proposal_complete(world.state, up[:-1])
+    assert is_proposal_complete(world.state, up)
 
 
 def test_what_passes_in_a_void_round_is_made_too() -> None:
@@ -246,7 +250,7 @@ def test_the_last_round_ends_without_a_change_that_nobody_would_see() -> None:
     world.pass_change(Remove("peer-3"))
     world.play_round(0)
     world.block(world.rooted("peer-0", 0))
-    assert (world.state.phase, world.state.epoch) == (Phase.FINISHED, 0)
+    assert (world.state.phase, world.state.epoch) == (RoundPhase.FINISHED, 0)
 
 
 def test_a_vote_in_the_wait_for_an_epoch_counts_for_its_round() -> None:
@@ -266,10 +270,10 @@ def test_a_void_vote_during_the_wait_takes_effect_once_the_round_is_open() -> No
     world.pass_change(world.admit("peer-8"))
     world.play_round(0)
     world.block(*(world.void(name, 0) for name in world.names))
-    assert world.state.phase == Phase.READY
+    assert world.state.phase == RoundPhase.READY
     world.get_ready()
     assert [e.round for e in world.told(ev.RoundVoid)] == [0, 1]
-    assert (world.state.phase, world.state.current.number) == (Phase.COMMIT, 2)
+    assert (world.state.phase, world.state.current.number) == (RoundPhase.COMMIT, 2)
     assert names(world)[-1] == "peer-8", "the change stays"
 
 
@@ -437,8 +441,8 @@ def test_whose_a_key_was_is_known_after_a_restart_as_well() -> None:
         world.pass_change(change)
         world.play_round(number)
         world.get_ready()
-    application = Application(world.genesis)
-    application.resume(encode(Saved(9, bytes(32), encode(world.state))))
+    application = RoundApplication(world.genesis)
+    application.resume(encode(SavedApplication(9, bytes(32), encode(world.state))))
     for tag in ("", "/2", "/3"):
         assert application.names[world.has_key("peer-1", tag).public] == "peer-1"
 
@@ -447,14 +451,14 @@ def test_whose_a_key_was_is_known_after_a_restart_as_well() -> None:
 def test_a_convicts_power_is_0_from_the_next_epoch(opened: bool) -> None:
     """Its engine has the genesis' validators until it hears of others, whenever round 0 opens."""
     world = World(4)
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     first = [world.ready(name) for name in world.names]
     twice = [world.commit("peer-3", 0, tag) for tag in (b"", b"other")]
     for height, txs in enumerate((first, twice) if opened else (twice, first), start=1):
         application.finalize_block(Height(height), txs)
         application.commit()
     world.state = application.state
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     assert world.state.current.voting.n == 4, "the round's set is frozen"
     assert world.state.current.banned == ("peer-3",)
     rest = world.names[:3]
@@ -469,13 +473,13 @@ def test_a_convicts_power_is_0_from_the_next_epoch(opened: bool) -> None:
         updates = application.finalize_block(Height(height), txs).validator_updates
         application.commit()
     assert updates == (ValidatorUpdate(world.keys["peer-3"].public, 0),)
-    assert [s.name for s in application.state.current.seats] == list(rest)
+    assert [s.name for s in application.state.current.members] == list(rest)
 
 
 def test_a_convict_of_before_round_0_keeps_its_vote_until_the_epoch_ends() -> None:
     """Or the engine would go on with a validator that no update ever removed."""
     world = World(7)
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     blocks = [
         [world.commit("peer-6", 0, tag) for tag in (b"", b"other")],
         [world.ready(name) for name in world.names[:6]],
@@ -487,7 +491,7 @@ def test_a_convict_of_before_round_0_keeps_its_vote_until_the_epoch_ends() -> No
         updates = application.finalize_block(Height(height), txs).validator_updates
         application.commit()
         if height == 2:
-            seat = application.state.current.seat("peer-6")
+            seat = application.state.current.member("peer-6")
             assert seat.validator
     assert updates == (ValidatorUpdate(world.keys["peer-6"].public, 0),)
 
@@ -499,9 +503,9 @@ def test_a_convicts_closings_and_attestations_still_move_its_last_round_on() -> 
         world.open("peer-3", 0),
         world.vote("peer-3", Remove("peer-0")),
     ):
-        assert admissible(tx, world.state) == "peer-3 is convicted"
-    assert admissible(world.closing("peer-3", 0, "commit", others), world.state) is None
-    assert admissible(world.attest("peer-3", 0), world.state) is None
+        assert tx_error(tx, world.state) == "peer-3 is convicted"
+    assert tx_error(world.closing("peer-3", 0, "commit", others), world.state) is None
+    assert tx_error(world.attest("peer-3", 0), world.state) is None
 
 
 def test_nobody_waits_for_a_convict_and_closings_that_list_it_count() -> None:
@@ -513,11 +517,11 @@ def test_nobody_waits_for_a_convict_and_closings_that_list_it_count() -> None:
     rest = world.names[:3]
     some = [world.closing(name, 0, "commit", world.names) for name in rest]
     world.block(*some, *(world.commit(name, 0) for name in rest[:2]))
-    assert world.state.phase == Phase.COMMIT, "peer-2's item is not there"
+    assert world.state.phase == RoundPhase.COMMIT, "peer-2's item is not there"
     world.block(world.commit("peer-2", 0))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
     world.block(*(world.open(name, 0) for name in rest))
-    assert world.state.phase == Phase.ATTEST
+    assert world.state.phase == RoundPhase.ATTEST
 
 
 def test_a_closing_that_lists_a_convict_counts_without_its_item() -> None:
@@ -532,12 +536,12 @@ def test_a_closing_that_lists_a_convict_counts_without_its_item() -> None:
         *(world.commit(name, 0) for name in here),
         *(world.closing(name, 0, "commit", (*here, "peer-6")) for name in here),
     )
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_if_all_validators_are_convicted_the_engine_keeps_them() -> None:
     world = convicted(World(4).start(), *World(4).names)
-    seats = seats_of(world.state.members)
+    seats = next_round_members(world.state.members)
     assert [seat.validator for seat in seats] == [True] * 4
     assert not any(seat.contributor for seat in seats)
 
@@ -548,7 +552,7 @@ def test_a_convicted_majority_leaves_the_rest_as_validators() -> None:
     assert world.told(ev.RoundVoid)
     assert names(world) == ["peer-0"]
     world.get_ready()
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
 
 
 # --- old keys -------------------------------------------------------------------------------------
@@ -568,7 +572,7 @@ def rotated() -> tuple[World, bytes, bytes, bytes]:
 def accuse(world: World, *statements: bytes, number: int = 0) -> str | None:
     evidence = Evidence(Fault.EQUIVOCATION, "peer-1", number, statements)
     tx = world.sign(m.EvidenceTx(*world.head("peer-0", world.state.current.number), evidence))
-    return admissible(tx, world.state)
+    return tx_error(tx, world.state)
 
 
 def test_two_signatures_of_the_old_key_convict_the_member_that_held_it() -> None:
@@ -583,7 +587,7 @@ def test_signatures_by_the_old_key_for_later_rounds_convict_nobody() -> None:
         m.sign(parse(world.commit("peer-1", 1, tag)).statement, old) for tag in (b"", b"other")
     )
     assert accuse(world, one, two, number=1) == "evidence that does not convince"
-    assert admissible(one, world.state) == "not signed by peer-1"
+    assert tx_error(one, world.state) == "not signed by peer-1"
     assert verify(
         new,
         m.SIGN_DOMAIN,
@@ -617,14 +621,14 @@ def test_an_old_key_is_spent_once_its_last_root_is_signed_and_the_new_set_is_rea
     assert spent() == ()
     world.play_round(0)
     assert world.state.member("peer-1").voting != old
-    assert (world.state.phase, spent()) == (Phase.READY, ()), "the next block is the old set's"
-    signed_early = changed(world.state, phase=Phase.COMMIT, previous=None)
+    assert (world.state.phase, spent()) == (RoundPhase.READY, ()), "the next block is the old set's"
+    signed_early = changed(world.state, phase=RoundPhase.COMMIT, previous=None)
     assert spent_keys(signed_early, "peer-1") == (old,)
     world.get_ready()
-    assert world.state.unsigned is not None
+    assert world.state.unsigned_round is not None
     assert spent() == (), "its last round has no root yet"
     world.block(world.rooted("peer-0", 0))
-    assert world.state.unsigned is None
+    assert world.state.unsigned_round is None
     assert spent() == (old,)
     assert [spent(name) for name in ("peer-0", "peer-3", "nobody")] == [(), (), ()]
 
@@ -651,8 +655,8 @@ def test_early_maps_of_seats_are_dropped_if_the_seats_change() -> None:
 
 
 def test_updates_name_each_key_once_removals_first() -> None:
-    def seat(name: str, key: bytes, power: int = 1, validator: bool = True) -> Seat:
-        return Seat(name, key * 32, power, True, validator)
+    def seat(name: str, key: bytes, power: int = 1, validator: bool = True) -> RoundMember:
+        return RoundMember(name, key * 32, power, True, validator)
 
     before = [seat("a", b"a"), seat("b", b"b"), seat("c", b"c"), seat("w", b"w", validator=False)]
     now = [seat("a", b"z"), seat("b", b"b", 3), seat("c", b"c")]
@@ -667,14 +671,14 @@ def test_updates_name_each_key_once_removals_first() -> None:
 def test_a_change_is_told_in_words_and_known_to_be_in_force() -> None:
     world = World(4).start()
     admit, rotate = world.admit("peer-8"), world.rotate("peer-1")
-    assert described(admit).startswith("admit peer-8 (contributor and validator, identity ")
-    assert described(admit).endswith(" at 127.0.0.1:7700")
-    assert described(rotate).startswith("rotate peer-1 to voting key ")
-    assert described(Remove("peer-3")) == "remove peer-3"
+    assert describe_change(admit).startswith("admit peer-8 (contributor and validator, identity ")
+    assert describe_change(admit).endswith(" at 127.0.0.1:7700")
+    assert describe_change(rotate).startswith("rotate peer-1 to voting key ")
+    assert describe_change(Remove("peer-3")) == "remove peer-3"
     for change in (admit, rotate, Remove("peer-3")):
-        assert not in_force(world.state, change)
+        assert not is_in_force(world.state, change)
     world.pass_change(admit, rotate, Remove("peer-3"))
     world.play_round(0)
     for change in (admit, rotate, Remove("peer-3")):
-        assert in_force(world.state, change)
+        assert is_in_force(world.state, change)
     assert isinstance(admit, Admit)

@@ -11,13 +11,13 @@ from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.accusations import accusations, conviction, who_signed
-from torchbft.protocols.round.arrivals import MAX_HEARD, Sightings
+from torchbft.protocols.round.arrivals import MAX_HEARD, ArrivalLog
 from torchbft.protocols.round.liveness import LONGEST_STREAK, after_round, reconsidered, waited_for
-from torchbft.protocols.round.messages import Status
-from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed, holders
+from torchbft.protocols.round.messages import PayloadStatus
+from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed, payload_holders
 from torchbft.protocols.round.roots import RootVotes
-from torchbft.protocols.round.state import Accepted, GenesisConfig, Member
-from torchbft.protocols.round.validation import admissible, check_equivocation
+from torchbft.protocols.round.state import GenesisConfig, LedgerMember, PayloadRef
+from torchbft.protocols.round.validation import check_equivocation, tx_error
 
 # --- evidence ------------------------------------------------------------------------------------
 
@@ -30,13 +30,13 @@ def settled(**worse: object) -> World:
     if worse.get("opening"):
         openings[3] = world.open("peer-3", 0, b"other")
     world.block(*openings)
-    but = {"peer-3": Status.MALFORMED} if worse.get("payload") else {}
+    but = {"peer-3": PayloadStatus.MALFORMED} if worse.get("payload") else {}
     world.block(*(world.attest(name, 0, but) for name in world.names[:5]))
     return world
 
 
 def evidence_of(world: World, name: str) -> Evidence:
-    outcomes = world.told(ev.RoundFixed)[-1].outcomes
+    outcomes = world.told(ev.RoundDecided)[-1].outcomes
     found = next(o.evidence for o in outcomes if o.peer == name)
     assert found is not None
     return found
@@ -60,7 +60,7 @@ def test_a_bad_opening_convinces_whoever_has_the_key_and_nobody_else() -> None:
 def test_a_malformed_payload_needs_f_plus_1_observers_that_sign() -> None:
     world = settled(payload=True)
     evidence = evidence_of(world, "peer-3")
-    seats = world.state.previous.seats
+    seats = world.state.previous.members
     assert len(evidence.statements) == 5
     assert check_malformed(evidence, seats, 2)
     few = replace(evidence, statements=evidence.statements[:2])
@@ -101,19 +101,19 @@ def test_two_closings_are_no_evidence() -> None:
 def test_holders_are_those_who_attest_and_the_author() -> None:
     world = settled(payload=True)
     fixed = world.state.previous
-    assert holders(fixed, "peer-1") == world.names[:5]
-    assert holders(fixed, "peer-6") == (*world.names[:5], "peer-6")
-    assert holders(fixed, "peer-3") == ("peer-3",)
+    assert payload_holders(fixed, "peer-1") == world.names[:5]
+    assert payload_holders(fixed, "peer-6") == (*world.names[:5], "peer-6")
+    assert payload_holders(fixed, "peer-3") == ("peer-3",)
 
 
 def test_accusations_name_with_evidence_and_suspect_without() -> None:
     world = World(4).start()
     world.play_round(0, world.names[:3])
-    absent = accusations(world.told(ev.RoundFixed)[0])
+    absent = accusations(world.told(ev.RoundDecided)[0])
     assert [(a.peer, a.fault, a.named) for a in absent] == [("peer-3", Fault.ABSENT, False)]
-    bad = accusations(settled(opening=True).told(ev.RoundFixed)[0])
+    bad = accusations(settled(opening=True).told(ev.RoundDecided)[0])
     assert [(a.peer, a.fault, a.named) for a in bad] == [("peer-3", Fault.BAD_OPENING, True)]
-    malformed = accusations(settled(payload=True).told(ev.RoundFixed)[0])
+    malformed = accusations(settled(payload=True).told(ev.RoundDecided)[0])
     assert [(a.fault, a.named) for a in malformed] == [(Fault.MALFORMED_PAYLOAD, True)]
     pair = (world.commit("peer-1", 0), world.commit("peer-1", 0, b"2"))
     told = conviction(ev.Convicted("peer-1", Evidence(Fault.EQUIVOCATION, "peer-1", 0, pair)))
@@ -131,7 +131,7 @@ def test_the_rule_runs_with_the_liars_that_may_still_be_among_the_accepted() -> 
 
 
 def votes_for(world: World, said: dict[str, bytes]) -> RootVotes:
-    votes = RootVotes(world.state.unsigned)
+    votes = RootVotes(world.state.unsigned_round)
     for name, root in said.items():
         assert votes.add(m.parse(world.root_vote(name, 0, root))) is None
     return votes
@@ -152,7 +152,7 @@ def test_a_quorum_of_equal_votes_makes_a_certificate_that_the_ledger_takes() -> 
     votes.add(m.parse(world.root_vote("peer-5", 0, b"A" * 32)))
     assert votes.agreed() == b"A" * 32
     certificate = votes.certificate(PeerId("peer-0"), RUN, b"A" * 32)
-    assert admissible(world.sign(certificate), world.state) is None
+    assert tx_error(world.sign(certificate), world.state) is None
     assert len(certificate.signatures) == 5 * 64, "a quorum and no more"
     assert votes.missing() == ("peer-4",)
 
@@ -197,7 +197,7 @@ def test_it_is_known_when_no_root_can_reach_a_quorum_any_more() -> None:
 
 
 def test_sightings_keep_the_first_time_and_forget_old_rounds() -> None:
-    seen = Sightings()
+    seen = ArrivalLog()
     seen.note(3, "commit", "a", 5.0)
     seen.note(3, "commit", "a", 9.0)
     seen.note(3, "commit", "b", 7.0)
@@ -210,7 +210,7 @@ def test_sightings_keep_the_first_time_and_forget_old_rounds() -> None:
 
 
 def test_sightings_hold_two_items_of_a_slot() -> None:
-    world, seen = World(4).start(), Sightings()
+    world, seen = World(4).start(), ArrivalLog()
     for tag in (b"1", b"1", b"2", b"3"):
         tx = world.commit("peer-0", 0, tag)
         seen.note_item(m.parse(tx), tx, 0.0)
@@ -219,26 +219,26 @@ def test_sightings_hold_two_items_of_a_slot() -> None:
 
 
 def test_a_payload_is_held_malformed_or_missing() -> None:
-    seen = Sightings()
-    good, bad, gone = (Accepted(n, n.encode() * 32, 1, b"t" * 32) for n in "gbx")
+    seen = ArrivalLog()
+    good, bad, gone = (PayloadRef(n, n.encode() * 32, 1, b"t" * 32) for n in "gbx")
     seen.note_payload(io.PayloadStored(0, PeerId("g"), b"g" * 32), 0.0)
-    seen.note_payload(io.PayloadRefused(0, PeerId("b"), b"b" * 32, "nan"), 0.0)
+    seen.note_payload(io.PayloadRejected(0, PeerId("b"), b"b" * 32, "nan"), 0.0)
     seen.note_payload(io.PayloadStored(0, PeerId("x"), b"another root".ljust(32)), 0.0)
     assert [seen.status(0, item) for item in (good, bad, gone, None)] == [
-        Status.HELD,
-        Status.MALFORMED,
-        Status.MISSING,
-        Status.NONE,
+        PayloadStatus.HELD,
+        PayloadStatus.MALFORMED,
+        PayloadStatus.MISSING,
+        PayloadStatus.NONE,
     ]
-    assert seen.status(1, good) == Status.MISSING
+    assert seen.status(1, good) == PayloadStatus.MISSING
 
 
 # --- whom to wait for ----------------------------------------------------------------------------
 
 
-def members(**absent: int) -> tuple[Member, ...]:
+def members(**absent: int) -> tuple[LedgerMember, ...]:
     return tuple(
-        Member(name, b"i" * 32, b"v" * 32, 1, True, True, absent=count)
+        LedgerMember(name, b"i" * 32, b"v" * 32, 1, True, True, absent=count)
         for name, count in sorted(absent.items())
     )
 
@@ -277,12 +277,12 @@ def test_credit_and_absence_after_a_round() -> None:
 @pytest.mark.parametrize("seats", [1, 7, 8, 9, 64])
 def test_seat_maps_have_one_form(seats: int) -> None:
     for chosen in (set(), {0}, {seats - 1}, set(range(seats))):
-        bits = m.seat_map(chosen, seats)
-        assert m.seats_in(bits, seats) == tuple(sorted(chosen))
-        assert m.seats_in(bits + b"\0", seats) is None
-    assert m.seats_in(b"", seats) is None
+        bits = m.encode_bitmap(chosen, seats)
+        assert m.decode_bitmap(bits, seats) == tuple(sorted(chosen))
+        assert m.decode_bitmap(bits + b"\0", seats) is None
+    assert m.decode_bitmap(b"", seats) is None
     if seats % 8:
-        assert m.seats_in(b"\xff" * ((seats + 7) // 8), seats) is None
+        assert m.decode_bitmap(b"\xff" * ((seats + 7) // 8), seats) is None
 
 
 def test_the_genesis_of_a_run_file() -> None:
@@ -314,7 +314,7 @@ def test_a_private_run_assigns_nothing() -> None:
 
 def test_secrets_differ_by_purpose_round_run_and_seed() -> None:
     made = {
-        m.secret_for(seed, purpose, run, number)
+        m.derive_secret(seed, purpose, run, number)
         for seed in (b"1" * 32, b"2" * 32)
         for purpose in ("salt", "beacon", "audit")
         for run in (RUN, b"q" * 32)

@@ -10,7 +10,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import Application
+from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 
 STEPS = Swarm(4, rounds=2, seed=1).start().play().peers[0].steps
@@ -53,7 +53,7 @@ def test_all_peers_crash_together_and_go_on() -> None:
 
 def test_members_that_return_one_after_the_other_wait_for_each_other() -> None:
     swarm = Swarm(4, rounds=3, seed=2)
-    swarm.start().run(lambda: swarm.reference.state.unsigned is not None)
+    swarm.start().run(lambda: swarm.reference.state.unsigned_round is not None)
     for index, peer in enumerate(swarm.peers):
         peer.crash()
         swarm.at(1.0 + 1000.0 * index, peer.start)
@@ -62,13 +62,13 @@ def test_members_that_return_one_after_the_other_wait_for_each_other() -> None:
 
 
 def machine(world: World, records: tuple[bytes, ...], key: SigningKey | None = None):
-    application = Application(world.genesis)
+    application = RoundApplication(world.genesis)
     config = RoundConfig(PeerId("peer-0"), TIMING)
     key = key or world.keys["peer-0"]
     return application, RoundMachine(config, key, b"s" * 32, application, records)
 
 
-def run_blocks(application: Application, *blocks: list[bytes]) -> None:
+def run_blocks(application: RoundApplication, *blocks: list[bytes]) -> None:
     for txs in blocks:
         application.finalize_block(application.info().last_height + 1, txs)
         application.commit()
@@ -90,8 +90,8 @@ def test_a_torn_write_between_opening_and_commitment_is_completed() -> None:
     run_blocks(application, ready)
     effects = second.start(1.0)
     assert Persist("statements", records[1]) in effects
-    assert io.Submit(records[1]) in effects
-    assert effects.index(Persist("statements", records[1])) < effects.index(io.Submit(records[1]))
+    assert io.SubmitTx(records[1]) in effects
+    assert effects.index(Persist("statements", records[1])) < effects.index(io.SubmitTx(records[1]))
 
 
 def test_a_lost_log_halts_the_validator_instead_of_signing_twice() -> None:
@@ -119,7 +119,7 @@ def test_a_short_secret_is_our_own_misuse() -> None:
             RoundConfig(PeerId("peer-0")),
             world.keys["peer-0"],
             b"short",
-            Application(world.genesis),
+            RoundApplication(world.genesis),
         )
 
 

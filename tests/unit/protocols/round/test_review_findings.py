@@ -5,13 +5,13 @@ from typing import Any
 
 from torchbft.protocols.round.accusations import lying_closings
 from torchbft.protocols.round.liveness import waited_for
-from torchbft.protocols.round.state import Member
+from torchbft.protocols.round.state import LedgerMember
 
 KEY = bytes(32)
 
 
-def member(name: str, **fields: Any) -> Member:
-    return Member(name, KEY, KEY, 1, True, True, **fields)
+def member(name: str, **fields: Any) -> LedgerMember:
+    return LedgerMember(name, KEY, KEY, 1, True, True, **fields)
 
 
 def test_after_a_void_round_a_parked_member_is_waited_for_but_no_convict() -> None:

@@ -5,18 +5,18 @@ from msgspec.structs import replace
 
 from round_world import World
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.evidence import Evidence, Fault, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import proposal_complete
-from torchbft.protocols.round.assignment import positions
+from torchbft.protocols.round.application import is_proposal_complete
+from torchbft.protocols.round.assignment import sample_indices
 from torchbft.protocols.round.liveness import LONGEST_STREAK
-from torchbft.protocols.round.messages import Status, parse, sign
-from torchbft.protocols.round.state import Phase, decode_state
+from torchbft.protocols.round.messages import PayloadStatus, parse, sign
+from torchbft.protocols.round.state import RoundPhase, decode_state
 from torchbft.protocols.round.transition import CODE_NO_EFFECT, CODE_REFUSED
-from torchbft.protocols.round.validation import admissible
+from torchbft.protocols.round.validation import tx_error
 
 
 def started(n: int = 4, **genesis: object) -> World:
@@ -37,11 +37,11 @@ def opened(n: int = 4, **genesis: object) -> World:
 
 
 def accepted(world: World) -> list[str]:
-    return [item.author for item in world.told(ev.RoundFixed)[-1].accepted]
+    return [item.author for item in world.told(ev.RoundDecided)[-1].accepted]
 
 
 def outcome(world: World, name: str) -> ev.MemberOutcome:
-    ended = [e for e in world.events if isinstance(e, ev.RoundFixed | ev.RoundVoid)][-1]
+    ended = [e for e in world.events if isinstance(e, ev.RoundDecided | ev.RoundVoid)][-1]
     return next(o for o in ended.outcomes if o.peer == name)
 
 
@@ -62,15 +62,15 @@ def outcome(world: World, name: str) -> ev.MemberOutcome:
 def test_round_01_a_statement_binds_its_place(change: dict) -> None:
     world = started()
     statement = replace(parse(world.commit("peer-1", 0)).statement, **change)
-    assert admissible(sign(statement, world.keys["peer-1"]), world.state) is not None
+    assert tx_error(sign(statement, world.keys["peer-1"]), world.state) is not None
 
 
 def test_round_01_a_signature_cannot_be_shown_for_another_place() -> None:
     world = started()
     parsed = parse(world.commit("peer-1", 0))
     moved = encode(replace(parsed.statement, round=1))
-    tx = encode(m.Signed(moved, parsed.signature))
-    assert admissible(tx, world.state) == "not signed by peer-1"
+    tx = encode(m.SignedStatement(moved, parsed.signature))
+    assert tx_error(tx, world.state) == "not signed by peer-1"
 
 
 def test_round_01_another_signature_over_the_same_content_is_the_same_statement(
@@ -79,9 +79,9 @@ def test_round_01_another_signature_over_the_same_content_is_the_same_statement(
     world = started()
     tx = world.commit("peer-1", 0)
     world.block(tx)
-    other = encode(m.Signed(parse(tx).body, bytes(64)))
-    monkeypatch.setattr(m.Parsed, "signed_by", lambda self, public: True)
-    assert admissible(other, world.state) == "already on the ledger"
+    other = encode(m.SignedStatement(parse(tx).body, bytes(64)))
+    monkeypatch.setattr(m.ParsedTx, "is_signed_by", lambda self, public: True)
+    assert tx_error(other, world.state) == "already on the ledger"
     world.block(other)
     assert not world.told(ev.Convicted)
 
@@ -102,12 +102,12 @@ def test_round_02_a_second_one_by_the_fixing_block_removes_the_contribution(kind
     second = {
         "commit": world.commit("peer-1", 0, b"other"),
         "open": world.open("peer-1", 0, b"other"),
-        "attest": world.attest("peer-1", 0, {"peer-2": Status.MISSING}),
+        "attest": world.attest("peer-1", 0, {"peer-2": PayloadStatus.MISSING}),
     }[kind]
     world.block(*(world.attest(name, 0) for name in world.names), second)
     assert accepted(world) == [name for name in world.names if name != "peer-1"]
     told = outcome(world, "peer-1")
-    assert (told.outcome, told.proof) == (Outcome.EQUIVOCATED, "transferable")
+    assert (told.outcome, told.proof) == (ContributionOutcome.EQUIVOCATED, "transferable")
 
 
 def test_round_02_later_it_changes_no_set_but_still_convicts() -> None:
@@ -131,14 +131,14 @@ def test_round_02_closings_never_convict() -> None:
 def test_round_02_a_convict_is_ignored_at_once_and_has_no_seat_from_the_next_opening_on() -> None:
     world = started(7)
     world.block(world.commit("peer-1", 0), world.commit("peer-1", 0, b"other"))
-    assert world.state.current.seat("peer-1").contributor
-    assert admissible(world.open("peer-1", 0), world.state) == "peer-1 is convicted"
+    assert world.state.current.member("peer-1").contributor
+    assert tx_error(world.open("peer-1", 0), world.state) == "peer-1 is convicted"
     rest = tuple(name for name in world.names if name != "peer-1")
     world.play_round(0, rest)
-    assert world.state.current.seat("peer-1") is None
+    assert world.state.current.member("peer-1") is None
     assert world.state.current.f == 1, "f − e: evidence excluded one"
     world.get_ready()
-    refused = admissible(world.commit("peer-1", 1), world.state)
+    refused = tx_error(world.commit("peer-1", 1), world.state)
     assert refused == "peer-1 is no member in round 1"
 
 
@@ -148,9 +148,9 @@ def test_round_02_a_convict_is_ignored_at_once_and_has_no_seat_from_the_next_ope
 def test_round_03_round_0_opens_with_a_quorum_of_ready() -> None:
     world = World(4)
     world.block(world.ready("peer-0"), world.ready("peer-1"))
-    assert world.state.phase == Phase.READY
+    assert world.state.phase == RoundPhase.READY
     world.block(world.ready("peer-3"))
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     assert world.told(ev.RoundOpened) == [ev.RoundOpened(0)]
 
 
@@ -162,16 +162,16 @@ def test_round_03_quorums_are_of_power_and_not_of_heads() -> None:
     )
     heavy = World(4, members=members)
     heavy.block(*(heavy.ready(name) for name in ("peer-0", "peer-1", "peer-2")))
-    assert heavy.state.phase == Phase.READY, "3 of 13"
+    assert heavy.state.phase == RoundPhase.READY, "3 of 13"
     heavy.block(heavy.ready("peer-3"))
-    assert heavy.state.phase == Phase.COMMIT
+    assert heavy.state.phase == RoundPhase.COMMIT
 
 
 def test_round_03_the_next_round_opens_in_the_block_that_settles_the_last() -> None:
     world = started()
     applied = world.play_round(0)
     kinds = [type(event) for event in applied.events]
-    assert kinds == [ev.RoundFixed, ev.RoundOpened]
+    assert kinds == [ev.RoundDecided, ev.RoundOpened]
     assert world.state.current.number == 1
     void = started(m_min=3)
     void.block(*(void.closing(name, 0, "commit", ()) for name in void.names))
@@ -184,8 +184,8 @@ def test_round_03_what_a_round_goes_by_is_frozen_at_its_opening() -> None:
     frozen = world.state.current
     world.block(world.commit("peer-1", 0), world.commit("peer-1", 0, b"other"))
     now = world.state.current
-    assert (now.seats, now.f, now.m_min, now.waited) == (
-        frozen.seats,
+    assert (now.members, now.f, now.m_min, now.waited) == (
+        frozen.members,
         frozen.f,
         frozen.m_min,
         frozen.waited,
@@ -209,7 +209,7 @@ def test_round_04_closings_attestations_and_roots_follow_the_set_of_the_rounds_o
     world = opened(4)
     stranger = SigningKey.derive(b"z" * 32, "stranger")
     vote = replace(parse(world.attest("peer-0", 0)).statement, author="stranger")
-    assert admissible(sign(vote, stranger), world.state) is not None
+    assert tx_error(sign(vote, stranger), world.state) is not None
 
 
 # --- 5 to 9: windows -----------------------------------------------------------------------------
@@ -218,9 +218,9 @@ def test_round_04_closings_attestations_and_roots_follow_the_set_of_the_rounds_o
 def test_round_05_a_window_closes_when_all_waited_for_have_an_item() -> None:
     world = started()
     world.block(*(world.commit(name, 0) for name in world.names[:3]))
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     world.block(world.commit(world.names[3], 0))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
     assert world.told(ev.CommitmentsClosed)[0].authors == world.names
 
 
@@ -241,9 +241,9 @@ def test_round_05_it_needs_m_min_items_even_if_all_waited_for_are_there() -> Non
     current = replace(world.state.current, waited=("peer-0", "peer-1"))
     world.state = replace(world.state, members=parked, current=current)
     world.block(world.commit("peer-0", 0), world.commit("peer-1", 0))
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     world.block(world.commit("peer-3", 0))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_round_05_openings_are_waited_for_from_those_who_committed() -> None:
@@ -254,7 +254,7 @@ def test_round_05_openings_are_waited_for_from_those_who_committed() -> None:
         *(world.closing(name, 0, "commit", there) for name in there),
     )
     world.block(*(world.open(name, 0) for name in there))
-    assert world.state.phase == Phase.ATTEST
+    assert world.state.phase == RoundPhase.ATTEST
 
 
 def test_round_06_a_quorum_of_closings_closes_a_window() -> None:
@@ -262,9 +262,9 @@ def test_round_06_a_quorum_of_closings_closes_a_window() -> None:
     there = world.names[:3]
     world.block(*(world.commit(name, 0) for name in there))
     world.block(*(world.closing(name, 0, "commit", there) for name in there[:2]))
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     world.block(world.closing(there[2], 0, "commit", there))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_round_06_a_closing_counts_only_once_all_that_it_lists_is_on_the_ledger() -> None:
@@ -272,9 +272,9 @@ def test_round_06_a_closing_counts_only_once_all_that_it_lists_is_on_the_ledger(
     there = world.names[:3]
     world.block(*(world.closing(name, 0, "commit", there) for name in there))
     world.block(world.commit("peer-0", 0), world.commit("peer-1", 0))
-    assert world.state.phase == Phase.COMMIT, "a leader left out the third, to no avail"
+    assert world.state.phase == RoundPhase.COMMIT, "a leader left out the third, to no avail"
     world.block(world.commit("peer-2", 0))
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_round_06_the_first_closing_of_a_validator_counts() -> None:
@@ -287,7 +287,7 @@ def test_round_06_the_first_closing_of_a_validator_counts() -> None:
         world.closing("peer-1", 0, "commit", here),
         world.closing("peer-2", 0, "commit", here),
     )
-    assert world.state.phase == Phase.COMMIT, "peer-0 still insists on peer-3"
+    assert world.state.phase == RoundPhase.COMMIT, "peer-0 still insists on peer-3"
 
 
 def test_round_07_early_items_wait_for_their_window_and_late_ones_do_nothing() -> None:
@@ -303,8 +303,8 @@ def test_round_07_early_items_wait_for_their_window_and_late_ones_do_nothing() -
     assert "peer-0" not in [a.author for a in world.state.previous.accepted]
     world.block(world.rooted("peer-1", 0))
     world.block(*(world.open(name, 1) for name in world.names[1:]))
-    assert world.state.phase == Phase.ATTEST, "the early opening of peer-0 counts"
-    assert [a.author for a in world.state.current.opened] == list(world.names)
+    assert world.state.phase == RoundPhase.ATTEST, "the early opening of peer-0 counts"
+    assert [a.author for a in world.state.current.revealed] == list(world.names)
 
 
 def test_round_08_an_opening_must_fit_its_commitment() -> None:
@@ -315,7 +315,7 @@ def test_round_08_an_opening_must_fit_its_commitment() -> None:
     world.block(*(world.attest(name, 0) for name in world.names))
     assert accepted(world) == list(world.names[:3])
     told = outcome(world, "peer-3")
-    assert (told.outcome, told.reason) == (Outcome.MALFORMED, "bad-opening")
+    assert (told.outcome, told.reason) == (ContributionOutcome.MALFORMED, "bad-opening")
     assert told.evidence.fault == Fault.BAD_OPENING
 
 
@@ -333,7 +333,7 @@ def test_round_09_two_absences_in_rounds_that_count_and_a_member_is_no_longer_wa
     assert world.state.current.waited == ("peer-0", "peer-1", "peer-3")
     others = tuple(n for n in world.names if n != "peer-2")
     world.block(world.rooted("peer-0", 1), *(world.commit(name, 2) for name in others))
-    assert world.state.phase == Phase.OPEN, "without a time-out"
+    assert world.state.phase == RoundPhase.REVEAL, "without a time-out"
 
 
 def test_round_09_void_rounds_do_not_count_as_absence() -> None:
@@ -350,7 +350,7 @@ def test_round_09_at_most_f_longest_absent_first_ties_by_id() -> None:
     seats = (*four, "peer-4")
     for number, who in enumerate((seats, seats, four, four)):
         closers = world.names
-        previous = world.state.unsigned
+        previous = world.state.unsigned_round
         world.block(
             *([world.rooted("peer-0", previous.number)] if previous else []),
             *(world.commit(name, number) for name in who),
@@ -395,7 +395,7 @@ def test_round_09_convicts_are_not_waited_for() -> None:
     world.block(world.commit("peer-6", 0), world.commit("peer-6", 0, b"other"))
     world.block(*(world.commit(name, 0) for name in world.names[:6]))
     world.block(*(world.open(name, 0) for name in world.names[:6]))
-    assert world.state.phase == Phase.ATTEST
+    assert world.state.phase == RoundPhase.ATTEST
 
 
 # --- 10 to 12: the set ---------------------------------------------------------------------------
@@ -406,20 +406,20 @@ def test_round_10_an_attestation_has_a_status_for_every_seat() -> None:
     short = replace(parse(world.attest("peer-0", 0)).statement, statuses=b"\1\1\1")
     unknown = replace(parse(world.attest("peer-0", 0)).statement, statuses=b"\1\1\1\7")
     for statement in (short, unknown):
-        assert admissible(world.sign(statement), world.state) == "not a status for each of 4 seats"
+        assert tx_error(world.sign(statement), world.state) == "not a status for each of 4 seats"
 
 
 def test_round_11_the_quorums_attestation_fixes_the_set() -> None:
     world = opened()
     world.block(world.attest("peer-0", 0), world.attest("peer-1", 0))
-    assert world.state.phase == Phase.ATTEST
+    assert world.state.phase == RoundPhase.ATTEST
     world.block(world.attest("peer-2", 0))
     assert accepted(world) == list(world.names)
 
 
 def test_round_11_held_by_more_than_f_counts_whatever_the_rest_say() -> None:
     world = opened(4)
-    missing = {"peer-3": Status.MISSING}
+    missing = {"peer-3": PayloadStatus.MISSING}
     world.block(
         world.attest("peer-0", 0),
         world.attest("peer-1", 0),
@@ -434,20 +434,20 @@ def test_round_11_held_by_more_than_f_counts_whatever_the_rest_say() -> None:
         other.attest("peer-2", 0, missing),
     )
     assert "peer-3" not in accepted(other), "one holder may be the liar"
-    assert outcome(other, "peer-3").outcome == Outcome.MISSING
+    assert outcome(other, "peer-3").outcome == ContributionOutcome.MISSING
 
 
 def test_round_11_malformed_needs_more_than_f_signed_observations() -> None:
     world = opened(4)
-    bad = {"peer-3": Status.MALFORMED}
+    bad = {"peer-3": PayloadStatus.MALFORMED}
     world.block(*(world.attest(name, 0, bad) for name in world.names[:3]))
     told = outcome(world, "peer-3")
-    assert (told.outcome, told.proof) == (Outcome.MALFORMED, "f+1 signed observations")
+    assert (told.outcome, told.proof) == (ContributionOutcome.MALFORMED, "f+1 signed observations")
     assert len(told.evidence.statements) == 3
     other = opened(4)
-    slander = [other.attest("peer-3", 0, {"peer-0": Status.MALFORMED})]
+    slander = [other.attest("peer-3", 0, {"peer-0": PayloadStatus.MALFORMED})]
     other.block(*slander, *(other.attest(name, 0) for name in other.names[:3]))
-    assert outcome(other, "peer-0").outcome == Outcome.ACCEPTED
+    assert outcome(other, "peer-0").outcome == ContributionOutcome.ACCEPTED
 
 
 def test_round_12_void_at_the_first_step_that_leaves_too_few() -> None:
@@ -465,7 +465,7 @@ def test_round_12_void_at_the_first_step_that_leaves_too_few() -> None:
     )
     assert opening.told(ev.RoundVoid)[0].reason == "1 openings where 3 are needed"
     held = opened(4, m_min=3)
-    nothing = [held.attest(name, 0, default=Status.MISSING) for name in held.names]
+    nothing = [held.attest(name, 0, default=PayloadStatus.MISSING) for name in held.names]
     held.block(*nothing)
     assert held.told(ev.RoundVoid)[0].reason == "0 payloads held where 3 are needed"
     for world in (commit, opening, held):
@@ -479,7 +479,7 @@ def test_round_12_a_void_round_names_only_those_who_failed_in_it() -> None:
         *(world.closing(name, 0, "open", ("peer-0",)) for name in world.names),
     )
     told = {o.peer: o.outcome for o in world.told(ev.RoundVoid)[0].outcomes}
-    assert told == {name: Outcome.UNOPENED for name in world.names[1:]}
+    assert told == {name: ContributionOutcome.UNOPENED for name in world.names[1:]}
 
 
 # --- 13, 14: the root ----------------------------------------------------------------------------
@@ -489,25 +489,25 @@ def test_round_13_the_next_window_stays_open_until_the_root_is_on_the_ledger() -
     world = started()
     world.play_round(0)
     world.block(*(world.commit(name, 1) for name in world.names))
-    assert world.state.phase == Phase.COMMIT
+    assert world.state.phase == RoundPhase.COMMIT
     world.block(world.rooted("peer-2", 0))
     assert world.told(ev.RootSigned) == [ev.RootSigned(0, b"R" * 32)]
-    assert world.state.phase == Phase.OPEN
+    assert world.state.phase == RoundPhase.REVEAL
 
 
 def test_round_13_a_certificate_needs_a_quorum_of_true_signatures_of_that_round() -> None:
     world = started()
     world.play_round(0)
     few = world.rooted("peer-0", 0, world.names[:2])
-    assert admissible(few, world.state) == "root signatures of less than a quorum"
+    assert tx_error(few, world.state) == "root signatures of less than a quorum"
     whole = parse(world.rooted("peer-0", 0)).statement
     other_root = world.sign(replace(whole, root=b"S" * 32))
-    assert admissible(other_root, world.state) == "a root signature that is not peer-0's"
+    assert tx_error(other_root, world.state) == "a root signature that is not peer-0's"
     swapped = whole.signatures[64:128] + whole.signatures[:64] + whole.signatures[128:]
-    assert admissible(world.sign(replace(whole, signatures=swapped)), world.state) is not None
+    assert tx_error(world.sign(replace(whole, signatures=swapped)), world.state) is not None
     early = world.sign(replace(whole, round=1))
-    assert admissible(early, world.state) == "round 1 is not waiting for its root"
-    assert admissible(world.rooted("peer-0", 0), world.state) is None
+    assert tx_error(early, world.state) == "round 1 is not waiting for its root"
+    assert tx_error(world.rooted("peer-0", 0), world.state) is None
 
 
 def test_round_13_the_second_certificate_of_a_block_does_nothing() -> None:
@@ -521,9 +521,9 @@ def test_round_13_the_last_round_ends_with_its_root() -> None:
     world = started(4, rounds=2)
     world.play_round(0)
     world.play_round(1)
-    assert world.state.phase == Phase.ROOT
+    assert world.state.phase == RoundPhase.ROOT
     world.block(world.rooted("peer-0", 1))
-    assert world.state.phase == Phase.FINISHED
+    assert world.state.phase == RoundPhase.FINISHED
     assert world.told(ev.RunFinished) == [ev.RunFinished()]
 
 
@@ -551,14 +551,14 @@ def test_round_14_a_voted_void_takes_the_round_that_started_from_it_along() -> N
     assert world.state.signed.round == 0
     assert len(world.state.requeue) == 4, "8 shares came back, 4 are dealt again"
     world.play_round(3)
-    assert world.told(ev.RoundFixed)[-1].round == 3
+    assert world.told(ev.RoundDecided)[-1].round == 3
 
 
 def test_round_14_the_last_round_can_be_voted_void_too() -> None:
     world = started(4, rounds=1)
     world.play_round(0)
     world.block(*(world.void(name, 0) for name in world.names[:3]))
-    assert world.state.phase == Phase.FINISHED
+    assert world.state.phase == RoundPhase.FINISHED
     assert world.told(ev.RoundVoid)[-1].reason == "voted-void"
 
 
@@ -620,7 +620,7 @@ def test_samples_of_contributions_that_did_not_count_are_assigned_again() -> Non
     world.play_round(0, ("peer-0", "peer-1", "peer-3"))
     shares = dict(world.state.current.shares).values()
     assert lost in shares
-    seen = [p for share in shares for part in share for p in positions(part)]
+    seen = [p for share in shares for part in share for p in sample_indices(part)]
     assert len(seen) == len(set(seen)) == 160
 
 
@@ -635,7 +635,7 @@ def test_round_17_rounds_previous_current_and_next_are_admissible_and_no_window_
     assert late_world == 3
     for number, fits in ((1, False), (2, True), (3, True), (4, True), (5, False)):
         for tx in (world.commit("peer-0", number, b"new"), world.open("peer-0", number, b"new")):
-            assert (admissible(tx, world.state) is None) == fits, number
+            assert (tx_error(tx, world.state) is None) == fits, number
 
 
 def test_round_17_two_different_statements_per_slot_and_no_third() -> None:
@@ -644,14 +644,14 @@ def test_round_17_two_different_statements_per_slot_and_no_third() -> None:
         world.closing("peer-0", 0, "commit", world.names[:count]) for count in range(3)
     )
     world.block(first, second)
-    assert admissible(third, world.state) == "two different statements are on the ledger"
+    assert tx_error(third, world.state) == "two different statements are on the ledger"
 
 
 def test_round_17_cheap_checks_come_before_signatures(monkeypatch: pytest.MonkeyPatch) -> None:
     world = started()
     world.block(world.commit("peer-0", 0))
     asked = []
-    monkeypatch.setattr(m.Parsed, "signed_by", lambda self, public: asked.append(self) or True)
+    monkeypatch.setattr(m.ParsedTx, "is_signed_by", lambda self, public: asked.append(self) or True)
     for tx in (
         world.commit("peer-0", 0),
         world.commit("peer-0", 5),
@@ -660,7 +660,7 @@ def test_round_17_cheap_checks_come_before_signatures(monkeypatch: pytest.Monkey
         bytes(5000),
         world.rooted("peer-0", 0),
     ):
-        assert admissible(tx, world.state) is not None
+        assert tx_error(tx, world.state) is not None
     assert asked == []
 
 
@@ -668,14 +668,12 @@ def test_round_17_evidence_from_elsewhere_needs_a_check_that_knows_it() -> None:
     world = started()
     double = Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (b"a", b"b"))
     tx = world.sign(m.EvidenceTx(*world.head("peer-0", 0), double))
-    assert (
-        admissible(tx, world.state) == "evidence of a kind, or against a member, that is not known"
-    )
+    assert tx_error(tx, world.state) == "evidence of a kind, or against a member, that is not known"
     checks = {Fault.DOUBLE_VOTE: lambda evidence, public: True}
-    assert admissible(tx, world.state, checks) is None
+    assert tx_error(tx, world.state, checks) is None
     framed = Evidence(Fault.EQUIVOCATION, "peer-1", 0, (world.commit("peer-1", 0),) * 2)
     tx = world.sign(m.EvidenceTx(*world.head("peer-0", 0), framed))
-    assert admissible(tx, world.state) == "evidence that does not convince"
+    assert tx_error(tx, world.state) == "evidence that does not convince"
     true = (world.commit("peer-1", 0), world.commit("peer-1", 0, b"2"))
     found = Evidence(Fault.EQUIVOCATION, "peer-1", 0, true)
     world.block(world.sign(m.EvidenceTx(*world.head("peer-0", 0), found)))
@@ -687,18 +685,18 @@ def test_round_19_the_gate_waits_only_for_members_waited_for() -> None:
     absent_rounds(world, "peer-2", range(2))
     there = ("peer-0", "peer-1", "peer-3")
     commits = [world.commit(name, 2) for name in there]
-    assert not proposal_complete(world.state, commits), "the last root is missing"
+    assert not is_proposal_complete(world.state, commits), "the last root is missing"
     commits.append(world.rooted("peer-0", 1))
-    assert proposal_complete(world.state, commits)
-    assert not proposal_complete(world.state, commits[1:])
+    assert is_proposal_complete(world.state, commits)
+    assert not is_proposal_complete(world.state, commits[1:])
 
 
 def test_round_19_the_gate_opens_for_a_quorum_of_closings() -> None:
     world = started(4)
     some = [world.commit("peer-0", 0)]
     closings = [world.closing(name, 0, "commit", ("peer-0",)) for name in world.names[:3]]
-    assert not proposal_complete(world.state, some + closings[:2])
-    assert proposal_complete(world.state, some + closings)
+    assert not is_proposal_complete(world.state, some + closings[:2])
+    assert is_proposal_complete(world.state, some + closings)
 
 
 def test_a_state_survives_its_encoding() -> None:

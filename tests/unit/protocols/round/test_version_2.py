@@ -6,18 +6,18 @@ from msgspec.structs import replace
 from round_swarm import TIMING, Peer, Swarm
 from round_world import World
 from torchbft.primitives.errors import DecodeError, MisuseError
-from torchbft.primitives.evidence import Outcome
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import progress
-from torchbft.protocols.round.application import Application, proposal_complete
+from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.changes import Remove
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.protocols.round.membership import vote_counts
-from torchbft.protocols.round.state import Phase, decode_genesis, decode_state
-from torchbft.protocols.round.validation import admissible
+from torchbft.protocols.round.state import RoundPhase, decode_genesis, decode_state
+from torchbft.protocols.round.validation import tx_error
 
 A, B, C, D = NAMES = World().names
 STOPPED = "stopped early by vote"
@@ -51,7 +51,7 @@ def swarm_of(*kinds: type[Peer], rounds: int = 4, version: int = 2, seed: int = 
     )
 
 
-def outcomes_of(event: ev.RoundFixed | ev.RoundVoid) -> dict[str, Outcome]:
+def outcomes_of(event: ev.RoundDecided | ev.RoundVoid) -> dict[str, ContributionOutcome]:
     return {one.peer: one.outcome for one in event.outcomes}
 
 
@@ -74,13 +74,13 @@ def test_a_state_whose_parts_are_of_different_versions_is_rejected() -> None:
         with pytest.raises(DecodeError):
             decode_state(encode(mixed))
     with pytest.raises(MisuseError):
-        Application(one.genesis).init_chain(encode(two.genesis))
+        RoundApplication(one.genesis).init_chain(encode(two.genesis))
 
 
 def test_saved_states_and_snapshots_keep_the_count_and_the_stop_votes() -> None:
     swarm = swarm_of(StopsAfterRound2, Peer, Peer, Peer, rounds=8).start()
     source = swarm.run(lambda: 5 in swarm.fixed).reference
-    resumed, joined = Application(swarm.world.genesis), Application(swarm.world.genesis)
+    resumed, joined = RoundApplication(swarm.world.genesis), RoundApplication(swarm.world.genesis)
     resumed.resume(source.saved())
     snapshot = source.list_snapshots()[-1]
     assert joined.offer_snapshot(snapshot, source.info().last_app_hash)
@@ -93,7 +93,7 @@ def test_saved_states_and_snapshots_keep_the_count_and_the_stop_votes() -> None:
 def test_only_version_2_admits_abstentions_and_stop_votes(version: int) -> None:
     world = World(version=version).start()
     for tx in (world.abstain(A, 0), world.stop(A)):
-        assert (admissible(tx, world.state) is None) == (version == 2)
+        assert (tx_error(tx, world.state) is None) == (version == 2)
 
 
 # --- void rounds ----------------------------------------------------------------------------------
@@ -114,10 +114,10 @@ def test_a_round_voided_by_vote_is_made_up_for(voided: int) -> None:
     world.block(*(world.void(name, voided) for name in NAMES[:3]))
     assert progress.rounds_used(world.state) == voided
     for _ in range(2 - voided):
-        assert world.state.phase == Phase.COMMIT
+        assert world.state.phase == RoundPhase.COMMIT
         world.play_round(world.state.current.number)
     world.block(world.rooted(A, world.state.current.number))
-    assert world.state.phase == Phase.FINISHED
+    assert world.state.phase == RoundPhase.FINISHED
     assert len(world.told(ev.RootSigned)) == 2
 
 
@@ -143,7 +143,7 @@ def test_a_member_too_slow_to_speak_in_the_void_rounds_halts_with_the_others() -
 
 def test_an_abstaining_member_is_neither_awaited_nor_accused_nor_parked() -> None:
     swarm = swarm_of(Peer, Peer, Peer, abstaining(1, 2, 3), rounds=5).start().play().check()
-    assert [swarm.outcomes[r][D].outcome for r in (1, 2, 3)] == [Outcome.ABSTAINED] * 3
+    assert [swarm.outcomes[r][D].outcome for r in (1, 2, 3)] == [ContributionOutcome.ABSTAINED] * 3
     assert swarm.fixed[4] == NAMES
     assert not swarm.accused(named=False)
     assert not any(member.spells for member in swarm.reference.state.members)
@@ -152,7 +152,7 @@ def test_an_abstaining_member_is_neither_awaited_nor_accused_nor_parked() -> Non
 
 def test_in_version_1_an_abstaining_member_only_does_not_commit() -> None:
     swarm = swarm_of(Peer, Peer, Peer, abstaining(1), version=1).start().play().check()
-    assert swarm.outcomes[1][D].outcome == Outcome.ABSENT
+    assert swarm.outcomes[1][D].outcome == ContributionOutcome.ABSENT
     assert swarm.fixed[2] == NAMES
 
 
@@ -165,10 +165,10 @@ def test_version_1_voids_a_round_in_which_the_live_majority_abstains() -> None:
 def test_too_many_abstentions_void_the_round_at_once_and_blame_nobody() -> None:
     world = World(version=2).start()
     assert not world.block(world.abstain(A, 0)).events
-    assert not proposal_complete(world.state, [])
-    assert proposal_complete(world.state, [world.abstain(B, 0)])
+    assert not is_proposal_complete(world.state, [])
+    assert is_proposal_complete(world.state, [world.abstain(B, 0)])
     void, opened = world.block(world.abstain(B, 0)).events
-    assert outcomes_of(void) == {A: Outcome.ABSTAINED, B: Outcome.ABSTAINED}
+    assert outcomes_of(void) == {A: ContributionOutcome.ABSTAINED, B: ContributionOutcome.ABSTAINED}
     assert opened == ev.RoundOpened(1)
 
 
@@ -185,8 +185,10 @@ def test_a_commitment_overrides_an_abstention_only_while_the_window_is_open(in_t
     world.block(*(world.commit(name, 0) for name in NAMES[:3]))
     world.block(world.commit(D, 0), *(world.open(name, 0) for name in NAMES))
     world.block(*(world.attest(name, 0) for name in NAMES))
-    [fixed] = world.told(ev.RoundFixed)
-    assert outcomes_of(fixed)[D] == (Outcome.ACCEPTED if in_time else Outcome.ABSTAINED)
+    [fixed] = world.told(ev.RoundDecided)
+    assert outcomes_of(fixed)[D] == (
+        ContributionOutcome.ACCEPTED if in_time else ContributionOutcome.ABSTAINED
+    )
     assert len(fixed.accepted) == 3 + in_time
 
 
@@ -277,9 +279,9 @@ def test_a_stopped_run_waits_until_its_last_root_is_signed_or_voided(signed: boo
     world.play_round(0)
     world.play_round(1)
     world.block(*(world.stop(name) for name in NAMES))
-    assert world.state.phase == Phase.ROOT
+    assert world.state.phase == RoundPhase.ROOT
     world.block(*([world.rooted(A, 1)] if signed else [world.void(name, 1) for name in NAMES]))
-    assert world.state.phase == Phase.FINISHED
+    assert world.state.phase == RoundPhase.FINISHED
     assert progress.rounds_used(world.state) == world.state.signed.round + 1 == 1 + signed
     assert [event.round for event in world.told(ev.RoundVoid)] == ([] if signed else [1])
 
@@ -291,7 +293,7 @@ def test_votes_outlive_an_epoch_but_not_their_authors_membership() -> None:
     world.play_round(0)
     world.get_ready()
     world.play_round(1)
-    assert admissible(world.stop(A), world.state) is not None
+    assert tx_error(world.stop(A), world.state) is not None
     assert not world.block(world.stop(B)).events
     assert [(c.votes, c.needed, c.missing) for c in vote_counts(world.state)] == [(2, 3, (C, D))]
     assert isinstance(world.block(world.stop(C)).events[0], ev.RunStopped)
@@ -302,7 +304,7 @@ def test_contributors_vote_to_stop_whether_or_not_they_validate() -> None:
     roles = (*(replace(one, validator=False) for one in members[:4]), members[4])
     roles = (*roles[:4], replace(roles[4], contributor=False))
     world = World(5, version=2, members=roles, m_min=3).start()
-    assert admissible(world.stop("peer-4"), world.state) is not None
+    assert tx_error(world.stop("peer-4"), world.state) is not None
     world.block(*(world.stop(name) for name in NAMES[:3]))
     assert progress.is_stopped(world.state)
 
@@ -311,5 +313,5 @@ def test_votes_after_the_last_round_are_no_early_stop() -> None:
     world = World(rounds=1, version=2).start()
     world.play_round(0)
     world.block(*(world.stop(name) for name in NAMES), world.rooted(A, 0))
-    assert world.state.phase == Phase.FINISHED
+    assert world.state.phase == RoundPhase.FINISHED
     assert not progress.is_stopped(world.state)

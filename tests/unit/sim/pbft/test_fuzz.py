@@ -15,9 +15,9 @@ from torchbft.protocols.pbft import machine, recovery, safety
 from torchbft.protocols.pbft.outbox import Outbox
 from torchbft.sim.pbft import fuzz as ledger_swarm
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.fuzz import Parameters, run
+from torchbft.sim.pbft.fuzz import PbftFuzzParameters, run
 from torchbft.sim.runtime.disk import Disk
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.runtime.network import NetworkConditions
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -50,7 +50,7 @@ def test_more_liars_than_can_be_tolerated_are_refused() -> None:
 
 
 def test_seeds_draw_every_adversary_and_kind_of_network() -> None:
-    drawn = [Parameters.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
+    drawn = [PbftFuzzParameters.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
     assert {a for p in drawn for a in p.adversaries} == set(ADVERSARIES)
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.3}
     assert any(p.isolation for p in drawn)
@@ -88,7 +88,7 @@ def forgetting_votes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def forgetting_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(safety.Signed, "learn", lambda self, certificate: None)
+    monkeypatch.setattr(safety.VotingRecord, "learn", lambda self, certificate: None)
 
 
 def voting_after_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,7 +117,7 @@ def losing_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def wrong(state, recorded, me):
         for height, records in recorded.items():
-            recorded[height] = [r for r in records if not isinstance(r[0], recovery.Prepared)]
+            recorded[height] = [r for r in records if not isinstance(r[0], recovery.PreparedRecord)]
         restore(state, recorded, me)
 
     monkeypatch.setattr(machine, "restore", wrong)
@@ -139,9 +139,11 @@ def test_a_mutant_is_reported_within_forty_seeds(
 ) -> None:
     """``first``: where to begin, so that the usual case is quick."""
     mutate(monkeypatch)
-    harsh = Parameters(
-        Conditions(loss=0.2, jitter=0.05), ("silent", "lock-hider"), 16, 4, 40, 0.005, 0.5
+    harsh = PbftFuzzParameters(
+        NetworkConditions(loss=0.2, jitter=0.05), ("silent", "lock-hider"), 16, 4, 40, 0.005, 0.5
     )
-    monkeypatch.setattr(Parameters, "drawn", classmethod(lambda cls, random, byzantine: harsh))
+    monkeypatch.setattr(
+        PbftFuzzParameters, "drawn", classmethod(lambda cls, random, byzantine: harsh)
+    )
     monkeypatch.setattr(ledger_swarm._Swarm, "phase_two", lambda self: [])
     assert any(symptom in violations([(first + seed) % 40]) for seed in range(40))

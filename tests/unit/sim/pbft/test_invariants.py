@@ -4,10 +4,10 @@ from msgspec.structs import replace
 
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
-from torchbft.protocols.pbft.certificates import double_vote
-from torchbft.protocols.pbft.messages import Blocks, FinalizedBlock, Kind, block_digest
-from torchbft.protocols.pbft.state import Accuse
-from torchbft.protocols.round.state import Seat
+from torchbft.protocols.pbft.certificates import double_vote_evidence
+from torchbft.protocols.pbft.messages import BlockBatch, FinalizedBlock, VoteKind, block_digest
+from torchbft.protocols.pbft.state import PbftAccusation
+from torchbft.protocols.round.state import RoundMember
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     HeightsInOrder,
@@ -15,11 +15,11 @@ from torchbft.sim.pbft.invariants import (
     OneApplicationState,
     OneBlockPerHeight,
     OneVotePerSlot,
-    decoded,
+    try_decode_message,
 )
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.scripted import ScriptedValidators
 
-TABLE = Puppets()
+TABLE = ScriptedValidators()
 A, B = PeerId("p1"), PeerId("p2")
 
 
@@ -52,12 +52,12 @@ def test_heights_out_of_order() -> None:
 
 def test_two_votes_in_one_slot() -> None:
     checker = OneVotePerSlot()
-    checker.on_message(A, TABLE.vote(A, Kind.PREPARE, b"1" * 32))
-    checker.on_message(A, TABLE.vote(A, Kind.PREPARE, b"1" * 32))
-    checker.on_message(A, TABLE.vote(A, Kind.FINALIZE, b"2" * 32))
-    checker.on_message(A, TABLE.vote(B, Kind.PREPARE, b"2" * 32))
+    checker.on_message(A, TABLE.vote(A, VoteKind.PREPARE, b"1" * 32))
+    checker.on_message(A, TABLE.vote(A, VoteKind.PREPARE, b"1" * 32))
+    checker.on_message(A, TABLE.vote(A, VoteKind.FINALIZE, b"2" * 32))
+    checker.on_message(A, TABLE.vote(B, VoteKind.PREPARE, b"2" * 32))
     assert checker.violations == []
-    checker.on_message(A, TABLE.vote(A, Kind.PREPARE, b"2" * 32))
+    checker.on_message(A, TABLE.vote(A, VoteKind.PREPARE, b"2" * 32))
     assert checker.violations == ["p1 signed twice: PREPARE 1/0"]
     checker.on_message(A, TABLE.proposal(TABLE.block(b"1")))
     checker.on_message(A, TABLE.proposal(TABLE.block(b"2")))
@@ -66,8 +66,8 @@ def test_two_votes_in_one_slot() -> None:
 
 def test_a_hidden_lock() -> None:
     checker = OneVotePerSlot()
-    checker.on_message(A, TABLE.vote(A, Kind.FINALIZE, b"d" * 32, view=2))
-    prepared = TABLE.certificate(Kind.PREPARE, b"d" * 32, view=2)
+    checker.on_message(A, TABLE.vote(A, VoteKind.FINALIZE, b"d" * 32, view=2))
+    prepared = TABLE.certificate(VoteKind.PREPARE, b"d" * 32, view=2)
     checker.on_message(A, TABLE.timeout(A, 2, prepared))
     assert checker.violations == []
     checker.on_message(A, TABLE.timeout(A, 3))
@@ -75,14 +75,16 @@ def test_a_hidden_lock() -> None:
 
 
 def test_a_certificate_without_a_quorum() -> None:
-    seats = [Seat(name, key.public, 1, True, True) for name, key in sorted(TABLE.keys.items())]
+    seats = [
+        RoundMember(name, key.public, 1, True, True) for name, key in sorted(TABLE.keys.items())
+    ]
     checker = CertificatesAreValid(TABLE.run_id, lambda height: seats)
     good = TABLE.finalized(TABLE.block(b"1"))
-    checker.on_message(A, Blocks(Height(2), (encode(good),)))
+    checker.on_message(A, BlockBatch(Height(2), (encode(good),)))
     assert checker.violations == []
     digest = block_digest(good.block)
-    few = TABLE.certificate(Kind.FINALIZE, digest, signers=["p1", "p2"])
-    prepared = TABLE.certificate(Kind.PREPARE, digest)
+    few = TABLE.certificate(VoteKind.FINALIZE, digest, signers=["p1", "p2"])
+    prepared = TABLE.certificate(VoteKind.PREPARE, digest)
     for bad in (
         replace(good, certificate=few),
         replace(good, certificate=prepared),
@@ -104,15 +106,15 @@ def test_states_that_differ() -> None:
 
 def test_an_honest_peer_accused() -> None:
     checker = HonestAreNotAccused(frozenset([A]))
-    votes = [TABLE.vote(B, Kind.PREPARE, d * 32) for d in (b"1", b"2")]
-    checker.on_effect(A, Accuse(double_vote(TABLE.run_id, *votes)))
+    votes = [TABLE.vote(B, VoteKind.PREPARE, d * 32) for d in (b"1", b"2")]
+    checker.on_effect(A, PbftAccusation(double_vote_evidence(TABLE.run_id, *votes)))
     assert (checker.violations, checker.accused) == ([], {"p2"})
-    votes = [TABLE.vote(A, Kind.PREPARE, d * 32) for d in (b"1", b"2")]
-    checker.on_effect(B, Accuse(double_vote(TABLE.run_id, *votes)))
+    votes = [TABLE.vote(A, VoteKind.PREPARE, d * 32) for d in (b"1", b"2")]
+    checker.on_effect(B, PbftAccusation(double_vote_evidence(TABLE.run_id, *votes)))
     assert checker.violations == ["p2 accused p1, which is honest"]
 
 
 def test_what_is_no_message_is_none() -> None:
-    assert decoded(b"\xc1") is None
-    vote = TABLE.vote(A, Kind.PREPARE, b"1" * 32)
-    assert decoded(encode(vote)) == vote
+    assert try_decode_message(b"\xc1") is None
+    vote = TABLE.vote(A, VoteKind.PREPARE, b"1" * 32)
+    assert try_decode_message(encode(vote)) == vote

@@ -10,29 +10,31 @@ from torchbft.primitives.ids import PeerId
 from torchbft.protocols.pbft.messages import TimeoutCertificate, decode_message
 from torchbft.protocols.pbft.state import Finalized
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.harness import Ledgers, peer_names
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.pbft.harness import PbftCluster, peer_names
+from torchbft.sim.runtime.network import NetworkConditions
 
 NAMES = peer_names(7)
 
 
 @contextmanager
-def story(*liars: str, **options) -> Iterator[Ledgers]:
+def story(*liars: str, **options) -> Iterator[PbftCluster]:
     """Seven peers; the last ones lie."""
     seats = dict(zip(reversed(NAMES), liars, strict=False))
-    ledgers = Ledgers(7, liars=seats, **options)
+    ledgers = PbftCluster(7, liars=seats, **options)
     ledgers.cluster.start()
     yield ledgers
     assert ledgers.violations() == []
 
 
-def told(ledgers: Ledgers, *txs: bytes, within: float, peers: list[PeerId] | None = None) -> None:
+def told(
+    ledgers: PbftCluster, *txs: bytes, within: float, peers: list[PeerId] | None = None
+) -> None:
     """These peers (all honest ones) apply these transactions within so many seconds."""
     names = peers or list(ledgers.honest)
     assert ledgers.cluster.run(within, lambda: ledgers.applied(txs, names))
 
 
-def views(ledgers: Ledgers) -> list[int]:
+def views(ledgers: PbftCluster) -> list[int]:
     """Collects the view in which each height is first finalized."""
     first: dict[int, int] = {}
     ledgers.listeners.append(
@@ -44,7 +46,9 @@ def views(ledgers: Ledgers) -> list[int]:
 
 
 def test_all_is_well_and_a_block_takes_three_hops() -> None:
-    with story(conditions=Conditions(latency=0.05, jitter=1e-9), sync_seconds=0.0) as ledgers:
+    with story(
+        conditions=NetworkConditions(latency=0.05, jitter=1e-9), sync_seconds=0.0
+    ) as ledgers:
         ledgers.cluster.run(1.0)
         start = ledgers.cluster.clock.now
         for tx in (b"1", b"2", b"3", b"4"):
@@ -136,7 +140,7 @@ def test_a_peer_that_missed_the_last_votes_asks_and_gets_the_block() -> None:
             ledgers.cluster.network.degrade(name, deaf, 1.0)
         ledgers.submit(b"tx")
         told(ledgers, b"tx", within=5.0, peers=list(NAMES[1:]))
-        ledgers.cluster.network.heal(Conditions())
+        ledgers.cluster.network.heal(NetworkConditions())
         told(ledgers, b"tx", within=5.0, peers=[deaf])
 
 
@@ -149,7 +153,7 @@ def test_a_minority_finalizes_nothing_and_joins_again_after_the_partition() -> N
         told(ledgers, b"many", within=10.0, peers=list(many))
         ledgers.cluster.run(30.0)
         assert {ledgers.height(name) for name in few} == {0}
-        ledgers.cluster.network.heal(Conditions())
+        ledgers.cluster.network.heal(NetworkConditions())
         ledgers.submit(b"few")
         told(ledgers, b"few", b"many", within=130.0)
 
@@ -160,20 +164,20 @@ def test_halves_finalize_nothing_until_they_meet() -> None:
         ledgers.submit(b"tx")
         ledgers.cluster.run(20.0)
         assert {ledgers.height(name) for name in NAMES} == {0}
-        ledgers.cluster.network.heal(Conditions())
+        ledgers.cluster.network.heal(NetworkConditions())
         told(ledgers, b"tx", within=130.0)
 
 
 @pytest.mark.parametrize("loss", [0.1, 0.4])
 def test_a_lossy_network_delays_and_stops_nothing(loss: float) -> None:
-    with story(conditions=Conditions(loss=loss, duplicate=0.1, reorder=0.2)) as ledgers:
+    with story(conditions=NetworkConditions(loss=loss, duplicate=0.1, reorder=0.2)) as ledgers:
         for i in range(5):
             ledgers.submit(b"%d" % i)
             told(ledgers, b"%d" % i, within=200.0)
 
 
 def test_clocks_that_show_different_times_do_not_matter() -> None:
-    ledgers = Ledgers(7)
+    ledgers = PbftCluster(7)
     for i, node in enumerate(ledgers.cluster.nodes.values()):
         node.skew, node.rate = 3600.0 * i, 1.0 + 0.02 * (i - 3)
     ledgers.cluster.start()
@@ -236,7 +240,7 @@ class TooSmall(FaultModel):
 
 
 def test_with_too_small_a_quorum_a_partition_forks_the_ledger_and_the_checkers_say_so() -> None:
-    ledgers = Ledgers(7, faults=TooSmall(7))
+    ledgers = PbftCluster(7, faults=TooSmall(7))
     ledgers.cluster.start()
     ledgers.cluster.network.partition(NAMES[:3], NAMES[3:])
     ledgers.submit(b"left", NAMES[:3])

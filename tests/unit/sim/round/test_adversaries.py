@@ -11,13 +11,13 @@ from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Se
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import WIRE_VERSION, encode
-from torchbft.protocols.pbft.messages import Kind, Vote, decode_message, sign_vote
+from torchbft.protocols.pbft.messages import Vote, VoteKind, decode_message, sign_vote
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
 from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import Attestation, RootVote, Status, parse, sign
-from torchbft.sim.pbft.adversaries import DoubleVoter, Seat, Silent
+from torchbft.protocols.round.messages import Attestation, PayloadStatus, RootVote, parse, sign
+from torchbft.sim.pbft.adversaries import DoubleVotingReplica, PbftAdversaryContext, SilentReplica
 from torchbft.sim.round.adversaries import LIARS, Deaf, LedgerLiar, Liar, Perjurer, RootLiar, Twins
-from torchbft.sim.round.harness import Peers, Trainer, key_of, run_of
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
 from torchbft.sim.runtime.faults import HEALTHY
 
 NAMES = tuple(PeerId(name) for name in "abcd")
@@ -47,7 +47,7 @@ class Script:
 
 
 def vote() -> Vote:
-    return sign_vote(key_of(D), RUN_ID, D, Kind.PREPARE, 1, 0, b"d" * 32)  # type: ignore[arg-type]
+    return sign_vote(key_of(D), RUN_ID, D, VoteKind.PREPARE, 1, 0, b"d" * 32)  # type: ignore[arg-type]
 
 
 def agent(kind: type[Any], *effects: Effect, liars: tuple[PeerId, ...] = (D,)) -> Any:
@@ -68,7 +68,9 @@ def test_a_liar_does_nothing_where_an_honest_peer_would_halt() -> None:
 
 
 def ledger_liar(kind: type[Any], *effects: Effect) -> LedgerLiar:
-    seat = Seat(RUN_ID, D, NAMES, key_of(D), Random(1), lambda censored: SimpleNamespace())  # type: ignore[arg-type, return-value]
+    seat = PbftAdversaryContext(
+        RUN_ID, D, NAMES, key_of(D), Random(1), lambda censored: SimpleNamespace()
+    )  # type: ignore[arg-type, return-value]
     return LedgerLiar(Script(*effects), seat, kind)  # type: ignore[arg-type]
 
 
@@ -76,9 +78,9 @@ def test_a_ledger_liar_changes_the_ledgers_messages_and_nothing_else() -> None:
     statement = Broadcast(TRANSACTION + b"x")
     garbage = Broadcast(LEDGER + b"\xc1")
     said = Broadcast(LEDGER + encode(vote()))
-    silent = ledger_liar(Silent, statement, STORED, said, garbage, Send(A, said.message))
+    silent = ledger_liar(SilentReplica, statement, STORED, said, garbage, Send(A, said.message))
     assert silent.handle(Tick(), 0.0) == [statement, STORED, garbage]
-    first, second = ledger_liar(DoubleVoter, said).start(0.0)
+    first, second = ledger_liar(DoubleVotingReplica, said).start(0.0)
     assert first == said
     assert isinstance(second, Broadcast)
     assert second.message[:1] == LEDGER
@@ -110,18 +112,21 @@ def test_a_deaf_peer_knows_its_friends_only() -> None:
 
 
 def test_a_perjurer_attests_for_its_own_against_all_others() -> None:
-    honest = Attestation(*HEAD, bytes([Status.HELD, Status.HELD, Status.MISSING, Status.NONE]))
+    honest = Attestation(
+        *HEAD,
+        bytes([PayloadStatus.HELD, PayloadStatus.HELD, PayloadStatus.MISSING, PayloadStatus.NONE]),
+    )
     tx = sign(honest, key_of(D))
     offer = OfferPayload(Round(0), b"p" * 32, 9)
     perjurer = agent(Perjurer, Broadcast(TRANSACTION + tx), offer, STORED, liars=(C, D))
     changed, kept = perjurer.start(0.0)
     assert kept == STORED
     parsed = parse(changed.message[1:])
-    assert parsed.signed_by(key_of(D).public)
-    malformed, held = Status.MALFORMED, Status.HELD
+    assert parsed.is_signed_by(key_of(D).public)
+    malformed, held = PayloadStatus.MALFORMED, PayloadStatus.HELD
     assert parsed.statement == replace(honest, statuses=bytes([malformed, malformed, held, held]))
-    assert not perjurer.hands_in(tx)
-    assert perjurer.hands_in(sign(replace(honest, author=A), key_of(A)))
+    assert not perjurer.should_submit(tx)
+    assert perjurer.should_submit(sign(replace(honest, author=A), key_of(A)))
 
 
 def test_a_root_liar_signs_two_roots_that_it_did_not_compute() -> None:
@@ -132,7 +137,7 @@ def test_a_root_liar_signs_two_roots_that_it_did_not_compute() -> None:
     assert (last, kept) == (other, STORED)
     assert [effect.to for effect in sent] == [A, B, C]
     votes = [parse(effect.message[1:]) for effect in sent]
-    assert all(one.signed_by(key_of(D).public) for one in votes)
+    assert all(one.is_signed_by(key_of(D).public) for one in votes)
     roots = [one.statement.root for one in votes]
     assert roots[0] != roots[1] == roots[2]
     assert honest.root not in roots
@@ -142,8 +147,11 @@ def test_a_root_liar_signs_two_roots_that_it_did_not_compute() -> None:
 def test_one_liar_of_four_stops_nothing(name: str) -> None:
     """The attack room's agents have tests of their own."""
     liars = {D: LIARS[name](b"seed", (D,))}
-    swarm = Peers(
-        run_of(NAMES, rounds=2), liars=liars, conditions=HEALTHY, trainer=Trainer(seconds=0.1)
+    swarm = RoundHarness(
+        simulated_run(NAMES, rounds=2),
+        liars=liars,
+        conditions=HEALTHY,
+        trainer=SimulatedTrainer(seconds=0.1),
     )
     swarm.start()
     assert swarm.cluster.run(600.0, lambda: swarm.finished == {A, B, C})

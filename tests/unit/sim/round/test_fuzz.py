@@ -16,20 +16,20 @@ from torchbft.protocols import peer as whole
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.round import transition as reader
 from torchbft.protocols.round.machine import RoundMachine
-from torchbft.protocols.round.outcomes import tally
+from torchbft.protocols.round.outcomes import attestations_with_status
 from torchbft.protocols.round.roots import RootVotes
-from torchbft.protocols.round.signed_log import Statements
+from torchbft.protocols.round.signed_log import SignedLog
 from torchbft.sim.round import fuzz as swarm
 from torchbft.sim.round.adversaries import LIARS
-from torchbft.sim.round.fuzz import Parameters, run
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.round.fuzz import RoundScenario, run
+from torchbft.sim.runtime.network import NetworkConditions
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_a_seed_is_safe_and_then_live(seed: int) -> None:
     result = run(seed)
-    assert result.safety_violations == [], result.parameters.line()
-    assert result.liveness_failures == [], result.parameters.line()
+    assert result.safety_violations == [], result.parameters.describe()
+    assert result.liveness_failures == [], result.parameters.describe()
     assert result.signed >= swarm.MORE_ROUNDS
     assert not result.halted
 
@@ -37,19 +37,19 @@ def test_a_seed_is_safe_and_then_live(seed: int) -> None:
 @pytest.mark.parametrize(("peers", "byzantine"), [(1, 0), (2, 0), (4, 0), (4, 1)])
 def test_swarms_of_other_sizes(peers: int, byzantine: int) -> None:
     result = run(3, peers, byzantine)
-    assert result.safety_violations == [], result.parameters.line()
-    assert result.liveness_failures == [], result.parameters.line()
+    assert result.safety_violations == [], result.parameters.describe()
+    assert result.liveness_failures == [], result.parameters.describe()
 
 
 def test_a_swarm_whose_membership_changes_under_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rotation, a newcomer and one that leaves, among two liars of whom one convicts itself."""
     monkeypatch.setattr(swarm, "STORIES", [("rotate", "join", "leave")])
     liars = {"double_voter", "equivocator", "twins", "deaf"}
-    drawn = (Parameters.drawn(Random(f"swarm/{seed}"), 2) for seed in range(100))
+    drawn = (RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(100))
     seed = next(n for n, p in enumerate(drawn) if liars & set(p.liars) and p.rounds == 64)
     result = run(seed)
-    assert result.safety_violations == [], result.parameters.line()
-    assert result.liveness_failures == [], result.parameters.line()
+    assert result.safety_violations == [], result.parameters.describe()
+    assert result.liveness_failures == [], result.parameters.describe()
     assert result.epoch >= 3
 
 
@@ -57,7 +57,7 @@ def test_a_swarm_with_abstentions_and_a_pause_stops_by_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     drawn = replace(
-        Parameters.drawn(Random(0), 1),
+        RoundScenario.drawn(Random(0), 1),
         liars=("quitter",),
         rounds=64,
         version=2,
@@ -65,7 +65,7 @@ def test_a_swarm_with_abstentions_and_a_pause_stops_by_vote(
         pause=15.0,
         stop_share=1.0,
     )
-    monkeypatch.setattr(Parameters, "drawn", classmethod(lambda cls, *_: drawn))
+    monkeypatch.setattr(RoundScenario, "drawn", classmethod(lambda cls, *_: drawn))
     result = run(0, 4, 1)
     assert (result.safety_violations, result.liveness_failures) == ([], [])
     assert result.stopped
@@ -86,13 +86,13 @@ def test_more_liars_than_can_be_tolerated_are_refused() -> None:
 
 
 def test_seeds_draw_every_liar_and_kind_of_network() -> None:
-    drawn = [Parameters.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
+    drawn = [RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
     assert {liar for p in drawn for liar in p.liars} == set(LIARS)
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.2}
     assert {p.rounds for p in drawn} == {4, 6, 64}
     assert {p.changes for p in drawn} == set(swarm.STORIES)
     assert {p.version for p in drawn} == {1, 2}
-    assert len({p.line() for p in drawn}) == 200
+    assert len({p.describe() for p in drawn}) == 200
 
 
 # -- mutants: what is broken must be reported
@@ -111,7 +111,7 @@ def weakening_the_ledgers_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
         members = [Validator(m.name, bytes.fromhex(m.voting)) for m in run.validators]
         return ValidatorSet(members, TooSmall(len(members)))
 
-    monkeypatch.setattr(whole, "validators_of", validators)
+    monkeypatch.setattr(whole, "genesis_validators", validators)
 
 
 def weakening_the_quorum_of_roots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +119,7 @@ def weakening_the_quorum_of_roots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def accepting_what_one_validator_attests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "attested", lambda *slot: bool(tally(*slot)))
+    monkeypatch.setattr(reader, "attested", lambda *slot: bool(attestations_with_status(*slot)))
 
 
 def closing_without_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,12 +127,12 @@ def closing_without_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def forgetting_statements(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Statements, "_remember", lambda self, parsed, tx: None)
-    monkeypatch.setattr(Statements, "foreign", lambda self: None)
+    monkeypatch.setattr(SignedLog, "_remember", lambda self, parsed, tx: None)
+    monkeypatch.setattr(SignedLog, "foreign", lambda self: None)
 
 
 def opening_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Statements, "_sendable", lambda self, place, tx, state: place[1] != "root")
+    monkeypatch.setattr(SignedLog, "_sendable", lambda self, place, tx, state: place[1] != "root")
 
 
 def violations(seeds: Iterable[int]) -> str:
@@ -154,8 +154,8 @@ def test_a_mutant_is_reported(
     monkeypatch: pytest.MonkeyPatch, mutate, symptom: str, liars: tuple[str, str]
 ) -> None:
     mutate(monkeypatch)
-    harsh = Parameters(
-        conditions=Conditions(jitter=0.05, loss=0.1),
+    harsh = RoundScenario(
+        conditions=NetworkConditions(jitter=0.05, loss=0.1),
         liars=liars,
         crashes=12,
         partitions=2,
@@ -169,6 +169,6 @@ def test_a_mutant_is_reported(
         train_seconds=0.1,
         train_spread=0.5,
     )
-    monkeypatch.setattr(Parameters, "drawn", classmethod(lambda cls, *drawn: harsh))
+    monkeypatch.setattr(RoundScenario, "drawn", classmethod(lambda cls, *drawn: harsh))
     monkeypatch.setattr(swarm._Swarm, "phase_two", lambda self: [])
     assert any(symptom in violations([seed]) for seed in range(8))

@@ -8,38 +8,38 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
-from torchbft.protocols.peer import BlockDone
-from torchbft.protocols.round.events import RoundFixed
+from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.round.events import RoundDecided
 from torchbft.protocols.round.interface import (
     CatchUp,
     Diverged,
     DropRound,
     Halt,
-    PreferVoid,
     StartTraining,
+    VoidRequested,
 )
-from torchbft.protocols.round.messages import Opening, parse
+from torchbft.protocols.round.messages import Reveal, parse
 from torchbft.sim.round.adversaries import LIARS, MALFORMED
-from torchbft.sim.round.harness import START_ROOT, Peers, Trainer, run_of
-from torchbft.sim.runtime.network import Conditions
+from torchbft.sim.round.harness import START_ROOT, RoundHarness, SimulatedTrainer, simulated_run
+from torchbft.sim.runtime.network import NetworkConditions
 
 NAMES = tuple(PeerId(name) for name in "abcd")
 A, B, C, D = NAMES
 TIMING = Timing(commit_floor=0.5, open_floor=0.3, attest_floor=0.3, root_floor=2.0, first_round=5.0)
 
 
-def peers(rounds: int = 3, **options) -> Peers:
-    made = Peers(
-        run_of(NAMES, rounds=rounds, timing=TIMING),
-        conditions=Conditions(latency=0.005, jitter=0.002),
-        trainer=Trainer(seconds=0.1, payload_bytes=20_000),
+def peers(rounds: int = 3, **options) -> RoundHarness:
+    made = RoundHarness(
+        simulated_run(NAMES, rounds=rounds, timing=TIMING),
+        conditions=NetworkConditions(latency=0.005, jitter=0.002),
+        trainer=SimulatedTrainer(seconds=0.1, payload_bytes=20_000),
         **options,
     )
     made.start()
     return made
 
 
-def play(swarm: Peers, *without: PeerId, seconds: float = 300.0) -> Peers:
+def play(swarm: RoundHarness, *without: PeerId, seconds: float = 300.0) -> RoundHarness:
     """Until all but some are finished; nothing may be wrong then."""
     waited = set(swarm.honest) - set(without)
     assert swarm.cluster.run(seconds, lambda: waited <= swarm.finished), swarm.halted
@@ -47,7 +47,7 @@ def play(swarm: Peers, *without: PeerId, seconds: float = 300.0) -> Peers:
     return swarm
 
 
-def effects_of(swarm: Peers, *kinds: type) -> list[tuple[PeerId, Effect]]:
+def effects_of(swarm: RoundHarness, *kinds: type) -> list[tuple[PeerId, Effect]]:
     """Filled while the swarm runs: effects of these kinds, and whose they were."""
     found: list[tuple[PeerId, Effect]] = []
     swarm.listeners.append(
@@ -56,7 +56,7 @@ def effects_of(swarm: Peers, *kinds: type) -> list[tuple[PeerId, Effect]]:
     return found
 
 
-def when(swarm: Peers, condition: Callable[[], bool]) -> None:
+def when(swarm: RoundHarness, condition: Callable[[], bool]) -> None:
     assert swarm.cluster.run(300.0, condition)
 
 
@@ -99,7 +99,7 @@ def test_a_peer_that_crashed_after_it_committed_does_not_train_that_round_again(
     trained = effects_of(swarm, StartTraining)
     play(swarm)
     said = [parse(r).statement for r in swarm.cluster.nodes[A].disk.read()["statements"]]
-    openings = [one for one in said if isinstance(one, Opening) and one.author == A]
+    openings = [one for one in said if isinstance(one, Reveal) and one.author == A]
     assert [one.round for one in openings] == [0, 1, 2]
     assert (A, 0) not in {(peer, effect.round) for peer, effect in trained}
 
@@ -109,9 +109,9 @@ def test_a_round_that_votes_void_is_taken_back() -> None:
     dropped = effects_of(swarm, DropRound)
 
     def dislike(peer: PeerId, effect: Effect) -> None:
-        for event in effect.events if isinstance(effect, BlockDone) else ():
-            if isinstance(event, RoundFixed) and event.round == 1:
-                swarm.cluster.feed(peer, PreferVoid(event.round, "a test dislikes it"))
+        for event in effect.events if isinstance(effect, BlockCommitted) else ():
+            if isinstance(event, RoundDecided) and event.round == 1:
+                swarm.cluster.feed(peer, VoidRequested(event.round, "a test dislikes it"))
 
     swarm.listeners.append(dislike)
     play(swarm)
@@ -135,9 +135,9 @@ def test_a_void_round_is_taken_back_after_a_crash_as_well(monkeypatch: pytest.Mo
             take_back(peer, number)
 
     def dislike(peer: PeerId, effect: Effect) -> None:
-        for event in effect.events if isinstance(effect, BlockDone) else ():
-            if isinstance(event, RoundFixed) and event.round == 1:
-                swarm.cluster.feed(peer, PreferVoid(event.round, "a test dislikes it"))
+        for event in effect.events if isinstance(effect, BlockCommitted) else ():
+            if isinstance(event, RoundDecided) and event.round == 1:
+                swarm.cluster.feed(peer, VoidRequested(event.round, "a test dislikes it"))
 
     monkeypatch.setattr(swarm, "_take_back", crash)
     swarm.listeners.append(dislike)
@@ -179,8 +179,8 @@ def test_an_advance_that_the_host_cannot_carry_out_is_our_mistake() -> None:
     swarm = peers()
 
     def tamper(peer: PeerId, effect: Effect) -> None:
-        told = effect.events if isinstance(effect, BlockDone) and peer == A else ()
-        if any(isinstance(event, RoundFixed) for event in told):
+        told = effect.events if isinstance(effect, BlockCommitted) and peer == A else ()
+        if any(isinstance(event, RoundDecided) for event in told):
             swarm.homes[A].root = b"another"
 
     swarm.listeners.append(tamper)
@@ -189,7 +189,9 @@ def test_an_advance_that_the_host_cannot_carry_out_is_our_mistake() -> None:
 
 
 def test_clocks_that_differ_change_nothing() -> None:
-    swarm = Peers(run_of(NAMES, rounds=3, timing=TIMING), trainer=Trainer(seconds=0.1))
+    swarm = RoundHarness(
+        simulated_run(NAMES, rounds=3, timing=TIMING), trainer=SimulatedTrainer(seconds=0.1)
+    )
     for index, node in enumerate(swarm.cluster.nodes.values()):
         node.skew, node.rate = 3600.0 * index, 1.0 + 0.01 * index
     swarm.start()

@@ -3,28 +3,28 @@
 import pytest
 from msgspec.structs import replace
 
-from torchbft.primitives.evidence import Evidence, Fault, Outcome
+from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import FinalizedBlock
-from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockDone
+from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockCommitted
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.messages import (
     Abstention,
-    Closing,
     Commitment,
-    Opening,
+    Reveal,
     RootCertificate,
     RootVote,
     Statement,
+    WindowTimeout,
+    encode_bitmap,
     parse,
-    seat_map,
     sign,
 )
-from torchbft.protocols.round.state import Accepted, Seat
+from torchbft.protocols.round.state import PayloadRef, RoundMember
 from torchbft.sim.pbft.invariants import Checker
-from torchbft.sim.pbft.scripted import Puppets
+from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.sim.round.invariants import (
     AcceptedPayloadsAreHeld,
     HaltsAfterVoidRounds,
@@ -40,12 +40,12 @@ from torchbft.sim.round.invariants import (
 )
 from torchbft.sim.round.termination import AbstainersAreNotBlamed, EndsAsAgreed
 
-TABLE = Puppets(7)
+TABLE = ScriptedValidators(7)
 NAMES = TABLE.names
 A, B, C, D, E, X, Y = NAMES
 HONEST = (A, B, C, D, E)
 NEED = 3
-SEATS = tuple(Seat(name, bytes(32), 1, True, True) for name in NAMES)
+SEATS = tuple(RoundMember(name, bytes(32), 1, True, True) for name in NAMES)
 """f+1 of seven: so many honest ones cannot all be missing from a quorum of closings."""
 KEYS: dict[str, SigningKey] = dict(TABLE.keys)
 
@@ -58,31 +58,31 @@ def commitment(author: str, digest: bytes = b"1", number: int = 0) -> Commitment
     return Commitment(*head(author, number), digest * 32, b"")
 
 
-def opening(author: str) -> Opening:
+def opening(author: str) -> Reveal:
     thirty_two = [bytes([i]) * 32 for i in range(4)]
     salt, payload, trace, share = thirty_two
-    return Opening(*head(author), salt, 9, payload, trace, share, b"", b"")
+    return Reveal(*head(author), salt, 9, payload, trace, share, b"", b"")
 
 
-def closing(author: str, listed: tuple[PeerId, ...], window: str = "commit") -> Closing:
-    bits = seat_map({NAMES.index(name) for name in listed}, len(NAMES))
-    return Closing(*head(author), window, bits)  # type: ignore[arg-type]
+def closing(author: str, listed: tuple[PeerId, ...], window: str = "commit") -> WindowTimeout:
+    bits = encode_bitmap({NAMES.index(name) for name in listed}, len(NAMES))
+    return WindowTimeout(*head(author), window, bits)  # type: ignore[arg-type]
 
 
 def tx(statement: Statement) -> bytes:
     return sign(statement, KEYS[statement.author])
 
 
-def accepted(author: str, root: bytes = b"p") -> Accepted:
-    return Accepted(author, root * 32, 9, b"t" * 32)
+def accepted(author: str, root: bytes = b"p") -> PayloadRef:
+    return PayloadRef(author, root * 32, 9, b"t" * 32)
 
 
-def done(*told: object, height: int = 1) -> BlockDone:
-    return BlockDone(Height(height), 0, 1, 100, 0.1, told)
+def done(*told: object, height: int = 1) -> BlockCommitted:
+    return BlockCommitted(Height(height), 0, 1, 100, 0.1, told)
 
 
-def fixed(*authors: str, number: int = 0) -> events.RoundFixed:
-    return events.RoundFixed(Round(number), tuple(accepted(name) for name in authors), ())
+def fixed(*authors: str, number: int = 0) -> events.RoundDecided:
+    return events.RoundDecided(Round(number), tuple(accepted(name) for name in authors), ())
 
 
 def block(height: int, *statements: Statement) -> FinalizedBlock:
@@ -186,7 +186,7 @@ def test_an_accepted_payload_that_no_honest_peer_holds() -> None:
     checker = AcceptedPayloadsAreHeld(HONEST, lambda root: held[root])
     checker.on_effect(A, done(fixed(X)))
     assert checker.violations == []
-    lost = events.RoundFixed(Round(1), (accepted(Y, b"q"),), ())
+    lost = events.RoundDecided(Round(1), (accepted(Y, b"q"),), ())
     checker.on_effect(A, done(lost))
     assert checker.violations == ["no honest peer holds p6's payload of round 1"]
 
@@ -196,11 +196,11 @@ def test_an_honest_peer_named() -> None:
     evidence = Evidence(Fault.EQUIVOCATION, X, 0, ())
     for peer, named in ((X, True), (A, False)):
         fault = Fault.EQUIVOCATION if named else Fault.LATE
-        checker.on_effect(B, interface.Accuse(peer, Round(0), fault, named, "why"))
+        checker.on_effect(B, interface.ReportFault(peer, Round(0), fault, named, "why"))
     checker.on_effect(B, done(events.Convicted(X, evidence)))
     assert checker.violations == []
     assert (checker.named, checker.suspected) == ({X: {Fault.EQUIVOCATION}}, {A: {Fault.LATE}})
-    checker.on_effect(B, interface.Accuse(A, Round(0), Fault.BAD_OPENING, True, "why"))
+    checker.on_effect(B, interface.ReportFault(A, Round(0), Fault.BAD_OPENING, True, "why"))
     checker.on_effect(B, done(events.Convicted(C, evidence)))
     assert checker.violations == [
         "p1 names p0, which is honest: bad-opening",
@@ -252,7 +252,7 @@ class Window:
     def told(self, *authors: PeerId) -> list[str]:
         if self.kind == "open":
             opened = tuple(accepted(name) for name in authors)
-            event: object = events.OpeningsClosed(Round(0), opened)
+            event: object = events.RevealsClosed(Round(0), opened)
         else:
             event = events.CommitmentsClosed(Round(0), authors)
         self.checker.on_effect(B, done(event))
@@ -354,13 +354,19 @@ def test_a_halt_at_the_end_is_allowed_only_without_a_signed_root() -> None:
 
 @pytest.mark.parametrize(
     ("outcome", "height", "violations"),
-    [(Outcome.ABSTAINED, 2, 0), (Outcome.ABSENT, 1, 0), (Outcome.ABSENT, 2, 1)],
+    [
+        (ContributionOutcome.ABSTAINED, 2, 0),
+        (ContributionOutcome.ABSENT, 1, 0),
+        (ContributionOutcome.ABSENT, 2, 1),
+    ],
 )
-def test_an_abstainer_that_is_blamed(outcome: Outcome, height: int, violations: int) -> None:
+def test_an_abstainer_that_is_blamed(
+    outcome: ContributionOutcome, height: int, violations: int
+) -> None:
     checker = AbstainersAreNotBlamed(HONEST)
     checker.on_block(B, block(2, Abstention(*head(A), "NaN")))
     found = (events.MemberOutcome(A, outcome, "", ""),)
-    checker.on_effect(B, done(events.RoundFixed(Round(0), (), found), height=height))
+    checker.on_effect(B, done(events.RoundDecided(Round(0), (), found), height=height))
     assert len(checker.violations) == violations
 
 

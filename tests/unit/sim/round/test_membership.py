@@ -10,43 +10,43 @@ import pytest
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.protocols.pbft.certificates import ValidatorSet
-from torchbft.protocols.pbft.machine import LedgerMachine
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.changes import Change, Remove
-from torchbft.protocols.round.membership import in_force
+from torchbft.protocols.round.membership import is_in_force
 from torchbft.protocols.round.state import RoundState
 from torchbft.sim.round.adversaries import LIARS
-from torchbft.sim.round.harness import Peers, admission_of, run_of
+from torchbft.sim.round.harness import RoundHarness, admission_of, simulated_run
 
 QUICK = Timing(commit_floor=0.5, open_floor=0.3, attest_floor=0.3, root_floor=2.0, first_round=5.0)
 A, B, C, D, E = (PeerId(f"peer-{letter}") for letter in "abcde")
 
 
-def peers_of(*names: PeerId, rounds: int = 12, **options: object) -> Peers:
-    return Peers(run_of(names, rounds=rounds, timing=QUICK), **options)
+def peers_of(*names: PeerId, rounds: int = 12, **options: object) -> RoundHarness:
+    return RoundHarness(simulated_run(names, rounds=rounds, timing=QUICK), **options)
 
 
-def run_until(peers: Peers, done: Callable[[], bool], seconds: float = 120.0) -> None:
+def run_until(peers: RoundHarness, done: Callable[[], bool], seconds: float = 120.0) -> None:
     assert peers.cluster.run(seconds, done), [stands(peers, name) for name in peers.names]
     assert peers.violations() == []
 
 
-def stands(peers: Peers, name: PeerId) -> str:
+def stands(peers: RoundHarness, name: PeerId) -> str:
     if not peers.cluster.is_up(name):
         return f"{name} is down"
     state = peers.application(name).state
     return f"{name}: round {state.current.number}, {state.phase}, epoch {state.epoch}"
 
 
-def made(peers: Peers, *changes: Change, by: tuple[PeerId, ...] = (A, B, C, D)) -> bool:
-    return all(in_force(peers.application(name).state, c) for name in by for c in changes)
+def made(peers: RoundHarness, *changes: Change, by: tuple[PeerId, ...] = (A, B, C, D)) -> bool:
+    return all(is_in_force(peers.application(name).state, c) for name in by for c in changes)
 
 
-def seats(peers: Peers, name: PeerId = A) -> list[str]:
-    return [seat.name for seat in peers.application(name).state.current.seats]
+def seats(peers: RoundHarness, name: PeerId = A) -> list[str]:
+    return [seat.name for seat in peers.application(name).state.current.members]
 
 
-def finished(peers: Peers, *names: PeerId) -> Callable[[], bool]:
+def finished(peers: RoundHarness, *names: PeerId) -> Callable[[], bool]:
     return lambda: set(names) <= peers.finished
 
 
@@ -163,7 +163,7 @@ def test_one_validator_becomes_four_and_one_again() -> None:
     peers.listeners.append(lambda peer, effect: told.append(effect))
     peers.want(Remove(A))
     run_until(peers, finished(peers, A))
-    reasons = [e.reason for e in told if isinstance(e, interface.ChangeTold)]
+    reasons = [e.reason for e in told if isinstance(e, interface.ProposalStatus)]
     assert set(reasons) == {"no validator would be left"}
     assert seats(peers) == [A]
 
@@ -196,15 +196,15 @@ def test_a_convict_loses_its_power_and_the_engine_goes_on() -> None:
 
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Updates of height h are in force at h + 1."""
-    advance = LedgerMachine._advance
+    advance = PbftMachine._advance
 
-    def early(self: LedgerMachine, finalized: object, encoded: bytes) -> None:
+    def early(self: PbftMachine, finalized: object, encoded: bytes) -> None:
         advance(self, finalized, encoded)
         if self._validators is not self._upcoming:
             self._validators = self._upcoming
             self._begin()
 
-    monkeypatch.setattr(LedgerMachine, "_advance", early)
+    monkeypatch.setattr(PbftMachine, "_advance", early)
 
 
 def never(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,13 +8,13 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.sim.runtime.clock import Clock
 from torchbft.sim.runtime.disk import Disk
-from torchbft.sim.runtime.network import Conditions, Network
+from torchbft.sim.runtime.network import Network, NetworkConditions
 
 A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
-PLAIN = Conditions(latency=0.1, jitter=1e-6, bandwidth=1000.0)
+PLAIN = NetworkConditions(latency=0.1, jitter=1e-6, bandwidth=1000.0)
 
 
-def network(conditions: Conditions = PLAIN) -> Network:
+def network(conditions: NetworkConditions = PLAIN) -> Network:
     return Network(Random(1), conditions)
 
 
@@ -88,8 +88,8 @@ def share(net: Network, sender: PeerId, to: PeerId) -> float:
 
 def test_loss_and_duplicates_have_their_shares() -> None:
     assert share(network(), A, B) == 1.0
-    assert share(network(Conditions(loss=0.25)), A, B) == pytest.approx(0.75, abs=0.05)
-    assert share(network(Conditions(duplicate=0.25)), A, B) == pytest.approx(1.25, abs=0.05)
+    assert share(network(NetworkConditions(loss=0.25)), A, B) == pytest.approx(0.75, abs=0.05)
+    assert share(network(NetworkConditions(duplicate=0.25)), A, B) == pytest.approx(1.25, abs=0.05)
 
 
 def test_a_link_may_be_bad_one_way() -> None:
@@ -112,13 +112,13 @@ def test_partitions_cut_between_groups_and_heal() -> None:
 
 
 def test_reordering_lets_later_messages_pass() -> None:
-    net = network(Conditions(latency=0.1, jitter=1e-6, reorder=0.5))
+    net = network(NetworkConditions(latency=0.1, jitter=1e-6, reorder=0.5))
     arrivals = [net.arrivals(A, B, 1, i * 0.01)[0] for i in range(200)]
     assert arrivals != sorted(arrivals)
 
 
 def test_the_same_seed_gives_the_same_arrivals() -> None:
-    harsh = Conditions(loss=0.2, duplicate=0.2, reorder=0.2, jitter=0.1)
+    harsh = NetworkConditions(loss=0.2, duplicate=0.2, reorder=0.2, jitter=0.1)
     one, two, other = (Network(Random(s), harsh) for s in (7, 7, 8))
     drawn = [[n.arrivals(A, B, 10, float(i)) for i in range(50)] for n in (one, two, other)]
     assert drawn[0] == drawn[1]

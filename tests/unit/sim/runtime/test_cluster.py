@@ -9,7 +9,7 @@ from torchbft.primitives.effects import Broadcast, Persist, Received, Send, Tick
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.sim.runtime.cluster import Cluster
-from torchbft.sim.runtime.network import Conditions, Network
+from torchbft.sim.runtime.network import Network, NetworkConditions
 
 A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
 
@@ -51,7 +51,7 @@ def cluster(**options) -> tuple[Cluster, dict]:
         machines[name] = Scripted(records)
         return machines[name]
 
-    conditions = Conditions(latency=0.1, jitter=1e-9)
+    conditions = NetworkConditions(latency=0.1, jitter=1e-9)
     made = Cluster(["a", "b", "c"], build, Network(Random(1), conditions), Random(2), **options)
     made.start()
     return made, machines

@@ -4,8 +4,8 @@ from random import Random
 
 from torchbft.primitives.ids import PeerId
 from torchbft.sim.runtime.cluster import Cluster
-from torchbft.sim.runtime.dataplane import TRY_SECONDS, DataPlane
-from torchbft.sim.runtime.network import Conditions, Network
+from torchbft.sim.runtime.dataplane import TRY_SECONDS, SimulatedDataPlane
+from torchbft.sim.runtime.network import Network, NetworkConditions
 
 A, B, C = (PeerId(name) for name in "abc")
 ROOT, SIZE = b"r" * 32, 100_000
@@ -29,13 +29,13 @@ class Plane:
     """Three peers that are up; ``told`` notes who stored what, and when."""
 
     def __init__(self, silent: tuple[PeerId, ...] = ()) -> None:
-        conditions = Conditions(latency=LATENCY, jitter=1e-9, bandwidth=BANDWIDTH)
+        conditions = NetworkConditions(latency=LATENCY, jitter=1e-9, bandwidth=BANDWIDTH)
         network = Network(Random(1), conditions)
         self.cluster = Cluster([A, B, C], lambda name, records: Idle(), network, Random(2))
         self.cluster.start()
         self.told: list[tuple[float, PeerId]] = []
         self.asked: list[PeerId] = []
-        self.plane = DataPlane(self.cluster, self._store, self._serves)
+        self.plane = SimulatedDataPlane(self.cluster, self._store, self._serves)
         self._silent = silent
         self.wanted = True
 

@@ -17,9 +17,9 @@ from torchbft.tensors.verification.freivalds import (
     PRIMES,
     ExactWeight,
     FloatWeight,
-    Weight,
-    shares,
-    side_by_side,
+    LinearWeight,
+    concat_shards,
+    head_columns,
 )
 
 SECRETS, ROWS = 500, 50
@@ -64,7 +64,7 @@ def missed(spread: Spread, size: float, secrets: int = SECRETS) -> float:
         y, lie = cut.multiply(x), spread(random, ROWS, 24)
         length = size * cut.scale(x, y) / lie.norm(dim=-1)
         wrong = y.double() + lie * length[:, None]
-        passed += int((~cut.check(secret).suspicious(x, wrong.float())).sum())
+        passed += int((~cut.make_verifier(secret).suspicious(x, wrong.float())).sum())
     return passed / (secrets * ROWS)
 
 
@@ -88,15 +88,15 @@ def test_honest_parts_pass_whatever_the_features_are_like(inputs: int) -> None:
         x[:, 3] *= spike
         cut = FloatWeight(torch.randn(384, inputs, generator=random) / math.sqrt(inputs), None)
         y = cut.multiply(x)
-        assert not cut.check(secret).suspicious(x, y).any()
-        assert cut.confirms(x, y)
+        assert not cut.make_verifier(secret).suspicious(x, y).any()
+        assert cut.is_product(x, y)
 
 
 def test_rows_of_zeros_have_a_right_product_and_wrong_ones() -> None:
     """As of units that are all off, or of tokens that are masked."""
     cut, x = FloatWeight(torch.ones(4, 3), None), torch.zeros(2, 3)
-    assert cut.confirms(x, cut.multiply(x))
-    assert not cut.confirms(x, torch.full((2, 4), 1e-30))
+    assert cut.is_product(x, cut.multiply(x))
+    assert not cut.is_product(x, torch.full((2, 4), 1e-30))
 
 
 def test_whoever_accuses_rightly_is_confirmed() -> None:
@@ -109,7 +109,7 @@ def test_whoever_accuses_rightly_is_confirmed() -> None:
         y = cut.multiply(x)
         lie = everywhere(random, *y.shape)
         wrong = (y + lie * (size * cut.scale(x, y) / lie.norm(dim=-1))[:, None]).float()
-        accused = cut.check(secret).suspicious(x, wrong)
+        accused = cut.make_verifier(secret).suspicious(x, wrong)
         found += int(accused.sum())
         assert (cut.errors(x, wrong)[accused] > products.CONFIRMED).all()
     assert found > 1000
@@ -119,26 +119,26 @@ def test_whoever_accuses_rightly_is_confirmed() -> None:
 @pytest.mark.parametrize("exact", [False, True])
 def test_lies_are_found_and_confirmed(name: str, exact: bool) -> None:
     x, weight, bias = given(torch.Generator().manual_seed(2))
-    cut: Weight = ExactWeight.of(weight, bias) if exact else FloatWeight(weight, bias)
+    cut: LinearWeight = ExactWeight.from_float(weight, bias) if exact else FloatWeight(weight, bias)
     y = cut.multiply(x)
     lie = PARTS[name](y)
-    check = cut.check(np.random.default_rng(3))
+    check = cut.make_verifier(np.random.default_rng(3))
     assert not check.suspicious(x, y).any()
     assert check.suspicious(x, lie).any()
-    assert cut.confirms(x, y)
-    assert not cut.confirms(x, lie)
+    assert cut.is_product(x, y)
+    assert not cut.is_product(x, lie)
 
 
 @pytest.mark.parametrize("off", [1.0, -1.0, 0.5, *products.PRIMES, 2.0**51])
 def test_exact_checks_find_the_smallest_lie_and_multiples_of_a_prime(off: float) -> None:
     random, secret = torch.Generator().manual_seed(4), np.random.default_rng(4)
     x, weight, bias = given(random)
-    cut = ExactWeight.of(weight, bias)
+    cut = ExactWeight.from_float(weight, bias)
     y = cut.multiply(x)
     for row in range(ROWS):
         lie = y.clone()
         lie[row, row % 24] += off
-        suspicious = cut.check(secret).suspicious(x, lie)
+        suspicious = cut.make_verifier(secret).suspicious(x, lie)
         assert suspicious.nonzero().tolist() == [[row]]
 
 
@@ -157,34 +157,36 @@ def test_remainders_are_right_and_small_up_to_the_largest_sum(prime: int) -> Non
 
 def test_exact_parts_add_up_to_the_whole_bit_for_bit() -> None:
     x, weight, bias = given(torch.Generator().manual_seed(5))
-    whole = ExactWeight.of(weight, bias)
+    whole = ExactWeight.from_float(weight, bias)
     cuts = [(0, 7), (7, 20), (20, 40)]
-    parts = [whole.part(None, torch.arange(a, b), bias=a == 0).multiply(x[:, a:b]) for a, b in cuts]
-    total = whole.read(parts[0] + parts[1] + parts[2])
-    assert torch.equal(total, whole.read(whole.multiply(x)))
+    parts = [
+        whole.shard(None, torch.arange(a, b), bias=a == 0).multiply(x[:, a:b]) for a, b in cuts
+    ]
+    total = whole.to_float(parts[0] + parts[1] + parts[2])
+    assert torch.equal(total, whole.to_float(whole.multiply(x)))
     assert torch.allclose(total, FloatWeight(weight, bias).multiply(x), atol=2e-3)
 
 
 def test_exact_inputs_out_of_range_are_cut_off() -> None:
-    whole = ExactWeight.of(torch.ones(1, 1), None)
+    whole = ExactWeight.from_float(torch.ones(1, 1), None)
     x = torch.tensor([[1e30], [-300.0], [math.nan], [3.0]])
-    assert whole.read(whole.multiply(x)).flatten().tolist() == [128.0, -128.0, 0.0, 3.0]
+    assert whole.to_float(whole.multiply(x)).flatten().tolist() == [128.0, -128.0, 0.0, 3.0]
 
 
 def test_exact_products_have_a_largest_width() -> None:
     with pytest.raises(PreconditionError, match="4096 wide"):
-        ExactWeight.of(torch.ones(1, 4097), None)
+        ExactWeight.from_float(torch.ones(1, 4097), None)
 
 
 def test_heads_share_columns_also_of_fused_matrices() -> None:
-    assert shares(12, 3, [1, 2]).tolist() == [4, 5, 6, 7, 8, 9, 10, 11]
-    assert shares(12, 3, [1], fused=2).tolist() == [2, 3, 8, 9]
+    assert head_columns(12, 3, [1, 2]).tolist() == [4, 5, 6, 7, 8, 9, 10, 11]
+    assert head_columns(12, 3, [1], fused=2).tolist() == [2, 3, 8, 9]
     with pytest.raises(PreconditionError, match="cannot be shared"):
-        shares(10, 3, [0])
+        head_columns(10, 3, [0])
 
 
 @pytest.mark.parametrize("fused", [1, 2])
 def test_parts_side_by_side_are_one_part(fused: int) -> None:
     whole = torch.arange(24.0).view(2, 12)
-    parts = [whole[:, shares(12, 3, heads, fused)] for heads in ([0], [1, 2])]
-    assert torch.equal(side_by_side(parts, fused), whole)
+    parts = [whole[:, head_columns(12, 3, heads, fused)] for heads in ([0], [1, 2])]
+    assert torch.equal(concat_shards(parts, fused), whole)
