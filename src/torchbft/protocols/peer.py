@@ -31,6 +31,7 @@ from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.machine import RoundConfig, RoundMachine
 from torchbft.protocols.round.membership import spent_keys
+from torchbft.protocols.round.results import RoundResult
 from torchbft.protocols.round.state import GenesisConfig, LedgerState
 from torchbft.protocols.round.validation import OWN_CHECKS, EvidenceChecks
 
@@ -184,6 +185,10 @@ class BasePeer:
     def last_commitment(self, number: int) -> float | None:
         """When this peer had heard the last commitment of a round, so far."""
         return self._round.last_arrival(number, "commit")
+
+    def round_result(self, number: int) -> RoundResult:
+        """Return how a round that has ended turned out for this peer."""
+        return self._round.results.get(number)
 
     def start(self, now: float) -> list[Effect]:
         """First call: what is to be sent after a start or restart."""

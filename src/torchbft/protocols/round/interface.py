@@ -184,6 +184,7 @@ class Advance:
     accepted: tuple[PayloadRef, ...]
     ledger: LedgerSummary
     from_root: bytes
+    f: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,6 +68,7 @@ from torchbft.protocols.round.queries import (
     matches_signed_root,
     quorum_size,
 )
+from torchbft.protocols.round.results import RoundResults
 from torchbft.protocols.round.roots import RootVotes, try_parse
 from torchbft.protocols.round.signed_log import SignedLog
 from torchbft.protocols.round.state import (
@@ -154,7 +155,7 @@ class RoundMachine:
         records: Sequence[bytes] = (),
     ) -> None:
         if len(secret) != 32:
-            raise MisuseError("a peer's secret seed is 32 bytes", where="RoundMachine")
+            raise MisuseError(f"secret must be 32 bytes, got {len(secret)}", where="RoundMachine")
         self._me, self._application = config.me, application
         self._keys = KeyRing.of(key)
         self._own = SignedLog(config.me, self._keys, records, application, RESEND_SECONDS)
@@ -163,6 +164,7 @@ class RoundMachine:
         self._void_streak = 0
         """Void rounds in a row that this process witnessed; a peer that replays them goes on."""
         self._guard_log = config.guard_log
+        self.results = RoundResults(config.me)
         self._deadlines = AdaptiveTimeouts(config.timing)
         self._span: _Span | None = None
         self._wake: float | None = None
@@ -189,6 +191,7 @@ class RoundMachine:
         for evidence in self._own.accusing():
             self._found.setdefault(evidence.accused, evidence)
         self._seen.note_ledger(state, now)
+        self.results.update(state)
         return [*self._contributor.resume(state, now), *self._reconcile(now)]
 
     def handle(self, event: Input, now: float) -> list[Effect]:
@@ -209,6 +212,7 @@ class RoundMachine:
         match event:
             case LedgerAdvanced():
                 self._seen.note_ledger(self._application.state, now)
+                self.results.update(self._application.state, event.events)
                 return [effect for told in event.events for effect in self._told(told)]
             case Trained():
                 return self._contributor.trained(event, self._application.state, now)
@@ -568,7 +572,9 @@ class RoundMachine:
             return []
         if is_void(state, applied.round):
             self._applied, known = None, state.round_of(applied.round)
-            return [DropRound(RoundNumber(applied.round), known.reason if known else "voted void")]
+            reason = known.reason if known else "voted void"
+            self.results.record_void(applied.round, reason)
+            return [DropRound(RoundNumber(applied.round), reason)]
         if state.unsigned_round is not None:
             self._basis.setdefault(state.unsigned_round.number, state.signed)
         newest = self._newest_root(state)
@@ -597,7 +603,15 @@ class RoundMachine:
         if not lacking:
             if fixed.agreed is None or not self._once("advance", number):
                 return []
-            return [Advance(RoundNumber(number), fixed.accepted, fixed.agreed, applied.root)]
+            return [
+                Advance(
+                    RoundNumber(number),
+                    fixed.accepted,
+                    fixed.agreed,
+                    applied.root,
+                    fixed.f_accepted,
+                )
+            ]
         effects: list[Effect] = [
             fetch(
                 number, item, tuple(h for h in payload_holders(fixed, item.author) if h != self._me)
