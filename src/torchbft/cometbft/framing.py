@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from torchbft.primitives.errors import DecodeError
-from torchbft.protocols.cometbft.hashes import varint
+from torchbft.protocols.cometbft.varint import encode_varint
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """A block of 1 MiB and what the engine tells of its votes, or a chunk of a snapshot, with room."""
@@ -52,4 +52,4 @@ class Frames:
 def framed(message: Message) -> bytes:
     """A message as it stands on the wire, and under a signature."""
     body = message.SerializeToString()
-    return varint(len(body)) + body
+    return encode_varint(len(body)) + body

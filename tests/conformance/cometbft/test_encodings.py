@@ -19,7 +19,6 @@ from torchbft.protocols.cometbft.hashes import (
     results_hash,
     sign_bytes,
     validators_hash,
-    varint,
 )
 from torchbft.protocols.cometbft.messages import (
     NO_TIME,
@@ -29,6 +28,7 @@ from torchbft.protocols.cometbft.messages import (
     CommitSig,
     Timestamp,
 )
+from torchbft.protocols.cometbft.varint import encode_varint
 
 NO_TIME_BYTES = bytes.fromhex("2a0b088092b8c398feffffff01")
 PLACE = bytes.fromhex("110100000000000000 190100000000000000")
@@ -63,7 +63,7 @@ def test_sign_bytes_are_those_of_the_engines_test_vectors(
     ],
 )
 def test_varints_are_protobufs(number: int, hexadecimal: str) -> None:
-    assert varint(number).hex() == hexadecimal
+    assert encode_varint(number).hex() == hexadecimal
 
 
 def test_a_zero_field_is_not_written() -> None:

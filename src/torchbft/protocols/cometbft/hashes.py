@@ -23,35 +23,22 @@ from torchbft.protocols.cometbft.messages import (
     SignedMsgType,
     Timestamp,
 )
+from torchbft.protocols.cometbft.varint import encode_varint
 
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
-_SMALL = tuple(bytes([number]) for number in range(128))
-
-
-def varint(number: int) -> bytes:
-    """Base-128, lowest group first; negative numbers as 64-bit two's complement."""
-    if 0 <= number < 128:  # most are
-        return _SMALL[number]
-    number &= 2**64 - 1
-    groups = bytearray()
-    while number > 127:
-        groups.append(number & 127 | 128)
-        number >>= 7
-    groups.append(number)
-    return bytes(groups)
 
 
 def integer(field: int, number: int) -> bytes:
-    return varint(field << 3 | _VARINT) + varint(number) if number else b""
+    return encode_varint(field << 3 | _VARINT) + encode_varint(number) if number else b""
 
 
 def fixed(field: int, number: int) -> bytes:
-    return varint(field << 3 | _FIXED64) + number.to_bytes(8, "little") if number else b""
+    return encode_varint(field << 3 | _FIXED64) + number.to_bytes(8, "little") if number else b""
 
 
 def message(field: int, body: bytes) -> bytes:
     """A message or bytes that is written even when it is empty."""
-    return varint(field << 3 | _LENGTH) + varint(len(body)) + body
+    return encode_varint(field << 3 | _LENGTH) + encode_varint(len(body)) + body
 
 
 def some(field: int, body: bytes) -> bytes:
@@ -182,4 +169,4 @@ def sign_bytes(
         + message(5, timestamp(time))
         + some(6, chain_id.encode())
     )
-    return varint(len(body)) + body
+    return encode_varint(len(body)) + body
