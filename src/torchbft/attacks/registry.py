@@ -70,7 +70,8 @@ def get(name: str) -> type[Attack]:
     """The attack of this name (``sign-flip`` means ``sign_flip``). Raises ConfigError."""
     home = (_HOMES | _ADAPTIVE).get(name.replace("-", "_"))
     if home is None:
-        raise ConfigError(f"no attack is named {name[:40]!r}", hint=f"known: {', '.join(names())}")
+        hint = f"choose one of {', '.join(names())}"
+        raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)
     module, _, held = home.partition(":")
     found: type[Attack] = getattr(import_module(f"torchbft.attacks.{module}"), held)
     return found

@@ -204,7 +204,8 @@ def outputs(
 
     def keep(_: nn.Module, given: object, output: Any) -> None:
         if not isinstance(output, Tensor) or output.dim() < 2:
-            raise ConfigError("the model's output is not one tensor (batch, …, classes)")
+            message = "the model must return one tensor of shape (batch, ..., classes)"
+            raise ConfigError(message, code="unsupported-model-output")
         seen.extend(it.reshape(-1, output.shape[-1]).float() for it in output)
 
     hooks = [model.register_forward_pre_hook(cast), model.register_forward_hook(keep)]
@@ -240,7 +241,8 @@ def _elsewhere(
     )
     if done.returncode:
         told = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
-        raise ConfigError(f"the model does not run with vectors {width!r}: {told[-1]}")
+        message = f"the model failed with ATEN_CPU_CAPABILITY={width}: {told[-1]}"
+        raise ConfigError(message, code="measurement-failed")
     found = load_file(out)
     names = dict.fromkeys(name.rpartition("/")[0] for name in sorted(found))
     return [with_words(found[f"{name}/{i}"] for i in range(samples)) for name in names]

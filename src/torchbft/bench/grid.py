@@ -75,40 +75,40 @@ def read_toml(name: str | Path, folder: Traversable = EXAMPLES) -> dict[str, Any
         return decode_toml(place.read_text(encoding="utf-8"), dict[str, Any])
     except OSError as error:
         raise ConfigError(
-            f"cannot be read ({error.strerror})",
+            f"cannot read the grid ({error.strerror})",
+            code="grid-not-found",
             where=str(name),
-            hint=f"a TOML file, or one of {', '.join(known)}",
+            hint=f"pass a TOML file or a bundled grid: {', '.join(known)}",
         ) from None
     except (UnicodeDecodeError, DecodeError) as error:
-        raise ConfigError(f"is no TOML: {error}", where=str(name)) from None
+        raise ConfigError(
+            f"not valid TOML: {error}", code="invalid-grid", where=str(name)
+        ) from None
 
 
 def parse(read: dict[str, Any]) -> Grid:
     """The grid of a decoded file. Raises ConfigError and names what is wrong."""
     axes: dict[str, list[Any]] = read.get("axes", {})
-    unknown = sorted(set(read) - {"setting", "axes", "groups", "targets"})
-    empty = [name for name, values in axes.items() if not (isinstance(values, list) and values)]
-    if unknown or empty:
-        raise ConfigError(
-            f"tables {unknown} are not known, axes {empty} are no lists of values",
-            where="grid",
-            hint="setting, axes (lists of values), groups, targets",
-        )
+    if unknown := sorted(set(read) - {"setting", "axes", "groups", "targets"}):
+        raise _invalid(f"unknown tables {unknown}; expected setting, axes, groups and targets")
+    if empty := [name for name, axis in axes.items() if not (isinstance(axis, list) and axis)]:
+        raise _invalid(f"axes {empty} must be non-empty lists of values")
     combinations = list(itertools.islice(itertools.product(*axes.values()), MAX_RUNS + 1))
     if len(combinations) > MAX_RUNS:
-        raise ConfigError(f"has more than {MAX_RUNS} runs", where="grid")
+        raise _invalid(f"the axes have more than {MAX_RUNS} combinations")
     fixed = read.get("setting", {})
     settings = tuple(
         settings_of({**fixed, **dict(zip(axes, values, strict=True))}) for values in combinations
     )
     groups = {name: tuple(labels) for name, labels in read.get("groups", {}).items()}
-    missing = {label for labels in groups.values() for label in labels} - {
-        setting.label for setting in settings
-    }
-    if missing:
-        raise ConfigError(f"groups name attacks that do not run: {sorted(missing)}", where="grid")
-    groups = groups or {"all": tuple(dict.fromkeys(setting.label for setting in settings))}
-    return Grid(settings, groups, tuple(read.get("targets", ())))
+    labels = tuple(dict.fromkeys(setting.label for setting in settings))
+    if missing := sorted({label for group in groups.values() for label in group} - {*labels}):
+        raise _invalid(f"groups refer to attacks that the grid does not run: {missing}")
+    return Grid(settings, groups or {"all": labels}, tuple(read.get("targets", ())))
+
+
+def _invalid(message: str) -> ConfigError:
+    return ConfigError(message, code="invalid-grid", where="grid")
 
 
 @dataclass(frozen=True)
@@ -128,15 +128,15 @@ class Results:
                 raw = raw[: raw.rfind(b"\n") + 1]
                 path.write_bytes(raw)
         except OSError as error:
-            raise StorageError(f"cannot be read ({error.strerror})", where=str(path)) from None
+            message = f"cannot read the results ({error.strerror})"
+            raise StorageError(message, code="unreadable-results", where=str(path)) from None
         for number, line in enumerate(raw.splitlines(), start=1):
             try:
                 read = json.loads(line)
                 results.lines[read["key"]] = read
             except (ValueError, KeyError, TypeError):
-                raise ConfigError(
-                    f"line {number} is no result", where=str(path), hint="move the file away"
-                ) from None
+                message = f"line {number} is not a benchmark result; move the file away"
+                raise ConfigError(message, code="invalid-results", where=str(path)) from None
         return results
 
     def add(self, line: dict[str, Any]) -> None:

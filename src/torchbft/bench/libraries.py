@@ -58,22 +58,24 @@ def of_library(name: str, n: int, f: int) -> Call:
     """
     library, _, rule = name.partition(":")
     if library not in BUILDERS:
-        hint = f"one of {', '.join(BUILDERS)}, or file.py:Name for a rule of your own"
-        raise ConfigError("names no library", where=name, hint=hint)
+        hint = f"use one of {', '.join(BUILDERS)}, or file.py:Name for your own rule"
+        raise ConfigError(f"unknown library in {name!r}", code="unknown-library", hint=hint)
     try:
         call = BUILDERS[library](rule, n, f)
     except ImportError:
-        hint = "make libraries, then .tools/libraries/bin/torchbft bench accuracy"
-        raise ConfigError(f"{library} is not installed", where=name, hint=hint) from None
+        hint = "run make libraries, then .tools/libraries/bin/torchbft bench accuracy"
+        message = f"{library} is not installed"
+        raise ConfigError(message, code="missing-dependency", where=name, hint=hint) from None
     if call is None:
-        hint = "a rule that it has, by our name and without parameters"
-        raise ConfigError(f"{library} has no such rule", where=name, hint=hint)
+        hint = "use the torchbft name of a rule that the library implements, without parameters"
+        raise ConfigError(f"{library} has no rule {rule!r}", code="unknown-rule", hint=hint)
 
     def copied(updates_ND: torch.Tensor) -> Any:
         try:
             return call(updates_ND.clone()).clone()
         except INPUT_ERRORS as error:
-            raise ConfigError(f"fails at n={n}, f={f}: {error!r:.200}", where=name) from None
+            message = f"the library failed for n={n}, f={f}: {error!r:.200}"
+            raise ConfigError(message, code="library-failed", where=name) from None
 
     return copied
 

@@ -23,9 +23,8 @@ def prepare_plots(folder: Path) -> None:
     try:
         import matplotlib
     except ImportError:
-        raise ConfigError(
-            "plots need matplotlib", hint="pip install 'torchbft[bench]', or leave --plots out"
-        ) from None
+        hint = "pip install matplotlib, or omit --plots"
+        raise ConfigError("plots need matplotlib", code="missing-dependency", hint=hint) from None
     matplotlib.use("agg")
     folder.mkdir(parents=True, exist_ok=True)
 

@@ -13,6 +13,7 @@ from torchbft.primitives.errors import ConfigError
 
 Contribution = Literal["gradient", "momentum", "pseudo_gradient"]
 NO_ATTACK = "none"
+_MINIMUMS = {"honest": 1, "f": 0, "clean_samples": 1, "local_steps": 1, "steps": 1, "batch_size": 1}
 
 
 class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -51,14 +52,17 @@ class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     seed: int = 0
 
     def __post_init__(self) -> None:
-        if min(self.honest, self.steps, self.batch_size, self.clean_samples) < 1 or self.f < 0:
-            raise ValueError("honest, steps, batch_size, clean_samples are above 0, f not below")
-        if not (0.0 <= self.gamma <= 1.0 and 0.0 <= self.momentum < 1.0):
-            raise ValueError("gamma lies in 0 … 1, momentum in 0 … 1 without 1")
-        if self.local_steps < 1 or self.steps % self.local_steps:
-            raise ValueError("steps must be a multiple of local_steps")
+        for name, minimum in _MINIMUMS.items():
+            if getattr(self, name) < minimum:
+                raise ValueError(f"{name} must be at least {minimum}, got {getattr(self, name)}")
+        if not 0.0 <= self.gamma <= 1.0:
+            raise ValueError(f"gamma must be in [0, 1], got {self.gamma}")
+        if not 0.0 <= self.momentum < 1.0:
+            raise ValueError(f"momentum must be in [0, 1), got {self.momentum}")
+        if self.steps % self.local_steps:
+            raise ValueError(f"steps must be a multiple of {self.local_steps}, got {self.steps}")
         if "name" not in self.attack:
-            raise ValueError("an attack needs a name")
+            raise ValueError(f"attack must have a name, got {self.attack}")
 
     @property
     def label(self) -> str:
@@ -79,7 +83,8 @@ class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         try:
             return (path.resolve(), path.read_bytes()) if path.suffix == ".py" else None
         except OSError as error:
-            raise ConfigError(f"cannot be read ({error.strerror})", where=str(path)) from None
+            message = f"cannot read the rule file ({error.strerror})"
+            raise ConfigError(message, code="rule-file-not-found", where=str(path)) from None
 
     @property
     def by_library(self) -> bool:
@@ -113,5 +118,5 @@ def settings_of(values: dict[str, Any]) -> Setting:
     try:
         return msgspec.convert(values, Setting)
     except msgspec.ValidationError as error:
-        hint = f"fields are {', '.join(Setting.__struct_fields__)}; see docs/aggregation.md"
-        raise ConfigError(f"{error}", where="grid", hint=hint) from None
+        hint = f"valid keys are {', '.join(Setting.__struct_fields__)}"
+        raise ConfigError(str(error), code="invalid-grid", where="grid", hint=hint) from None

@@ -103,7 +103,8 @@ def load(name: str | Path) -> list[Point]:
         rows = [{**read, **dict(zip(axes, values, strict=True))} for values in combinations]
         points = msgspec.convert(rows, list[Point])
     except (TypeError, AttributeError, msgspec.ValidationError) as error:
-        raise ConfigError(f"is no grid of rule, n and d: {error}", where=str(name)) from None
+        message = f"expected a grid with the axes rule, n and d: {error}"
+        raise ConfigError(message, code="invalid-grid", where=str(name)) from None
     fitting = [point for point in points if point.subject().withstands(n=point.n, f=point.f)]
     for point in points:
         if all(other.rule != point.rule for other in fitting):
@@ -131,13 +132,14 @@ def run(points: Sequence[Point], results: Results, report: Callable[[str], None]
             place = f"{number} of {len(left)}"
             with warn_if_slow(LONG_MS / 1e3, partial(report, f"{place}: measuring {point.key}…")):
                 raw = process.stdout.readline()
-            found = json.loads(raw) if raw else {"error": f"ended with code {process.wait()}"}
+            found = json.loads(raw) if raw else {"error": f"exit code {process.wait()}"}
             if "error" in found:
                 raise ConfigError(
                     f"the measurement failed: {found['error']}",
+                    code="measurement-failed",
                     where=point.key,
                     hint=f"the updates alone take {4e-9 * point.n * point.d:.2g} GB: free memory,"
-                    " or take a smaller grid; results so far are kept",
+                    " or use a smaller grid; earlier results are kept",
                 )
             results.add(found | {"versions": now})
             report(f"{place}: {format_result(found)}")

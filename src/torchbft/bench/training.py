@@ -65,7 +65,7 @@ class _Data:
 def _data(task: str, *, standardise: bool) -> _Data:
     found: Any = get_task(task)
     if not hasattr(found, "prepare"):
-        raise ConfigError(f"{task} is no task of images", where="grid", hint="take digits")
+        raise _invalid("task", f"{task} is not an image task; use digits or fashion_mnist")
     images, labels = found.train_set.tensors
     test_images, test_labels = found.test_set.tensors
     prepare = _standardised(found.prepare, images) if standardise else found.prepare
@@ -87,22 +87,26 @@ def check(setting: Setting) -> None:
     """Raise ConfigError or PreconditionError if rule, attack and data do not fit the setting."""
     rule, liars = _rule(setting), setting.f if _attack(setting) else 0
     if needed := ", ".join(sorted({*rule.last.inputs} - {OWN, ROOT, SCORE})):
-        raise ConfigError(f"{rule.name} needs {needed}, which a grid has not", where="grid: rule")
+        raise _invalid("rule", f"{rule.name} needs the inputs {needed}, which a grid cannot supply")
     n, f = setting.honest + liars, _declared(setting)
     if not rule.withstands(n=n, f=f):
-        rule.check(n=setting.honest + setting.f, f=f)  # raises unless empty seats are the reason
+        rule.check(n=setting.honest + setting.f, f=f)  # raises if f more peers would not help
         raise PreconditionError(
-            f"{rule.name} does not fit n={n}, f={f}: without attack the liars' seats are empty",
+            f"{rule.name} does not support n={n}, f={f}: without an attack, n is the honest peers",
+            code="too-few-honest",
             where="grid",
-            hint=f"take more honest peers, or leave the attack {NO_ATTACK!r} out",
+            hint=f"add honest peers, or remove the attack {NO_ATTACK!r} from the grid",
         )
     if setting.by_library:
         of_library(setting.rule, n, f)(torch.eye(n))
     samples = len(_data(setting.task, standardise=setting.standardise).labels)
-    if setting.honest > samples:
-        raise ConfigError(f"{setting.honest} peers for {samples} samples", where="grid: honest")
-    if setting.clean_samples > samples:
-        raise ConfigError(f"the task has {samples} samples", where="grid: clean_samples")
+    for key, count in (("honest", setting.honest), ("clean_samples", setting.clean_samples)):
+        if count > samples:
+            raise _invalid(key, f"must be at most the task's {samples} samples, got {count}")
+
+
+def _invalid(key: str, message: str) -> ConfigError:
+    return ConfigError(message, code="invalid-grid", where=f"grid: {key}")
 
 
 def train(setting: Setting) -> TrainingOutcome:
@@ -293,8 +297,9 @@ def _rule(setting: Setting, score: Callable[[Tensor], float] = float) -> aggrega
     found = getattr(import_source(*file), setting.our_rule, None)
     rule = found() if isinstance(found, type) else found
     if not isinstance(rule, aggregation.Rule):
-        hint = "a subclass of robust.SpanRule or CoordinateRule, or an object such as a Compose"
-        raise ConfigError(f"has no rule named {setting.our_rule!r}", where=str(file[0]), hint=hint)
+        hint = "define a subclass of robust.SpanRule or CoordinateRule, or an instance of a rule"
+        message = f"the file has no rule named {setting.our_rule!r}"
+        raise ConfigError(message, code="unknown-rule", where=str(file[0]), hint=hint)
     return rule
 
 
@@ -311,7 +316,7 @@ def _attack(setting: Setting) -> VectorAttack | None:
         return None
     kind = attacks.get(name)
     if not issubclass(kind, VectorAttack):
-        raise ConfigError(f"{name} acts on protocols, not on tensors", where="grid: attack")
+        raise _invalid("attack", f"{name} is a protocol attack; a grid runs gradient attacks only")
     given = () if setting.strength is None else (setting.strength,)
     useless = [*Knowledge][[*Knowledge].index(kind.most_knowledge) + 1 :]
     if setting.knowledge not in (None, *useless):
@@ -319,4 +324,4 @@ def _attack(setting: Setting) -> VectorAttack | None:
     try:
         return kind(*given, **options)
     except TypeError as error:
-        raise ConfigError(f"{name}: {error}", where="grid: attack") from None
+        raise _invalid("attack", f"{name}: {error}") from None

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from checks import raises
 from torchbft import attacks, robust
 from torchbft.attacks.gradient.bounded import DIRECTIONS, MinMax, orthogonal
 from torchbft.attacks.gradient.directed import beyond_extremes
@@ -109,8 +110,9 @@ def test_min_max_scales_with_its_strength_and_refuses_other_directions() -> None
     mean = rows_ND.mean(axis=0)
     once, twice = (forge("min_max", view(rows_ND), strength=s) - mean for s in (1.0, 2.0))
     assert twice == pytest.approx(2.0 * once, abs=1e-5)
-    with pytest.raises(PreconditionError, match="no direction 'up'"):
+    with raises(PreconditionError, "invalid-attack-option") as caught:
         MinMax(direction="up")
+    assert "'up'" in str(caught.value)
 
 
 def test_equal_honest_updates_leave_min_max_and_drift_no_room() -> None:
@@ -224,8 +226,9 @@ def test_the_line_searches_of_alie_and_ipm_take_byzfls_signs() -> None:
     ipm = forge("optimal_ipm", seen, search="line") / mean
     assert alie.min() > 1e5  # without a bound, upwards
     assert ipm.max() < -1e5
-    with pytest.raises(PreconditionError, match="no search is called 'newton'"):
+    with raises(PreconditionError, "invalid-attack-option") as caught:
         forge("optimal_ipm", seen, search="newton")
+    assert "newton" in str(caught.value)
 
 
 SPAN_RULES = [
@@ -464,8 +467,9 @@ def test_a_trained_backdoor_opens_and_does_no_other_harm() -> None:
 
 def test_a_share_of_nothing_or_of_more_than_all_is_refused() -> None:
     for share in (0.0, 1.5):
-        with pytest.raises(PreconditionError, match="0 < share <= 1"):
+        with raises(PreconditionError, "invalid-attack-option") as caught:
             Backdoor(share=share)
+        assert str(share) in str(caught.value)
 
 
 # --- knowledge ----------------------------------------------------------------------------------
@@ -494,5 +498,5 @@ def test_an_attack_that_its_own_update_leaves_honest_refuses_to_know_no_more(nam
     if poisons or not torch.equal(kind().forge(attacks.VectorView(own_D, n=7, f=2)), own_D):
         assert kind(knowledge="own").knowledge == "own"
     else:
-        with pytest.raises(PreconditionError, match="would send an honest update"):
+        with raises(PreconditionError, "insufficient-knowledge"):
             kind(knowledge="own")

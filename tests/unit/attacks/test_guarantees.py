@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.errors import ConfigError
@@ -99,6 +100,7 @@ def test_every_attack_is_found_by_either_spelling(name: str) -> None:
 
 
 def test_an_unknown_attack_is_one_clear_line() -> None:
-    with pytest.raises(ConfigError, match="no attack is named 'withold'") as caught:
+    with raises(ConfigError, "unknown-attack") as caught:
         attacks.get("withold")
+    assert "withold" in str(caught.value)
     assert "withholder" in caught.value.hint

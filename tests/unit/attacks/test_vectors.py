@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from checks import raises
 from torchbft import attacks
 from torchbft.attacks.gradient.alie import ALittleIsEnough, optimal_z, published_z
 from torchbft.attacks.gradient.poisoning import LabelFlip
@@ -80,8 +81,9 @@ def test_knowledge_falls_back_from_mean_to_history_to_own() -> None:
 
 
 def test_an_attack_refuses_knowledge_that_it_cannot_use() -> None:
-    with pytest.raises(PreconditionError, match="scaled makes no use"):
+    with raises(PreconditionError, "unused-knowledge") as caught:
         attacks.get("scaled")(knowledge="omniscient")  # type: ignore[call-arg]
+    assert "omniscient" in str(caught.value)
 
 
 def test_gaussian_has_the_stated_deviation_in_units_of_the_own_update() -> None:

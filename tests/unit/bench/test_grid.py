@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import torch
 
+from checks import raises
 from torchbft.bench import grid as grids
 from torchbft.bench import table as tables
 from torchbft.bench import training
@@ -73,16 +74,17 @@ def test_the_fields_tested_above_are_all() -> None:
     ("values", "words"),
     [
         ({"speed": 1}, "speed"),
-        ({"gamma": 2.0}, "gamma lies"),
-        ({"steps": 10, "local_steps": 3}, "multiple"),
+        ({"gamma": 2.0}, "2.0"),
+        ({"steps": 10, "local_steps": 3}, "10"),
         ({"honest": 0}, "honest"),
-        ({"attack": {"strength": 1.0}}, "needs a name"),
+        ({"attack": {"strength": 1.0}}, "strength"),
         ({"contribution": "weights"}, "weights"),
     ],
 )
 def test_a_wrong_setting_is_named(values: dict[str, Any], words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+    with raises(ConfigError, "invalid-grid") as caught:
         settings_of(values)
+    assert words in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -92,12 +94,13 @@ def test_a_wrong_setting_is_named(values: dict[str, Any], words: str) -> None:
         ({"axes": {"gamma": []}}, "gamma"),
         ({"axes": {"gamma": 0.5}}, "gamma"),
         ({"groups": {"all": ["fang"]}}, "fang"),
-        ({"axes": {"seed": list(range(100_001))}, "groups": {}}, "100000 runs"),
+        ({"axes": {"seed": list(range(100_001))}, "groups": {}}, "100000"),
     ],
 )
 def test_a_wrong_grid_is_named(change: dict[str, Any], words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+    with raises(ConfigError, "invalid-grid") as caught:
         grids.parse(SMALL | change)
+    assert words in str(caught.value)
 
 
 def test_the_grids_that_come_along_can_be_read() -> None:
@@ -107,11 +110,11 @@ def test_the_grids_that_come_along_can_be_read() -> None:
 
 
 def test_a_grid_that_is_not_there_or_no_toml_is_one_clear_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read") as caught:
+    with raises(ConfigError, "grid-not-found") as caught:
         grids.load(tmp_path / "none.toml")
     assert "digits" in caught.value.hint
     (tmp_path / "bad.toml").write_text("axes = [")
-    with pytest.raises(ConfigError, match="is no TOML"):
+    with raises(ConfigError, "invalid-grid"):
         grids.load(tmp_path / "bad.toml")
 
 
@@ -151,8 +154,9 @@ def test_progress_names_the_fields_in_which_runs_differ(tmp_path: Path) -> None:
 def test_a_results_file_of_something_else_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     path.write_text('{"key": "a", "accuracy": 1}\n[]\n')
-    with pytest.raises(ConfigError, match="line 2 is no result"):
+    with raises(ConfigError, "invalid-results") as caught:
         grids.Results.open(path)
+    assert "line 2" in str(caught.value)
 
 
 def test_several_processes_write_the_same_results_as_one(tmp_path: Path) -> None:

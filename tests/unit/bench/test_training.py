@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from checks import raises
 from torchbft.bench import grid
 from torchbft.bench.libraries import BUILDERS
 from torchbft.bench.setting import settings_of
@@ -189,20 +190,21 @@ def test_less_knowledge_and_more_strength_change_the_lie() -> None:
 
 
 @pytest.mark.parametrize(
-    ("attack", "words"),
+    ("attack", "code", "value"),
     [
-        ("equivocator", "acts on protocols"),
-        ("no_such", "no attack is named"),
-        ({"name": "alie", "speed": 3}, "alie: .*speed"),
+        ("equivocator", "invalid-grid", "equivocator"),
+        ("no_such", "unknown-attack", "no_such"),
+        ({"name": "alie", "speed": 3}, "invalid-grid", "speed"),
     ],
 )
-def test_an_attack_that_cannot_run_is_refused(attack: Any, words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+def test_an_attack_that_cannot_run_is_refused(attack: Any, code: str, value: str) -> None:
+    with raises(ConfigError, code) as caught:
         training(attack=attack)
+    assert value in str(caught.value)
 
 
 def test_only_tasks_of_images_are_trained() -> None:
-    with pytest.raises(ConfigError, match="no task is named"):
+    with pytest.raises(ConfigError, match="no_such"):
         training(task="no_such")
 
 
@@ -224,23 +226,24 @@ def test_the_code_of_a_library_is_trained_with_and_attacked(
 
 
 @pytest.mark.parametrize(
-    ("rule", "said"),
+    ("rule", "code"),
     [
-        ("numpy:median", "names no library"),
-        ("krum:median", "is not installed"),
-        ("krum:caf", "has no such rule"),
-        ("broken:median", "fails at n=12"),
-        ("nowhere.py:Mine", "cannot be read"),
-        ("bulyan", "seats are empty"),
+        ("numpy:median", "unknown-library"),
+        ("krum:median", "missing-dependency"),
+        ("krum:caf", "unknown-rule"),
+        ("broken:median", "library-failed"),
+        ("nowhere.py:Mine", "rule-file-not-found"),
+        ("bulyan", "too-few-honest"),
     ],
 )
 def test_a_rule_that_cannot_run_is_told_before_the_first_run(
-    monkeypatch: pytest.MonkeyPatch, rule: str, said: str
+    monkeypatch: pytest.MonkeyPatch, rule: str, code: str
 ) -> None:
     monkeypatch.setitem(sys.modules, "krum.primitives.aggregators.median", None)
     monkeypatch.setitem(BUILDERS, "broken", lambda *_: lambda x_ND: x_ND.view(7))
-    with pytest.raises((ConfigError, PreconditionError), match=said):
+    with raises(PreconditionError if rule == "bulyan" else ConfigError, code) as caught:
         check(settings_of({"rule": rule, "honest": 12}))
+    assert rule.partition(":")[0] in str(caught.value)
 
 
 def test_a_rule_has_to_fit_the_rows_that_come_and_no_more() -> None:
@@ -262,13 +265,14 @@ def test_a_rule_of_a_file_is_trained_with_and_an_edit_asks_for_new_runs(tmp_path
     before = setting.key
     path.write_text("both = 3\n")
     assert setting.key != before
-    with pytest.raises(ConfigError, match="no rule named 'both'"):
+    with raises(ConfigError, "unknown-rule") as caught:
         check(setting)
+    assert "'both'" in str(caught.value)
 
 
 def test_an_axis_may_offer_more_knowledge_than_an_attack_uses() -> None:
     assert training(attack="label_flip", knowledge="omniscient")._attack.knowledge == "own"
-    with pytest.raises(PreconditionError, match="no knowledge"):
+    with raises(PreconditionError, "unknown-knowledge"):
         training(attack="label_flip", knowledge="all")
 
 
@@ -341,5 +345,6 @@ def test_an_input_that_a_grid_has_not_is_named(tmp_path: Path) -> None:
     (path := tmp_path / "mine.py").write_text(
         "from torchbft.robust import NNA\nclass Mine(NNA):\n    inputs = ('own', 'oracle')\n"
     )
-    with pytest.raises(ConfigError, match="needs oracle, which"):
+    with raises(ConfigError, "invalid-grid") as caught:
         check(settings_of({"rule": f"{path}:Mine"}))
+    assert "oracle" in caught.value.what

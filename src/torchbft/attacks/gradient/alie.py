@@ -43,7 +43,8 @@ class ALittleIsEnough(VectorAttack):
         knowledge: Knowledge | str | None = None,
     ) -> None:
         if isinstance(z, str) and z != "optimal":
-            raise PreconditionError(f'z is a number or "optimal", not {z[:40]!r}', where=self.name)
+            message = f'z must be a number or "optimal", got {z[:40]!r}'
+            raise PreconditionError(message, code="invalid-attack-option", where=self.name)
         self.search = search
         self.optimal = z is None or z == "optimal"
         super().__init__(None if isinstance(z, str) else z, knowledge=knowledge)

@@ -46,9 +46,8 @@ class MinMax(VectorAttack):
     ) -> None:
         super().__init__(strength, knowledge=knowledge)
         if direction not in DIRECTIONS:
-            raise PreconditionError(
-                f"{self.name} has no direction {direction[:40]!r}", hint=f"one of {DIRECTIONS}"
-            )
+            message = f"direction must be one of {', '.join(DIRECTIONS)}, got {direction[:40]!r}"
+            raise PreconditionError(message, code="invalid-attack-option", where=self.name)
         self.direction = direction
 
     def forge(self, view: VectorView) -> Tensor:

@@ -83,7 +83,8 @@ class Backdoor(VectorAttack):
     ) -> None:
         super().__init__(strength, knowledge=knowledge)
         if not 0.0 < share <= 1.0:
-            raise PreconditionError(f"backdoor needs 0 < share <= 1, not {share}")
+            message = f"share must be in (0, 1], got {share}"
+            raise PreconditionError(message, code="invalid-attack-option", where=self.name)
         self.target, self.share = target, share
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

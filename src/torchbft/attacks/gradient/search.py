@@ -48,7 +48,8 @@ def strongest(
     if search == "line":
         return signs[-1] * line(lambda strength: harm(signs[-1] * strength))
     if search != "grid":
-        raise PreconditionError(f"no search is called {search[:40]!r}", hint="grid or line")
+        message = f'search must be "grid" or "line", got {search[:40]!r}'
+        raise PreconditionError(message, code="invalid-attack-option")
     return max((peak(harm, sign, points) for sign in signs), key=harm)
 
 

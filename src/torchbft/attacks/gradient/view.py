@@ -43,9 +43,10 @@ class VectorView:
     def __post_init__(self) -> None:
         if self.rule is not None and self.honest_ND is not None and len(self.honest_ND) > self.n:
             raise PreconditionError(
-                f"{len(self.honest_ND)} honest updates, but n={self.n}",
+                f"honest_ND has {len(self.honest_ND)} updates, which is more than n={self.n}",
+                code="invalid-attack-view",
                 where="VectorView",
-                hint="give n and f: a search with no liars finds no harm",
+                hint="pass n and f: without attackers, a search against the rule has no effect",
             )
         if isinstance(self.rule, Rule | str):
             object.__setattr__(self, "rule", partial(get(self.rule), f=self.f, mode="fast"))
@@ -73,21 +74,23 @@ class VectorAttack(Attack):
         self, strength: float | None = None, *, knowledge: Knowledge | str | None = None
     ) -> None:
         self.strength = self.default_strength if strength is None else float(strength)
-        known = [each.value for each in Knowledge]
-        if not isinstance(knowledge, Knowledge | None) and knowledge not in known:
+        levels = list(Knowledge)
+        if knowledge is not None and knowledge not in levels:
             raise PreconditionError(
-                f"no knowledge {knowledge!r}", hint=f"one of {', '.join(known)}"
+                f"knowledge must be one of {', '.join(levels)}, got {knowledge!r}",
+                code="unknown-knowledge",
             )
         self.knowledge = self.most_knowledge if knowledge is None else Knowledge(knowledge)
-        order = list(Knowledge)
-        if order.index(self.knowledge) > order.index(self.most_knowledge):
+        if levels.index(self.knowledge) > levels.index(self.most_knowledge):
             raise PreconditionError(
-                f"{self.name} makes no use of more than knowledge {self.most_knowledge.value!r}"
+                f"{self.name} uses at most knowledge '{self.most_knowledge}', got '{knowledge}'",
+                code="unused-knowledge",
             )
-        if order.index(self.knowledge) < order.index(self.least_knowledge):
+        if levels.index(self.knowledge) < levels.index(self.least_knowledge):
             raise PreconditionError(
-                f"{self.name} would send an honest update with knowledge {self.knowledge.value!r}",
-                hint=f"it needs {self.least_knowledge.value!r}; sign_flip and ipm do with any",
+                f"{self.name} would send an honest update with knowledge '{knowledge}'",
+                code="insufficient-knowledge",
+                hint=f"it needs '{self.least_knowledge}'; sign_flip and ipm work at any level",
             )
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -366,8 +366,9 @@ def run(seed: int, peers: int = 7, byzantine: int = 2) -> RoundSimResult:
 
     Raises PreconditionError if there are more liars than can be tolerated.
     """
-    if not 0 <= byzantine <= FaultModel(peers).f:
-        raise PreconditionError(f"{byzantine} of {peers} Byzantine peers cannot be tolerated")
+    if not 0 <= byzantine <= (f := FaultModel(peers).f):
+        message = f"{peers} peers tolerate between 0 and {f} Byzantine peers, got {byzantine}"
+        raise PreconditionError(message, code="too-many-byzantine")
     swarm = _Swarm(seed, peers, byzantine)
     swarm.phase_one()
     failures = swarm.phase_two()

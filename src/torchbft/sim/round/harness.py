@@ -287,7 +287,7 @@ class RoundHarness(ClusterObserver):
         """What a running peer's ledger has decided, as the peer sees it; also a liar's."""
         machine = self.cluster.nodes[name].machine
         if not isinstance(machine, PbftPeer | Liar | Twins):
-            raise MisuseError(f"{name} does not run")
+            raise MisuseError(f"{name} is not running", code="peer-not-running")
         return machine.application
 
     def round_of(self, name: PeerId) -> int:
@@ -470,7 +470,7 @@ class RoundHarness(ClusterObserver):
                 del self.slips[peer]
             self._move_to(peer, effect.round, root)
         elif peer not in self.liars:
-            raise MisuseError(f"{peer} cannot apply round {effect.round} from where it stands")
+            raise MisuseError(f"{peer} lacks the state or the payloads for round {effect.round}")
 
     def _copy(self, peer: PeerId, number: int, root: bytes, holders: Sequence[PeerId]) -> None:
         home = self.homes[peer]

@@ -24,7 +24,7 @@ class Clock:
     def after(self, seconds: float, action: Callable[[], None]) -> None:
         """Do this after some seconds."""
         if seconds < 0:
-            raise MisuseError(f"{seconds} seconds from now lie in the past")
+            raise MisuseError(f"the delay must not be negative, got {seconds} s")
         self.at(self.now + seconds, action)
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> bool:

@@ -253,7 +253,9 @@ class Cluster:
             return
         node.stuck = (at, node.stuck[1] + 1 if node.stuck[0] == at else 1)
         if node.stuck[1] > STUCK_TICKS:
-            raise MisuseError(f"the deadline of {node.name} does not move")
+            raise MisuseError(
+                f"the deadline of {node.name} does not advance", code="stuck-deadline"
+            )
         self._note(node.name, b"tick")
         now = max(node.local(at), deadline)
         self._guarded(node, lambda: machine.handle(Tick(), now))

@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec
@@ -81,8 +82,9 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
 
 
 def test_more_liars_than_can_be_tolerated_are_refused() -> None:
-    with pytest.raises(PreconditionError, match="3 of 7"):
+    with raises(PreconditionError, "too-many-byzantine") as caught:
         run(0, 7, 3)
+    assert "3" in str(caught.value)
 
 
 def test_seeds_draw_every_liar_and_kind_of_network() -> None:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
@@ -163,7 +164,7 @@ def test_a_peer_that_halts_stays_down() -> None:
     assert not swarm.cluster.is_up(D)
     assert "its log is lost" in swarm.halted[D]
     assert any("d halted" in violation for violation in swarm.violations())
-    with pytest.raises(MisuseError, match="does not run"):
+    with raises(MisuseError, "peer-not-running"):
         swarm.application(D)
     assert swarm.cluster.run(300.0, lambda: {A, B, C} <= swarm.finished)
 
@@ -184,7 +185,7 @@ def test_an_advance_that_the_host_cannot_carry_out_is_our_mistake() -> None:
             swarm.homes[A].root = b"another"
 
     swarm.listeners.append(tamper)
-    with pytest.raises(MisuseError, match="a cannot apply round 0"):
+    with pytest.raises(MisuseError, match=r"^a .* round 0"):
         swarm.cluster.run(60.0)
 
 

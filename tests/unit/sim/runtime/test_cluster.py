@@ -3,8 +3,7 @@
 from dataclasses import dataclass
 from random import Random
 
-import pytest
-
+from checks import raises
 from torchbft.primitives.effects import Broadcast, Persist, Received, Send, Tick
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
@@ -167,7 +166,7 @@ def test_a_deadline_that_does_not_move_is_a_mistake() -> None:
     host, machines = cluster()
     machines[A].deadline = lambda: 0.5
     host.feed(A, "arm")
-    with pytest.raises(MisuseError, match="does not move"):
+    with raises(MisuseError, "stuck-deadline"):
         host.run(1.0)
 
 
