@@ -1,4 +1,9 @@
-"""Train one PyTorch model across machines that do not trust each other."""
+"""Byzantine fault-tolerant training and inference for PyTorch.
+
+Machines of different owners train one model without a central server. Up to f < n/3 of them may be
+Byzantine. Start with ``join`` for a training loop, ``robust`` for the aggregation rules alone, and
+``parallelize`` or ``vote`` for verified inference.
+"""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -46,7 +51,7 @@ _aliases.install()
 
 
 def __getattr__(name: str) -> Any:
-    """Load the trainer's side, and torch with it, once it is asked for."""
+    """Import the public API, and with it torch, on first use."""
     if name == "robust":
         return import_module("torchbft.robust")
     if name not in _LAZY:
@@ -59,8 +64,11 @@ def __dir__() -> list[str]:
 
 
 def register_backend() -> None:
-    """Make ``init_process_group("torchbft")`` known. torch calls this when it is imported; what the
-    backend needs is loaded once a group is made."""
+    """Register the backend name ``"torchbft"`` with ``torch.distributed``.
+
+    torch calls this through an entry point when it is imported. The backend itself is imported only
+    when a process group is created.
+    """
     distributed = import_module("torch.distributed")
     if not distributed.is_available():
         return

@@ -1,1 +1,1 @@
-"""Nouns shared by all rooms: ids, fault model, digests, keys, wire, evidence, effects, traces."""
+"""Building blocks without torch: ids, keys, digests, wire encoding, errors and the run file."""

@@ -1,7 +1,7 @@
-"""The calls between an ordering engine and the application above it: ABCI 2.0's, no more.
+"""The interface between a consensus engine and the replicated application.
 
-Source: CometBFT, "ABCI 2.0 specification" (vote extensions are left out). The embedded ledger and
-CometBFT drive the same application through these; nothing above the application knows which.
+This is the ABCI 2.0 interface of CometBFT without vote extensions. The embedded PBFT engine and
+CometBFT drive the same application through it, so the application does not know which one runs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ CODE_OK = 0
 
 @dataclass(frozen=True, slots=True)
 class AppInfo:
-    """Where the application stands: the last committed height (0 = none) and its hash."""
+    """The application's last committed height (0 before the first block) and its state hash."""
 
     last_height: Height
     last_app_hash: bytes
@@ -25,17 +25,17 @@ class AppInfo:
 
 @dataclass(frozen=True, slots=True)
 class TxResult:
-    """Outcome of one transaction; a code other than 0 means no effect, and ``log`` says why."""
+    """The result of one transaction. A nonzero ``code`` means no effect; ``log`` has the reason."""
 
     code: int = CODE_OK
     log: str = ""
     data: bytes = b""
-    """Agreed, unlike ``log``: the last result of a block holds the digest of the state after it."""
+    """Hashed by consensus, unlike ``log``. A block's last result holds the new state's digest."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValidatorUpdate:
-    """New voting power of a key; 0 removes it."""
+    """The new voting power of a public key. A power of 0 removes the validator."""
 
     public: bytes
     power: int
@@ -43,7 +43,7 @@ class ValidatorUpdate:
 
 @dataclass(frozen=True, slots=True)
 class Misbehaviour:
-    """An engine's report that a validator signed twice at a height."""
+    """The engine's report that a validator signed conflicting votes at a height."""
 
     public: bytes
     height: Height
@@ -51,7 +51,7 @@ class Misbehaviour:
 
 @dataclass(frozen=True, slots=True)
 class FinalizeResult:
-    """What a finalized block did: a result per transaction, new validators, the state's hash."""
+    """The outcome of a block: transaction results, state hash, validator updates and events."""
 
     tx_results: tuple[TxResult, ...]
     app_hash: bytes
@@ -61,7 +61,7 @@ class FinalizeResult:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A state that a joiner may fetch in chunks."""
+    """Metadata of an application state that a joining node can fetch in chunks."""
 
     height: Height
     chunks: int
@@ -69,33 +69,46 @@ class Snapshot:
 
 
 class Application(Protocol):
-    """A deterministic state machine. State changes in ``finalize_block`` and becomes visible, and
-    durable under engines that expect it, in ``commit``. No call blocks."""
+    """A deterministic state machine that a consensus engine replicates.
 
-    def info(self) -> AppInfo: ...
+    ``finalize_block`` computes the next state, and ``commit`` makes it visible and, if the engine
+    expects that, durable. No method blocks.
+    """
 
-    def init_chain(self, genesis: bytes) -> bytes: ...
+    def info(self) -> AppInfo:
+        """Return the last committed height and state hash."""
 
-    def check_tx(self, tx: bytes) -> TxResult: ...
+    def init_chain(self, genesis: bytes) -> bytes:
+        """Start from the encoded genesis and return the initial state hash."""
 
-    def prepare_proposal(
-        self, height: Height, txs: Sequence[bytes], max_bytes: int
-    ) -> list[bytes]: ...
+    def check_tx(self, tx: bytes) -> TxResult:
+        """Decide whether a transaction may enter the mempool."""
 
-    def process_proposal(self, height: Height, txs: Sequence[bytes]) -> bool: ...
+    def prepare_proposal(self, height: Height, txs: Sequence[bytes], max_bytes: int) -> list[bytes]:
+        """Select and order transactions for a block of at most ``max_bytes``."""
+
+    def process_proposal(self, height: Height, txs: Sequence[bytes]) -> bool:
+        """Return whether a proposed block is valid."""
 
     def finalize_block(
         self, height: Height, txs: Sequence[bytes], misbehaviour: Sequence[Misbehaviour] = ()
-    ) -> FinalizeResult: ...
+    ) -> FinalizeResult:
+        """Execute a decided block."""
 
-    def commit(self) -> Height: ...
+    def commit(self) -> Height:
+        """Make the last executed block's state visible and return its height."""
 
-    def query(self, path: str, data: bytes) -> bytes: ...
+    def query(self, path: str, data: bytes) -> bytes:
+        """Answer a read-only query against the committed state."""
 
-    def list_snapshots(self) -> list[Snapshot]: ...
+    def list_snapshots(self) -> list[Snapshot]:
+        """Return the snapshots that this node can serve."""
 
-    def load_snapshot_chunk(self, height: Height, chunk: int) -> bytes: ...
+    def load_snapshot_chunk(self, height: Height, chunk: int) -> bytes:
+        """Return one chunk of a local snapshot."""
 
-    def offer_snapshot(self, snapshot: Snapshot, app_hash: bytes) -> bool: ...
+    def offer_snapshot(self, snapshot: Snapshot, app_hash: bytes) -> bool:
+        """Return whether to restore a peer's snapshot, given the verified state hash."""
 
-    def apply_snapshot_chunk(self, chunk: int, data: bytes) -> bool: ...
+    def apply_snapshot_chunk(self, chunk: int, data: bytes) -> bool:
+        """Add one chunk of the accepted snapshot, and return whether it was valid."""

@@ -1,7 +1,7 @@
-"""Domain-separated, length-prefixed digests: sha256 for small things, blake3 for tensors.
+"""Domain-separated hashes: SHA-256 for small messages and BLAKE3 for tensors.
 
-Every digest names its domain and the version, so that bytes of one kind never pass for another,
-and prefixes each part with its length, so that parts cannot be shifted into one another.
+Every digest starts with a versioned domain string, so a hash of one kind of value is never valid
+for another. Each part is length-prefixed, so bytes cannot be shifted between parts.
 """
 
 from __future__ import annotations
@@ -14,25 +14,24 @@ from blake3 import blake3
 DIGEST_BYTES = 32
 DOMAIN_PREFIX = "torchbft/1/"
 CHUNK_BYTES = 64 * 1024
-"""Unit of transfer and of a payload's hash tree: small enough to refuse a bad peer early."""
+"""The unit of payload transfer and hashing, small enough to detect a bad sender early."""
 
 _JOINED_BYTES = CHUNK_BYTES
-"""Up to here parts are copied into one buffer first. Hashing each where the one before it ends, off
-blake3's own blocks, takes up to three times as long."""
+"""Inputs up to this size are concatenated first: unaligned updates are up to 3 times slower."""
 
 Buffer = bytes | bytearray | memoryview
 
 
 @cache
-def _opening(domain: str) -> bytes:
-    """What every digest of a domain starts with. Domains are literals of this program: few."""
+def _domain_header(domain: str) -> bytes:
+    """Return the prefix of all digests of a domain. Domains are literals, so the cache is small."""
     name = (DOMAIN_PREFIX + domain).encode()
     return len(name).to_bytes(2, "big") + name
 
 
 def _framed(domain: str, parts: tuple[Buffer, ...]) -> tuple[list[Buffer], int]:
-    """What is hashed, piece after piece, and the size of the parts together."""
-    framed: list[Buffer] = [_opening(domain)]
+    """Return the pieces to hash, and the total size of the parts."""
+    framed: list[Buffer] = [_domain_header(domain)]
     total = 0
     for part in parts:
         size = part.nbytes if isinstance(part, memoryview) else len(part)
@@ -42,12 +41,12 @@ def _framed(domain: str, parts: tuple[Buffer, ...]) -> tuple[list[Buffer], int]:
 
 
 def sha256(domain: str, *parts: Buffer) -> bytes:
-    """Digest of small things: statements, blocks, transactions. 32 bytes."""
+    """Return the 32-byte SHA-256 digest of small values such as statements and blocks."""
     return hashlib.sha256(b"".join(_framed(domain, parts)[0])).digest()
 
 
 def blake3_digest(domain: str, *parts: Buffer) -> bytes:
-    """Digest of large things: tensors, chunks. 32 bytes."""
+    """Return the 32-byte BLAKE3 digest of large values such as tensors."""
     framed, size = _framed(domain, parts)
     if size <= _JOINED_BYTES:
         return blake3(b"".join(framed)).digest()
@@ -58,12 +57,13 @@ def blake3_digest(domain: str, *parts: Buffer) -> bytes:
 
 
 _CHUNK_KEY = blake3_digest("payload/chunk")
-"""Keyed blake3 keeps the domain apart without a prefix, which would shift 64 KiB off the hash
-tree's boundaries and halve its speed; the root binds the length."""
+"""Chunks use keyed BLAKE3 for domain separation. A prefix would misalign a chunk with BLAKE3's
+internal tree and halve the speed. The payload root binds the length.
+"""
 
 
 def chunk_digests(payload: Buffer) -> list[bytes]:
-    """One digest per 64 KiB chunk of a payload, in order; the last chunk may be shorter."""
+    """Return one digest per 64 KiB chunk of a payload. The last chunk may be shorter."""
     view = memoryview(payload).cast("B")
     return [
         blake3(view[start : start + CHUNK_BYTES], key=_CHUNK_KEY).digest()
@@ -72,12 +72,12 @@ def chunk_digests(payload: Buffer) -> list[bytes]:
 
 
 def root_of_chunks(length: int, chunks: list[bytes]) -> bytes:
-    """``payload_root``: binds the payload's length and its chunk digests."""
+    """Return the payload root, given the payload's length and its chunk digests."""
     return blake3_digest("payload/root", length.to_bytes(8, "big"), b"".join(chunks))
 
 
 def payload_root(payload: Buffer) -> bytes:
-    """Root of a payload's two-level hash tree over 64 KiB chunks (DESIGN §3, step 3)."""
+    """Return the root of a payload's two-level hash tree over 64 KiB chunks."""
     return root_of_chunks(memoryview(payload).nbytes, chunk_digests(payload))
 
 
@@ -85,10 +85,10 @@ _DIGEST_LENGTH = DIGEST_BYTES.to_bytes(8, "big")
 
 
 def merkle_root(domain: str, leaves: list[bytes]) -> bytes:
-    """Root of a binary Merkle tree over 32-byte leaves (RFC 6962 shape, leaf and node domains)."""
+    """Return the root of a binary Merkle tree over 32-byte leaves, shaped as in RFC 6962."""
     if not leaves:
         return blake3_digest(domain + "/empty")
-    leaf, node = (_opening(domain + kind) + _DIGEST_LENGTH for kind in ("/leaf", "/node"))
+    leaf, node = (_domain_header(domain + kind) + _DIGEST_LENGTH for kind in ("/leaf", "/node"))
     level = [blake3(leaf + digest).digest() for digest in leaves]
     while len(level) > 1:
         pairs = zip(level[::2], level[1::2], strict=False)

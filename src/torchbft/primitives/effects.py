@@ -1,8 +1,8 @@
-"""What a protocol machine hears from its host and asks of it: values, whose order is a contract.
+"""The inputs and effects that all sans-I/O protocol state machines share.
 
-A machine is ``handle(input, now) -> list[Effect]`` and ``deadline() -> float | None``. The host
-carries effects out in order, and makes everything persisted so far durable before the next send.
-The two inputs of every machine are here; each room adds its own.
+A state machine offers ``handle(input, now) -> list[Effect]`` and ``deadline() -> float | None``.
+Its host executes the effects in order, and makes all earlier ``Persist`` effects durable before it
+sends anything. Each protocol adds inputs and effects of its own.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torchbft.primitives.ids import PeerId
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """Input: control-channel bytes from a peer, whom the channel authenticated."""
+    """Input: a control message from an authenticated peer."""
 
     sender: PeerId
     message: bytes
@@ -22,22 +22,23 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Input: the deadline passed, and nothing else happened."""
+    """Input: the machine's deadline has passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Append this record to the named log, durably, before any later effect is carried out."""
+    """Effect: durably append a record to a log before any later effect is executed."""
 
     log: str
-    """``votes``, ``blocks`` or ``statements``; a machine gets them back in order at restart."""
+    """``votes``, ``blocks`` or ``statements``. The records are replayed in order after a restart.
+    """
 
     record: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send control-channel bytes to one peer. Delivery is best effort; machines send again."""
+    """Effect: send a control message to one peer. Delivery is best effort; protocols retransmit."""
 
     to: PeerId
     message: bytes
@@ -45,10 +46,10 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Broadcast:
-    """Send control-channel bytes to every other member."""
+    """Effect: send a control message to every other member."""
 
     message: bytes
 
 
 Effect = object
-"""``Persist | Send | Broadcast`` or a machine's own *apply* effects, which its room declares."""
+"""``Persist``, ``Send``, ``Broadcast``, or an effect that a protocol package defines."""

@@ -1,10 +1,24 @@
-"""Every error that torchbft raises: what happened, where, and what to do next."""
+"""The exceptions that torchbft raises."""
 
 from __future__ import annotations
 
 
 class TorchbftError(Exception):
-    """Base of all errors. ``str(error)`` is one line; ``hint`` says what to do next."""
+    """Base class of all torchbft errors. ``str(error)`` is the single line ``where: what``.
+
+    Args:
+        what: What went wrong, including the offending value.
+        where: The file, option or component concerned.
+        hint: What the user can do about it. It is also shown below a traceback.
+        code: A stable identifier of the condition. The default is the class's code.
+
+    Programs should match on the class and on ``code``, because the wording may change.
+
+    Example:
+        >>> error = ConfigError("must be at least 1, got 0", where="--rounds", code="out-of-range")
+        >>> str(error), error.code
+        ('--rounds: must be at least 1, got 0', 'out-of-range')
+    """
 
     code = "error"
 
@@ -13,47 +27,47 @@ class TorchbftError(Exception):
         self.code = code or self.code
         super().__init__(f"{where}: {what}" if where else what)
         if hint:
-            self.add_note(f"hint: {hint}")  # stands below a traceback
+            self.add_note(f"hint: {hint}")
 
 
 class MisuseError(TorchbftError):
-    """Our own code, or the caller, broke an interface's contract."""
+    """The caller violated an interface's contract."""
 
     code = "misuse"
 
 
 class PreconditionError(TorchbftError, ValueError):
-    """A rule, codec or protocol cannot work with these numbers; names the bound that fails."""
+    """A rule, codec or protocol cannot work with the given sizes or values."""
 
     code = "precondition"
 
 
 class ConfigError(TorchbftError):
-    """A run file, key file or option is wrong. Nothing was started or changed."""
+    """A run file, key file or option is invalid. Nothing was started or changed."""
 
     code = "config"
 
 
 class DecodeError(TorchbftError):
-    """The one remote error: bytes from outside are not a canonical value of the expected type."""
+    """Untrusted bytes are not the canonical encoding of a value of the expected type."""
 
     code = "decode"
 
 
 class UserCodeError(TorchbftError):
-    """Code that is not ours broke down: a model, a tokenizer, a user's worker."""
+    """User code, such as a model, tokenizer or worker, raised an exception."""
 
     code = "user-code"
 
 
 class StorageError(TorchbftError):
-    """Something durable could not be read or written."""
+    """A file could not be read or written."""
 
     code = "storage"
 
 
 class CorruptLogError(StorageError):
-    """A record in the middle of a log is damaged; ``offset`` is its first byte."""
+    """A record in the middle of a log is damaged. ``offset`` is its first byte."""
 
     code = "corrupt-log"
 
@@ -62,12 +76,12 @@ class CorruptLogError(StorageError):
         super().__init__(
             f"{what} at byte {offset}",
             where=where,
-            hint="restore this file from a backup, or delete the peer's folder and join again",
+            hint="restore this file from a backup, or delete the peer's directory and join again",
         )
 
 
 class HaltError(TorchbftError):
-    """The run cannot go on safely (no quorum, no equal roots); nothing wrong was finalized."""
+    """The run cannot continue safely, for example without a quorum. Finalized data is intact."""
 
     code = "halted"
 
@@ -81,4 +95,4 @@ INPUT_ERRORS = (
     TypeError,
     ValueError,
 )
-"""What code that is not ours raises at input that it cannot take."""
+"""The exceptions with which third-party code rejects input that it cannot handle."""

@@ -1,6 +1,7 @@
-"""Bytes that convince a third party offline, and the words for what a peer did.
+"""Outcomes of contributions, kinds of faults, and evidence that can be checked offline.
 
-*Named* needs evidence, *suspected* an omission or statistics; rules accuse nobody (DESIGN §5).
+A peer is *named* when there is evidence against it, and only *suspected* for an omission or a
+statistical anomaly. An aggregation rule that down-weights an update accuses no one.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from torchbft.primitives.wire import Name, Wire
 
 
 class ContributionOutcome(StrEnum):
-    """How a contribution ended, per member and round."""
+    """What became of one member's contribution to a round."""
 
     ACCEPTED = "accepted"
     LATE = "late"
@@ -21,22 +22,22 @@ class ContributionOutcome(StrEnum):
     EQUIVOCATED = "equivocated"
     REJECTED_BY_RULE = "rejected-by-rule"
     MISSING = "missing"
-    """Opened, but too few validators hold its payload."""
+    """Revealed, but too few validators hold the payload."""
     ABSTAINED = "abstained"
     """The member signed that it has no update. This is not a fault."""
 
 
 class Fault(StrEnum):
-    """What evidence proves. Two signatures for one slot convict; the rest names or suspects."""
+    """Kinds of misbehaviour. ``BANNING_FAULTS`` and ``PROVABLE_FAULTS`` give the consequences."""
 
     EQUIVOCATION = "equivocation"  # two different statements of one kind in one round
     DOUBLE_VOTE = "double-vote"  # two different ledger votes in one slot
-    BAD_OPENING = "bad-opening"  # a signed opening that does not fit the signed commitment
+    BAD_OPENING = "bad-opening"  # the signed reveal does not match the signed commitment
     OUTVOTED = "outvoted"  # in a deterministic vote f+1 others signed another answer
     MALFORMED_PAYLOAD = "malformed-payload"  # f+1 attest that it does not decode
-    BAD_SIGNATURE = "bad-signature"  # an authenticated sender relayed a false signature
-    UNOPENED = "unopened"  # committed, did not open
-    WITHHELD = "withheld"  # opened, payload not delivered
+    BAD_SIGNATURE = "bad-signature"  # an authenticated sender relayed an invalid signature
+    UNOPENED = "unopened"  # committed but did not reveal
+    WITHHELD = "withheld"  # revealed but did not deliver the payload
     LATE = "late"
     ABSENT = "absent"
     OVERSIZED = "oversized"
@@ -44,20 +45,22 @@ class Fault(StrEnum):
 
 
 BANNING_FAULTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE})
+"""Two conflicting signatures for one slot. The member is convicted and loses its place in the run.
+"""
 PROVABLE_FAULTS = BANNING_FAULTS | {
     Fault.BAD_OPENING,
     Fault.OUTVOTED,
     Fault.MALFORMED_PAYLOAD,
     Fault.OVERSIZED,
 }
-"""Faults that put a peer among the *named*; all others only make it *suspected*."""
+"""Faults for which a peer is *named*. Any other fault only makes it *suspected*."""
 
 MAX_EVIDENCE_BYTES = 16 * 1024
-"""Two statements of 4 KiB and their context."""
+"""Enough for two statements of 4 KiB and their context."""
 
 
 class Evidence(Wire, frozen=True):
-    """Signed bytes against one member. The room that made it checks it (``check_evidence``)."""
+    """Signed statements that prove a member's fault. The protocol that created them checks them."""
 
     fault: str
     accused: Name

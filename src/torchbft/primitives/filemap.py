@@ -45,6 +45,7 @@ class FileMap(mmap.mmap):
     _close_descriptor: weakref.finalize  # type: ignore[type-arg]
 
     def close(self) -> None:
+        """Unmap the file and close the descriptor."""
         with _lock:
             _private_maps.discard(self)
         super().close()

@@ -1,7 +1,8 @@
-"""Ed25519 identities: one strict rule (libsodium's) and one library for every signature.
+"""Ed25519 keys, signatures and key files.
 
-Libsodium refuses small-order and non-canonical keys and S ≥ L, and checks without cofactor
-(RFC 8032, §5.1.7, strict variant). What it accepts is frozen by conformance vectors.
+All torchbft signatures are verified by libsodium's strict rule (RFC 8032, section 5.1.7): it
+rejects small-order and non-canonical keys and S ≥ L, and uses the cofactorless equation.
+Conformance vectors pin what it accepts.
 """
 
 from __future__ import annotations
@@ -20,11 +21,10 @@ from torchbft.primitives.errors import ConfigError, MisuseError
 
 SIGNATURE_BYTES = 64
 VERIFY_CACHE = 16_384
-"""Signatures remembered as checked: a block's votes are seen again in its certificate."""
+"""How many verification results are cached. A block's votes appear again in its certificate."""
 
 MAX_REMEMBERED = 4096
-"""Bytes of a message whose signature is remembered (64 MiB in all): votes and items are shorter,
-and longer ones would let one member fill the memory of all others."""
+"""The longest message whose verification is cached, which bounds the cache at 64 MiB."""
 
 
 def _message(domain: str, body: bytes) -> bytes:
@@ -32,7 +32,17 @@ def _message(domain: str, body: bytes) -> bytes:
 
 
 class SigningKey:
-    """A secret Ed25519 key. Its seed never reaches a log: ``repr`` shows the public key only."""
+    """A secret Ed25519 key. ``repr`` shows only the public key, and pickling is rejected.
+
+    Args:
+        seed: The 32 secret bytes.
+
+    Example:
+        >>> key = SigningKey.generate()
+        >>> signature = key.sign("example", b"message")
+        >>> verify(key.public, "example", b"message", signature)
+        True
+    """
 
     __slots__ = ("_key", "public")
 
@@ -42,39 +52,45 @@ class SigningKey:
 
     @classmethod
     def generate(cls) -> SigningKey:
-        """A fresh key from the operating system's randomness."""
+        """Return a new key from the operating system's random source."""
         return cls(secrets.token_bytes(32))
 
     @classmethod
     def derive(cls, seed: bytes, purpose: str) -> SigningKey:
-        """A key derived from a 32-byte secret seed: another one for each purpose."""
+        """Derive a key from a 32-byte secret seed. Each purpose yields an independent key."""
         return cls(sha256("key/derive", seed, purpose.encode()))
 
     def sign(self, domain: str, body: bytes) -> bytes:
-        """64-byte signature over the domain and the body. Deterministic (RFC 8032)."""
+        """Return the deterministic 64-byte signature of ``body`` under ``domain``."""
         return self._key.sign(_message(domain, body)).signature
 
     def sign_foreign(self, message: bytes) -> bytes:
-        """64-byte signature over a message of another protocol, which must never be able to look
-        like one of ours: those start with ``DOMAIN_PREFIX``. Raises MisuseError if it does."""
+        """Sign a message of another protocol, such as a CometBFT vote, without a torchbft domain.
+
+        Raises:
+            MisuseError: If the message starts with ``DOMAIN_PREFIX`` and could pass for one of
+                ours.
+        """
         if message.startswith(DOMAIN_PREFIX.encode()):
-            raise MisuseError("a message of ours is signed under its domain", where="sign_foreign")
+            raise MisuseError("a torchbft message must be signed with sign()", where="sign_foreign")
         return self._key.sign(message).signature
 
     def seed(self) -> bytes:
-        """The 32 secret bytes; only for key files and TLS certificates of this same host."""
+        """Return the 32 secret bytes. Use them only for key files and TLS certificates."""
         return bytes(self._key)
 
     def __repr__(self) -> str:
         return f"SigningKey(public={self.public.hex()[:16]}…)"
 
     def __reduce__(self) -> str:
-        raise TypeError("a secret key is not pickled")
+        raise TypeError("a secret key cannot be pickled")
 
 
 class KeyRing:
-    """A member's own voting keys by their public halves: the one in force, and after a rotation was
-    asked for the next one. A machine signs with the one that the ledger's members list at the time.
+    """A member's own voting keys, indexed by public key.
+
+    During a key rotation it holds both the current and the next key. A protocol signs with
+    whichever one the ledger lists for the round or height.
     """
 
     def __init__(self, *keys: SigningKey) -> None:
@@ -82,23 +98,24 @@ class KeyRing:
 
     @classmethod
     def of(cls, key: SigningKey | KeyRing) -> KeyRing:
-        """The same ring, or one of a single key."""
+        """Wrap a single key in a ring, or return a ring unchanged."""
         return key if isinstance(key, KeyRing) else cls(key)
 
     def add(self, key: SigningKey) -> None:
-        """Have one more key from now on."""
+        """Add a key."""
         self._keys[key.public] = key
 
     def forget(self, public: bytes) -> None:
-        """Have this key no more."""
+        """Remove a key if it is present."""
         self._keys.pop(public, None)
 
     def get(self, public: bytes | None) -> SigningKey | None:
-        """The secret key of this public one, if it is ours."""
+        """Return the secret key for a public key, or None if the ring does not hold it."""
         return self._keys.get(public) if public is not None else None
 
     @property
     def publics(self) -> tuple[bytes, ...]:
+        """The public keys in the ring."""
         return tuple(self._keys)
 
 
@@ -112,12 +129,12 @@ def _verify(public: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def verify(public: bytes, domain: str, body: bytes, signature: bytes) -> bool:
-    """Whether the signature over domain and body is this key's. Total: never raises."""
+    """Return whether ``signature`` signs ``body`` under ``domain``. Never raises."""
     return verify_bare(public, _message(domain, body), signature)
 
 
 def verify_bare(public: bytes, message: bytes, signature: bytes) -> bool:
-    """The same for bytes without a domain of ours: another protocol's, which has its own. Total."""
+    """Like ``verify``, for a message of another protocol that has no torchbft domain."""
     if len(public) != 32 or len(signature) != SIGNATURE_BYTES:
         return False
     if len(message) > MAX_REMEMBERED:
@@ -126,12 +143,19 @@ def verify_bare(public: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def save_key(path: Path, key: SigningKey) -> None:
-    """Write a key file with mode 0600; refuses to overwrite one."""
+    """Write a key file with mode 0600.
+
+    Raises:
+        ConfigError: If the file exists.
+    """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         raise ConfigError(
-            "a key is already there", where=str(path), hint="use it, or move it away first"
+            "the key file already exists",
+            where=str(path),
+            hint="use it, or move it away first",
+            code="key-exists",
         ) from None
     with os.fdopen(descriptor, "w") as file:
         file.write(key.seed().hex() + "\n")
@@ -140,24 +164,31 @@ def save_key(path: Path, key: SigningKey) -> None:
 
 
 def load_key(path: Path) -> SigningKey:
-    """Read a key file. Raises ConfigError if it is missing, readable by others, or not a key."""
+    """Read a key file.
+
+    Raises:
+        ConfigError: If the file is missing, accessible to other users, or not a key.
+    """
     try:
         mode = path.stat().st_mode
         text = path.read_text().strip()
     except OSError as error:
         raise ConfigError(
-            f"the key cannot be read ({error.strerror})",
+            f"cannot read the key file: {error.strerror}",
+            code="key-unreadable",
             where=str(path),
-            hint="make one with: torchbft init --name NAME",
+            hint="create one with: torchbft init --name NAME",
         ) from None
     if mode & 0o077:
         raise ConfigError(
-            "the key file is open to other users", where=str(path), hint=f"chmod 600 {path}"
+            "other users can access the key file",
+            where=str(path),
+            hint=f"chmod 600 {path}",
+            code="key-permissions",
         )
     try:
-        seed = bytes.fromhex(text)
-        return SigningKey(seed)
+        return SigningKey(bytes.fromhex(text))
     except ValueError:
         raise ConfigError(
-            "this is not a key file", where=str(path), hint="expected 64 hexadecimal digits"
+            "not a key file", where=str(path), hint="expected 64 hex digits", code="key-invalid"
         ) from None

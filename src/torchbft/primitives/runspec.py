@@ -1,7 +1,8 @@
-"""The run file: one model trained under one signed ``RunSpec`` (TOML).
+"""The run file, ``run.toml``: the members and settings of one training run.
 
-``run_id`` is the sha256 of the canonical encoding of everything but the signatures, so comments
-and layout may change and no value may. n − f members countersign it.
+The run id is the SHA-256 of every value except the signatures, so comments and layout may change
+but values may not. A run starts once n − f members have signed its id. The field docstrings below
+are the source of ``docs/reference/run-file.md``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from torchbft.primitives.toml import decode_toml
 RUN_FILE_VERSION = 1
 """The version of a run file that names none. It is part of the run id, so it never changes."""
 LATEST_VERSION = 2
-"""The version of new run files. See ``docs/formats.md`` for what each version means."""
+"""The version of new run files. See ``docs/protocol/wire-and-versioning.md``."""
 NEW_MAX_PAYLOAD_BYTES = 2**35
 """``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
 of the run id, so it stays at 4 GiB."""
@@ -33,13 +34,14 @@ DEFAULT_PAYLOAD_BUDGET = 4 * 2**30
 """Bytes of payloads that each member of a version 2 run keeps unless the run file says otherwise.
 The verifier judges stored runs by it, so it never changes."""
 MAX_MEMBERS = 64
-"""An attestation of 64 members and a certificate of 64 signatures fit their bounds (ROUND.md)."""
+"""The root signatures of a quorum must fit in one ledger statement of ``wire.MAX_ITEM_BYTES``."""
 MAX_RUN_FILE_BYTES = 256 * 1024
 MAX_SAMPLES = 2**40
-"""Of a data set, and of one member's share of a round."""
+"""The limit on a dataset's size, and on one member's samples in a round."""
 MAX_PASSES = 1024
-"""Over the data set in one member's share of a round. Each takes 50 bytes of the ledger's state,
-which holds the shares of 64 members three times at the most."""
+"""The limit on one member's passes over the dataset in a round. Each pass adds 50 bytes to the
+ledger state, which holds up to three rounds' assignments for 64 members.
+"""
 SIGN_DOMAIN = "run/countersign"
 VOTING_DOMAIN = "run/voting-key"
 VOTED_DOMAIN = "run/voted-key"
@@ -48,119 +50,164 @@ HOST = (
     r"^(?=.{0,253}\Z)([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?"
     r"|[0-9A-Fa-f]{0,4}(:[0-9A-Fa-f]{0,4})+(\.[0-9]{1,3}){0,3}(%[A-Za-z0-9._-]+)?)?\Z"
 )
-"""A name whose labels any resolver takes (RFC 1035), an address of IPv6, or nothing. It is shown to
-people as well."""
+"""An RFC 1035 host name, an IP address or the empty string, all of which are safe to print."""
 MAX_PORT = 65_535
 CONNECTION_PURPOSE = "ledger/connection"
 
 EngineName = Literal["embedded", "cometbft"]
-"""What orders the blocks (DESIGN §3, "Two ledger engines")."""
+"""The consensus engine that orders transactions."""
 
 Hex20OrNone = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{40})?\Z")]
 Hex32 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Hex64 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{128}\Z")]
 RecipeName = Annotated[str, msgspec.Meta(max_length=256)]
-"""The name of a rule with all its parts, or of a codec."""
+"""The name of an aggregation rule, with its pre-aggregations and parameters, or of a codec."""
 Positive = Annotated[int, msgspec.Meta(ge=1, le=2**40)]
 Seconds = Annotated[float, msgspec.Meta(gt=0.0, le=86_400.0)]
 
 
 class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A table of the run file; an unknown key is an error, not a silent default."""
+    """Base class of the run file's tables. Unknown keys are rejected."""
 
 
 class Training(_Table, frozen=True):
-    """Inner steps. ``inner_steps`` is H; a round is H × accumulate batches of ``batch_size``."""
+    """Local training. A round has ``inner_steps`` × ``accumulate`` batches at each member."""
 
     inner_steps: Positive = 20
+    """Optimizer steps per round (H in DiLoCo)."""
     accumulate: Positive = 1
+    """Batches per optimizer step, for gradient accumulation."""
     batch_size: Positive = 32
+    """Samples per batch at each member."""
     rounds: Positive = 40
+    """The length of the run. From version 2 on, void rounds do not count."""
     contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
+    """What a member sends: its start weights minus its end weights, a moving average of its
+    gradients, or its gradient.
+    """
     momentum: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 0.9
-    """Of the contribution type ``momentum``: each peer's own average of gradients."""
+    """The decay of the moving average if ``contribution`` is ``momentum``."""
     inner_state: Literal["reset", "keep"] = "reset"
+    """Whether the inner optimizer's state is reset at the start of each round."""
 
 
 class Outer(_Table, frozen=True):
-    """Outer optimizer: SGD with (Nesterov) momentum on the aggregated pseudo-gradient (DiLoCo)."""
+    """The outer optimizer: SGD with momentum on the aggregated update, as in DiLoCo."""
 
     learning_rate: Annotated[float, msgspec.Meta(gt=0.0)] = 0.7
+    """The outer learning rate. Your own optimizer sets the inner one."""
     momentum: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 0.5
+    """The outer momentum."""
     nesterov: bool = True
+    """Use Nesterov momentum."""
 
 
 class Aggregation(_Table, frozen=True):
+    """How updates are encoded and combined."""
+
     rule: RecipeName = "norm_scaling+min_covariance"
+    """The aggregation rule, after any pre-aggregations, joined with ``+``."""
     codec: RecipeName = "float32"
+    """The encoding of updates. ``torchbft init --help`` lists the codecs."""
     m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_MEMBERS)] = 0
-    """Fewest contributions of a round that counts; 0 means n − f."""
+    """The fewest accepted updates with which a round counts. 0 means n − f."""
 
 
 class Data(_Table, frozen=True):
-    """``assigned``: public data, batches from the ledger's randomness. ``private``: own shards."""
+    """The training data."""
 
     mode: Literal["assigned", "private"] = "assigned"
+    """With ``assigned``, all members hold the same dataset and the ledger assigns samples at
+    random. With ``private``, each member trains on its own data.
+    """
     samples: Annotated[int, msgspec.Meta(ge=0, le=MAX_SAMPLES)] = 0
+    """The size of the shared dataset in ``assigned`` mode."""
     digest: str = ""
+    """The digest that the shared dataset must have. Empty means that it is not pinned."""
 
 
 class Task(_Table, frozen=True):
-    """``digest`` is the sha256 of the task's source; ``start_root`` the agreed start state's."""
+    """The pinned ``torchbft.Task``, written by ``init --task``. Empty for a plain training loop."""
 
     name: str = ""
+    """A built-in task, or ``file.py:Class``."""
     digest: str = ""
+    """The SHA-256 of the task's source file."""
     start_root: str = ""
+    """The root of the initial model state, which depends on ``seed``."""
 
 
 class Ledger(_Table, frozen=True):
+    """The consensus engine."""
+
     kind: EngineName = "embedded"
+    """The embedded PBFT engine, or CometBFT."""
     proposal_wait: Seconds = 0.2
-    """A leader waits at most so long for the items that a phase expects."""
+    """Seconds that a leader waits for the transactions that the current phase expects."""
     view_timeout: Seconds = 1.0
+    """The base timeout, in seconds, after which the embedded engine replaces a leader."""
 
 
 class Timing(_Table, frozen=True):
-    """Floors of the adaptive time-outs (ROUND.md 16); they grow with bytes and void rounds."""
+    """Timeouts in seconds. They adapt to measured times and never fall below the floors."""
 
     commit_floor: Seconds = 2.0
+    """The minimum timeout for commitments, which includes training."""
     open_floor: Seconds = 1.0
+    """The minimum timeout for reveals."""
     attest_floor: Seconds = 1.0
+    """The minimum timeout for receiving payloads."""
     root_floor: Seconds = 5.0
+    """The minimum timeout for signatures on the new state root."""
     first_round: Seconds = 60.0
-    """Before anything was measured; covers imports and compilation."""
+    """The timeout before any round has been measured. It covers imports and compilation."""
     factor: Annotated[float, msgspec.Meta(ge=1.0)] = 3.0
+    """A timeout is this multiple of the measured time."""
 
 
 class Transport(_Table, frozen=True):
+    """The transfer of payloads."""
+
     encrypt_payloads: bool = True
+    """Encrypt payloads between members. Control messages always use TLS."""
     max_payload_bytes: Positive = 2**32
+    """The largest accepted payload. ``init`` writes 32 GiB."""
 
 
 class Storage(_Table, frozen=True):
-    """Which payloads each member keeps on disk, from version 2 on. See ``docs/storage.md``."""
+    """Which payloads each member keeps on disk. Needs ``version = 2``."""
 
     archive: bool = False
     """Keep every payload, whatever the budget."""
     payload_budget_bytes: Annotated[int, msgspec.Meta(ge=1, le=2**62)] = DEFAULT_PAYLOAD_BUDGET
+    """Above this size, a member deletes the payloads of the oldest rounds."""
 
 
 class Member(_Table, frozen=True):
-    """``voting`` is certified by ``identity`` (``voting_certificate``) for the first epoch."""
+    """One member of the run, written by ``init`` and ``admit``."""
 
     name: wire.Name
+    """1 to 32 characters of ``a-z``, ``0-9`` and ``-``. Members are listed in order of name."""
     identity: Hex32
+    """The member's long-term Ed25519 public key."""
     voting: Hex32
+    """The public key that signs votes and statements until it is rotated."""
     voting_certificate: Hex64
+    """The identity key's signature on the voting key."""
     host: str = "127.0.0.1"
+    """The host name or IP address that other members dial."""
     port: Annotated[int, msgspec.Meta(ge=0, le=MAX_PORT)] = 0
+    """The node's TCP port."""
     ledger_port: Annotated[int, msgspec.Meta(ge=0, le=MAX_PORT)] = 0
-    """Where other members' CometBFT reaches this one's; 0 means the port after ``port``."""
+    """The TCP port of the member's CometBFT. 0 means ``port`` + 1."""
     ledger_id: Hex20OrNone = ""
-    """How CometBFT names this member's end of a connection: see ``connection_id``."""
+    """The member's CometBFT node id, derived from the identity key."""
     validator: bool = True
+    """Whether the member votes in consensus."""
     contributor: bool = True
+    """Whether the member's updates are aggregated."""
     power: Positive = 1
+    """The member's voting power in consensus. It does not weight its updates."""
 
     @property
     def ledger_address(self) -> tuple[str, int]:
@@ -169,20 +216,26 @@ class Member(_Table, frozen=True):
 
 
 class Countersignature(_Table, frozen=True):
+    """One member's signature on the run id, written by ``admit``."""
+
     member: wire.Name
+    """The signer's name."""
     signature: Hex64
+    """The Ed25519 signature by its identity key."""
 
 
 class RunSpec(_Table, frozen=True):
-    """All of a run. Validate with ``check``; identify with ``run_id``."""
+    """The contents of a run file. Read one with ``load_run``; ``run_id`` identifies the run."""
 
     name: str
+    """The run's title."""
     seed: Hex32
-    """Genesis randomness: the beacon until shares of the members replace it."""
+    """32 random bytes that seed the initial model and the first sample assignment."""
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
     version: wire.Count = RUN_FILE_VERSION
+    """The format version. ``init`` writes the latest."""
     f: Annotated[int, msgspec.Meta(ge=-1, le=MAX_MEMBERS)] = -1
-    """Byzantine contributors to withstand; −1 means ⌊(n−1)/3⌋."""
+    """The number of Byzantine contributors to tolerate. −1 means the maximum, ⌊(n−1)/3⌋."""
     task: Task = Task()
     data: Data = Data()
     training: Training = Training()
@@ -197,28 +250,33 @@ class RunSpec(_Table, frozen=True):
 
     @property
     def run_id(self) -> bytes:
-        """sha256 of the canonical encoding without signatures. 32 bytes."""
+        """The 32-byte SHA-256 of the canonical encoding of all fields except the signatures."""
         bare = msgspec.structs.replace(self, signatures=())
         return sha256("run/id", wire.encode(msgspec.to_builtins(bare, order="sorted")))
 
     @property
     def contributors(self) -> tuple[Member, ...]:
+        """The members whose updates are aggregated."""
         return tuple(member for member in self.members if member.contributor)
 
     @property
     def validators(self) -> tuple[Member, ...]:
+        """The members that vote in consensus."""
         return tuple(member for member in self.members if member.validator)
 
     @property
     def contributor_faults(self) -> FaultModel:
+        """The fault model of the contributors, counted by head."""
         return FaultModel(len(self.contributors), self.f)
 
     @property
     def validator_faults(self) -> FaultModel:
+        """The fault model of the validators, counted by voting power."""
         return FaultModel(sum(member.power for member in self.validators))
 
     @property
     def m_min(self) -> int:
+        """The fewest accepted updates with which a round counts."""
         return self.aggregation.m_min or self.contributor_faults.quorum
 
     @property
@@ -229,89 +287,111 @@ class RunSpec(_Table, frozen=True):
         return None if keeps_all else storage.payload_budget_bytes
 
     def member(self, name: str) -> Member:
-        """The member of this name. Raises ConfigError if the roster has none."""
+        """Return the member with this name.
+
+        Raises:
+            ConfigError: If there is none.
+        """
         for member in self.members:
             if member.name == name:
                 return member
         raise ConfigError(
-            f"{name!r} is not in the roster of run {self.name!r}",
+            f"{name!r} is not a member of run {self.name!r}",
+            code="unknown-member",
             where="run file",
             hint="ask the members to admit it: torchbft request run.toml, then torchbft admit",
         )
 
     def check(self) -> None:
-        """Raise ConfigError unless the run file is consistent in itself (signatures apart)."""
+        """Validate everything except the members' signatures on the run.
+
+        Raises:
+            ConfigError: If the settings are inconsistent.
+            PreconditionError: If ``f`` is too large for the number of contributors.
+        """
         names = [member.name for member in self.members]
         if not self.name.isprintable():
-            raise _bad("its name holds characters that cannot be shown")
+            raise _invalid(f"name {self.name[:40]!r} has unprintable characters", code="run-name")
         if names != sorted(set(names)):
-            raise _bad("members must have distinct names and stand in order of name")
+            raise _invalid("member names must be distinct and sorted", code="member-order")
         identities = {member.identity for member in self.members}
         votings = {member.voting for member in self.members}
         if len(identities | votings) != 2 * len(names):
-            raise _bad("two members share a key")
+            raise _invalid("two members share a key", code="duplicate-key")
         self._check_addresses()
-        self._check_shares()
+        self._check_assignment_size()
         if not self.contributors or not self.validators:
-            raise _bad("a run needs a contributor and a validator")
+            raise _invalid(
+                "a run needs at least one contributor and one validator", code="no-members"
+            )
         if not RUN_FILE_VERSION <= self.version <= LATEST_VERSION:
             raise ConfigError(
                 f"run file version {self.version} is not supported;"
                 f" this torchbft reads versions {RUN_FILE_VERSION} to {LATEST_VERSION}",
+                code="unsupported-version",
                 where="run file",
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
         if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
-            raise _bad("[storage] needs version = 2; a version 1 run keeps every payload")
+            raise _invalid("[storage] needs version = 2, got 1", code="needs-version-2")
         for member in self.members:
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)
             if not verify(bytes.fromhex(member.identity), VOTING_DOMAIN, body, certificate):
-                raise _bad(f"the voting key of {member.name!r} is not certified by its identity")
+                raise _invalid(
+                    f"invalid voting_certificate of {member.name!r}", code="key-certificate"
+                )
         _ = self.contributor_faults
         if self.ledger.kind == "cometbft":
             self._check_connections()
 
     def _check_connections(self) -> None:
-        """CometBFT needs of each member an id of its own and a port that nothing else has."""
+        """Check that each member has a unique CometBFT node id and port."""
         for member in self.members:
             if not member.ledger_id:
-                raise _bad(f"member {member.name!r} has no ledger_id, which CometBFT needs")
+                raise _invalid(f"CometBFT needs a ledger_id for {member.name!r}", code="ledger-id")
             if not 0 < member.ledger_address[1] <= MAX_PORT:
-                raise _bad(f"member {member.name!r} needs a ledger_port for CometBFT")
+                raise _invalid(
+                    f"CometBFT needs a ledger_port for {member.name!r}", code="ledger-port"
+                )
         if len({member.ledger_id for member in self.members}) < len(self.members):
-            raise _bad("two members share a ledger_id")
+            raise _invalid("two members share a ledger_id", code="ledger-id")
         places = [(member.host, member.port) for member in self.members]
         places += [member.ledger_address for member in self.members]
         for host, port in places:
             if port and places.count((host, port)) > 1:
-                raise _bad(f"port {port} of {host} is listed twice; give a ledger_port of its own")
+                raise _invalid(
+                    f"{host}:{port} is used twice; set a ledger_port", code="ledger-port"
+                )
 
-    def _check_shares(self) -> None:
-        """Handing out samples must cost no more than their ledger bears."""
+    def _check_assignment_size(self) -> None:
+        """Check that a round's sample assignment fits in the ledger state."""
         training, samples = self.training, self.data.samples
         share = training.inner_steps * training.accumulate * training.batch_size
         if share > MAX_SAMPLES or 0 < MAX_PASSES * samples < share:
-            raise _bad(f"{share:,} samples for each member and round, of a data set of {samples:,}")
+            what = f"{share:,} samples per member and round is too many for {samples:,} samples"
+            raise _invalid(what, code="too-many-samples")
 
     def _check_addresses(self) -> None:
-        """Port 0 stands for none: peers of one process."""
+        """Check that addresses are valid and distinct. In-process peers all have port 0."""
         taken: dict[tuple[str, int], str] = {}
         for member in self.members:
             if re.match(HOST, member.host) is None:
-                raise _bad(f"the host of {member.name!r} is neither a name in ASCII nor an address")
+                what = f"{member.name!r} has the invalid host {member.host[:60]!r}"
+                raise _invalid(f"{what}; use an ASCII name or an IP address", code="invalid-host")
             other = taken.setdefault((member.host.lower(), member.port), member.name)
             if member.port and other != member.name:
                 raise ConfigError(
                     f"{other!r} and {member.name!r} both have the address"
                     f" {member.host}:{member.port}",
                     where="run file",
-                    hint="let one of them make a request with a port or host of its own: torchbft"
+                    code="duplicate-address",
+                    hint="one of them must request again with another host or port: torchbft"
                     " init --name NAME --host HOST --port PORT, then torchbft request",
                 )
 
     def countersigned_by(self) -> tuple[PeerId, ...]:
-        """Members whose signature under this run file is valid, in order of name."""
+        """Return the sorted names of the members that validly signed this content."""
         keys = {member.name: bytes.fromhex(member.identity) for member in self.members}
         return tuple(
             sorted(
@@ -327,20 +407,25 @@ class RunSpec(_Table, frozen=True):
         )
 
     def check_signed(self) -> None:
-        """Raise ConfigError unless n − f members countersigned exactly this content."""
+        """Check that n − f members signed exactly this content.
+
+        Raises:
+            ConfigError: If fewer did.
+        """
         need = FaultModel(len(self.members)).quorum
         signed = self.countersigned_by()
         if len(set(signed)) < need:
             raise ConfigError(
-                f"{len(set(signed))} of {need} needed members signed this content"
-                f" ({', '.join(signed) or 'nobody'})",
+                f"has {len(set(signed))} of the {need} required signatures"
+                f" (signed by {', '.join(signed) or 'no one'})",
+                code="not-signed",
                 where=f"run file {self.name!r}",
                 hint="it was edited after signing, or not all have signed it (torchbft admit"
                 " run.toml), or another copy has their signatures (torchbft admit run.toml COPY)",
             )
 
     def signed(self, name: str, key: SigningKey) -> RunSpec:
-        """This run file with one more countersignature."""
+        """Return a copy that member ``name`` has signed with its identity key."""
         mine = Countersignature(member=name, signature=key.sign(SIGN_DOMAIN, self.run_id).hex())
         others = tuple(item for item in self.signatures if item.member != name)
         ordered = tuple(sorted((*others, mine), key=lambda item: item.member))
@@ -348,29 +433,34 @@ class RunSpec(_Table, frozen=True):
 
 
 def voting_body(name: str, voting: bytes, *, epoch: int) -> bytes:
-    """What an identity key signs to certify a voting key for one epoch."""
+    """Return the message that an identity key signs to certify a voting key for an epoch."""
     return wire.encode((name, voting, epoch))
 
 
 def voted_body(run_id: bytes, name: str, voting: bytes) -> bytes:
-    """What an identity key signs, under ``VOTED_DOMAIN``, to certify a voting key that the members
-    vote for: in this run and no other. A run file's own keys cannot name what contains them."""
+    """Return the message that certifies a voting key added by vote, under ``VOTED_DOMAIN``.
+
+    It includes the run id, so it cannot be replayed in another run. Keys in the run file use
+    ``voting_body`` instead, because the run id depends on them.
+    """
     return wire.encode((run_id, name, voting))
 
 
 def connection_key(identity: SigningKey) -> SigningKey:
-    """What a member's CometBFT proves itself with to the others'. Derived, so that nothing has to
-    be kept or exchanged, and a process that faces the network never holds the identity key."""
+    """Derive the key with which a member's CometBFT authenticates to the others.
+
+    Deriving it avoids another key file, and keeps the identity key out of the CometBFT process.
+    """
     return SigningKey.derive(identity.seed(), CONNECTION_PURPOSE)
 
 
 def connection_id(identity: SigningKey) -> str:
-    """CometBFT's id of that key: 40 hexadecimal digits of the sha256 of its public half."""
+    """Return the CometBFT node id: the first 40 hex digits of the connection key's SHA-256."""
     return hashlib.sha256(connection_key(identity).public).hexdigest()[:40]
 
 
 def new_member(name: str, identity: SigningKey, voting: SigningKey, **fields: Any) -> Member:
-    """A roster entry whose voting key is certified by the identity key for epoch 0."""
+    """Create a member entry with a certified voting key. ``fields`` are other ``Member`` fields."""
     body = voting_body(name, voting.public, epoch=0)
     return Member(
         name=name,
@@ -382,38 +472,50 @@ def new_member(name: str, identity: SigningKey, voting: SigningKey, **fields: An
     )
 
 
-def _bad(what: str) -> ConfigError:
-    return ConfigError(what, where="run file", hint="correct it and let the members sign it again")
+def _invalid(what: str, *, code: str) -> ConfigError:
+    hint = "correct it and let the members sign it again"
+    return ConfigError(what, where="run file", hint=hint, code=code)
 
 
 def parse_run(text: str, *, where: str = "run file") -> RunSpec:
-    """The run of a TOML text. Raises ConfigError naming the key that is wrong."""
+    """Parse and validate the text of a run file. Signatures are not checked.
+
+    Args:
+        text: The TOML text.
+        where: The name of the source, for error messages.
+
+    Raises:
+        ConfigError: If a key or value is invalid.
+    """
     try:
         run = decode_toml(text, RunSpec)
     except DecodeError as error:
-        hint = "a right one to compare it with: torchbft init other.toml --name NAME"
-        raise ConfigError(str(error), where=where, hint=hint) from None
+        hint = "compare it with a new file: torchbft init other.toml --name NAME"
+        raise ConfigError(str(error), where=where, hint=hint, code="run-file-invalid") from None
     run.check()
     return run
 
 
 def load_run(path: Path) -> RunSpec:
-    """Read, parse and check a run file (not its signatures)."""
+    """Read and validate a run file. Call ``RunSpec.check_signed`` to check its signatures.
+
+    Raises:
+        ConfigError: If the file is unreadable, too large or invalid.
+    """
     try:
         with path.open("rb") as file:
             data = file.read(MAX_RUN_FILE_BYTES + 1)
         text = data.decode()
-    except OSError as error:
-        raise ConfigError(
-            f"cannot be read ({error.strerror})", where=str(path), hint="make one: torchbft init"
-        ) from None
-    except UnicodeDecodeError:
-        raise ConfigError("is not text", where=str(path), hint="make one: torchbft init") from None
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+        what, hint = f"cannot read the run file: {reason}", "create one with: torchbft init"
+        raise ConfigError(what, where=str(path), hint=hint, code="run-file-unreadable") from None
     if len(data) > MAX_RUN_FILE_BYTES:
-        raise ConfigError(f"is larger than {MAX_RUN_FILE_BYTES} bytes", where=str(path))
+        what = f"a run file may have at most {MAX_RUN_FILE_BYTES} bytes"
+        raise ConfigError(what, where=str(path), code="oversized")
     return parse_run(text, where=str(path))
 
 
 def dump_run(run: RunSpec) -> str:
-    """TOML text of a run; ``parse_run`` gives the same run back."""
+    """Return the TOML text of a run, the inverse of ``parse_run``."""
     return tomli_w.dumps(msgspec.to_builtins(run))

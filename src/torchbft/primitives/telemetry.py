@@ -1,7 +1,7 @@
-"""Records of what a peer saw and did; one JSON object a line in ``trace.jsonl``.
+"""The records of a peer's event trace, ``trace.jsonl``, with one JSON object per line.
 
-The report reads these. They prove nothing (the ledger does); they hold times and bytes, which no
-ledger may depend on. Seconds are of the peer's monotonic clock; ``at`` is UNIX time.
+Reports read the trace for times and traffic. It is unsigned, so it proves nothing, and no protocol
+decision may depend on it. Durations come from the monotonic clock; ``at`` is Unix time.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ from typing import Annotated
 import msgspec
 
 MAX_TIMESTAMP = 1e11
-"""UNIX time in the year 5138: dates are made of times up to here everywhere."""
+"""The year 5138 in Unix time. Every platform can format dates up to it."""
 
 
 class Record(msgspec.Struct, frozen=True, tag_field="type", kw_only=True, omit_defaults=True):
-    """Base of all trace records."""
+    """Base class of trace records."""
 
     at: Annotated[float, msgspec.Meta(ge=0.0, le=MAX_TIMESTAMP)]
 
 
 class RunStarted(Record, frozen=True, tag="run"):
+    """The node started, with the run's settings and the software versions."""
+
     peer: str
     run_id: str
     name: str
@@ -42,24 +44,31 @@ class RunStarted(Record, frozen=True, tag="run"):
 
 
 class BlockFinalized(Record, frozen=True, tag="block"):
+    """A block was finalized."""
+
     height: int
     view: int
     txs: int
     bytes: int
     seconds: float
-    """From the moment this peer had something to order to the block's finalization."""
+    """The time from this peer's first pending transaction to finalization."""
 
 
 class Certified(Record, frozen=True, tag="certificate"):
-    """The certificate of a block under an engine outside, which tells it after the block, if it
-    took more than one attempt: ``view`` leaders failed before."""
+    """A CometBFT block needed more than one attempt: ``view`` proposers failed before it.
+
+    This is a separate record because CometBFT delivers the certificate after the block.
+    """
 
     height: int
     view: int
 
 
 class PhaseTimed(Record, frozen=True, tag="phase"):
-    """``name`` is one of train, wait, encode, commit, reveal, decide, fetch, aggregate, root."""
+    """The duration of one phase of a round.
+
+    ``name`` is train, wait, encode, commit, reveal, decide, fetch, aggregate or root.
+    """
 
     round: int
     name: str
@@ -67,42 +76,49 @@ class PhaseTimed(Record, frozen=True, tag="phase"):
 
 
 class Exclusion(msgspec.Struct, frozen=True):
+    """A contribution that did not count, and why."""
+
     peer: str
     outcome: str
     reason: str
     evidence: str = ""
-    """Kind of proof: transferable, f+1 signed observations, rule, or empty."""
+    """The kind of proof: transferable, f+1 signed observations, rule, or empty."""
 
 
 class RoundEnded(Record, frozen=True, tag="round"):
+    """The outcome and the cost of a round."""
+
     round: int
     void: bool
     reason: str = ""
     members: tuple[str, ...] = ()
-    """Who had a seat in this round; empty where the writer did not know."""
+    """The members of this round. Empty if the writer did not know them."""
     contributors: int = 0
     f: int = 0
-    """Of them, so many liars are withstood."""
+    """The number of Byzantine contributors tolerated."""
     accepted: tuple[str, ...] = ()
     refusals: tuple[Exclusion, ...] = ()
     weights: dict[str, float] = {}
-    """Share of each accepted contribution in the aggregate; 0 where a rule refused it."""
+    """Each accepted update's share of the aggregate; 0 if the rule excluded it."""
     root: str = ""
     blocks: int = 0
-    """That hold transactions."""
+    """The number of non-empty blocks."""
     sent_control: int = 0
     received_control: int = 0
     sent_payload: int = 0
     received_payload: int = 0
     payload_bytes: int = 0
     train_seconds: float | None = None
-    """None where this peer did not train in the round."""
+    """None if this peer did not train in the round."""
     consensus_seconds: float | None = None
-    """Everything of the round but training and evaluation; None where this peer did not live
-    through the whole of it: it started in the middle, or copied the state that came out."""
+    """The round's duration without training and evaluation. None if this peer started in the middle
+    of the round or copied its result.
+    """
 
 
 class Evaluated(Record, frozen=True, tag="eval"):
+    """The trainer evaluated the agreed model after a round."""
+
     round: int
     loss: float
     accuracy: float | None = None
@@ -110,10 +126,12 @@ class Evaluated(Record, frozen=True, tag="eval"):
 
 
 NOT_CONNECTED = "not connected"
-"""Reason of a suspicion against a peer to which the writer had no connection."""
+"""The reason recorded for suspecting a peer to which the writer had no connection."""
 
 
 class Accused(Record, frozen=True, tag="accused"):
+    """A peer was named or suspected."""
+
     peer: str
     fault: str
     round: int
@@ -123,15 +141,21 @@ class Accused(Record, frozen=True, tag="accused"):
 
 
 class Notice(Record, frozen=True, tag="notice"):
+    """A message for the operator, with the members that the node is waiting for."""
+
     text: str
     waiting_for: tuple[str, ...] = ()
 
 
 VOTED_OUT = "this member left the run by the members' votes"
-"""Reason of an end that is the writer's alone: the run goes on without it."""
+"""The ``RunEnded`` reason of a member that was removed while the run continues. Stored traces hold
+this exact text.
+"""
 
 
 class RunEnded(Record, frozen=True, tag="end"):
+    """The run ended at this peer."""
+
     status: str
     """``finished``, ``halted`` or ``stopped``."""
     reason: str = ""
@@ -140,7 +164,7 @@ class RunEnded(Record, frozen=True, tag="end"):
 
 
 class VoteCount(msgspec.Struct, frozen=True):
-    """Votes for a membership change, in units of power, or for an early stop, in contributors."""
+    """The votes for a membership change (in voting power) or an early stop (in contributors)."""
 
     change: str
     votes: int
@@ -151,7 +175,7 @@ class VoteCount(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         count = f"{self.change}: {self.votes} of {self.needed} needed votes"
         if self.votes >= self.needed:
-            return f"{count}; it is made when the round ends"
+            return f"{count}; it takes effect when the round ends"
         return f"{count}; missing: {', '.join(self.missing)}"
 
 
@@ -170,20 +194,22 @@ _DECODER = msgspec.json.Decoder(TraceRecord)
 
 
 class TraceWriter:
-    """Appends records to a file; a line is written whole, so a reader may follow along."""
+    """Append records to a trace. Each line is one write, so a reader can tail the file."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)
 
     def write(self, record: Record) -> None:
+        """Append one record."""
         self._file.write(msgspec.json.encode(record) + b"\n")
 
     def close(self) -> None:
+        """Close the file."""
         self._file.close()
 
 
 def read_trace(path: Path) -> list[TraceRecord]:
-    """All whole, valid records of a trace; a torn last line is left out."""
+    """Return the valid records of a trace, skipping truncated or malformed lines."""
     records: list[TraceRecord] = []
     for line in path.read_bytes().split(b"\n") if path.exists() else []:
         try:

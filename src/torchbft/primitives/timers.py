@@ -1,4 +1,4 @@
-"""Words for who waits: said only if something takes long."""
+"""Log a notice when a blocking call runs longer than expected."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def warn_if_slow(seconds: float, tell: Callable[[], None]) -> Iterator[None]:
-    """Call ``tell`` once if the block takes longer. No thread is left of it afterwards, so
-    processes may be forked then."""
-    timer = threading.Timer(seconds, tell)
+def warn_if_slow(seconds: float, notify: Callable[[], None]) -> Iterator[None]:
+    """Call ``notify`` once if the ``with`` block takes longer than ``seconds``.
+
+    The timer thread is joined on exit, so it is safe to fork afterwards.
+    """
+    timer = threading.Timer(seconds, notify)
     timer.daemon = True
     timer.start()
     try:

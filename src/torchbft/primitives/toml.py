@@ -1,4 +1,4 @@
-"""TOML that somebody else may have written: run files, requests, keys."""
+"""Parse untrusted TOML, such as run files and membership requests, into typed values."""
 
 from __future__ import annotations
 
@@ -13,10 +13,14 @@ _T = TypeVar("_T")
 
 
 def decode_toml(text: str, type_: type[_T]) -> _T:
-    """The value of a text, or DecodeError that names what is wrong; never another error."""
+    """Parse ``text`` and convert it to ``type_``.
+
+    Raises:
+        DecodeError: For any invalid input. No other exception escapes.
+    """
     try:
         return msgspec.convert(tomllib.loads(text), type_)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError, RecursionError) as error:
         raise DecodeError(str(error)) from None
-    except ValueError:  # Python's bound on decimal digits
-        raise DecodeError("a number in it has too many digits") from None
+    except ValueError:  # Python limits the digits of an integer literal
+        raise DecodeError("an integer has too many digits") from None

@@ -1,7 +1,7 @@
-"""The one canonical, bounded encoding of everything that is signed or crosses a network.
+"""The canonical, size-bounded encoding of everything that is signed or sent over the network.
 
-MessagePack through msgspec. A value has exactly one valid byte string: decoding checks the type,
-the bounds declared in the type, and that encoding the result gives the same bytes back.
+Values are MessagePack, through msgspec. Each has exactly one valid encoding: the decoder checks the
+type and its declared bounds, then re-encodes the result and compares the bytes.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from torchbft.primitives.errors import DecodeError
 WIRE_VERSION = 1
 
 MAX_ITEM_BYTES = 4096
-"""A statement on the ledger (ROUND.md, last part): 64 members × 8 bytes and signatures fit."""
+"""The size limit of a ledger statement. It fits the signatures of a quorum of 64 members."""
 
 MAX_CONTROL_BYTES = 4 * 1024 * 1024
-"""A message on the control channel: a full block of 1 MiB and its certificate, with room."""
+"""The size limit of a control message. It fits a full 1 MiB block and its certificate."""
 
 Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 Bytes64 = Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
 Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?\Z")]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-"""A round, view, height, length or index; 2^62 leaves room to add without overflow in any host."""
+"""A round, view, height, length or index. The bound keeps sums within a signed 64-bit integer."""
 
 
 class Wire(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base of all values on the wire: a tuple of fields in declared order, nothing optional."""
+    """Base class of wire messages, which are encoded as arrays of all fields in declared order."""
 
 
 _T = TypeVar("_T")
@@ -37,14 +37,28 @@ _DECODERS: dict[object, msgspec.msgpack.Decoder[object]] = {}
 
 
 def encode(value: object) -> bytes:
-    """The canonical bytes of a value."""
+    """Return the canonical encoding of a value."""
     return _ENCODER.encode(value)
 
 
 def decode(data: bytes | memoryview, type_: type[_T], *, limit: int = MAX_ITEM_BYTES) -> _T:
-    """The value of canonical bytes, or DecodeError; never another error; memory O(limit)."""
+    """Decode untrusted bytes, using O(``limit``) memory.
+
+    Args:
+        data: The encoded value.
+        type_: The expected type.
+        limit: The largest accepted size in bytes.
+
+    Raises:
+        DecodeError: If the data is too long, of another type or not canonical. No other exception
+            escapes.
+
+    Example:
+        >>> decode(encode((1, "a")), tuple[int, str])
+        (1, 'a')
+    """
     if len(data) > limit:
-        raise DecodeError(f"{len(data)} bytes where at most {limit} are allowed")
+        raise DecodeError(f"got {len(data)} bytes, but the limit is {limit}", code="oversized")
     decoder = _DECODERS.get(type_)
     if decoder is None:
         decoder = _DECODERS[type_] = msgspec.msgpack.Decoder(type_)
@@ -53,7 +67,7 @@ def decode(data: bytes | memoryview, type_: type[_T], *, limit: int = MAX_ITEM_B
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DecodeError(f"not a {_name(type_)}: {error}") from None
     if _ENCODER.encode(value) != bytes(data):
-        raise DecodeError(f"not the canonical encoding of a {_name(type_)}")
+        raise DecodeError(f"not the canonical encoding of a {_name(type_)}", code="not-canonical")
     return value  # type: ignore[return-value]
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import parse_peer_id
@@ -24,22 +25,22 @@ def test_two_quorums_share_an_honest_member(n: int) -> None:
 
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (6, 2), (7, 3), (4, -2)])
-def test_too_many_faults_are_refused_never_clamped(n: int, f: int) -> None:
-    with pytest.raises(PreconditionError, match=f"f={f}.*n={n}"):
+def test_too_many_faults_are_rejected_never_clamped(n: int, f: int) -> None:
+    with raises(PreconditionError, "fault-bound"):
         FaultModel(n, f)
 
 
-def test_an_empty_set_is_refused() -> None:
-    with pytest.raises(PreconditionError, match="at least one"):
+def test_an_empty_set_is_rejected() -> None:
+    with raises(PreconditionError, "fault-bound"):
         FaultModel(0)
 
 
 @pytest.mark.parametrize("name", ["a", "clinic-c", "0", "x" * 32])
-def test_names_that_are_fine(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert parse_peer_id(name) == name
 
 
 @pytest.mark.parametrize("name", ["", "A", "a b", "-a", "a-", "x" * 33, "ä", "a\n", "a/b", "٣"])
-def test_names_that_are_refused(name: str) -> None:
-    with pytest.raises(DecodeError, match="not a peer name"):
+def test_invalid_names_are_rejected(name: str) -> None:
+    with raises(DecodeError, "invalid-peer-name"):
         parse_peer_id(name)

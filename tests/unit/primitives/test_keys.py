@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.primitives import keys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey, load_key, save_key, verify
@@ -26,17 +27,17 @@ def test_signing_again_gives_the_same_bytes() -> None:
 
 @pytest.mark.parametrize("signature", [b"", b"\0" * 64, b"\xff" * 64, b"x" * 63, b"x" * 65])
 @pytest.mark.parametrize("public", [b"", b"\0" * 32, b"\xff" * 32, KEY.public])
-def test_verify_is_total(public: bytes, signature: bytes) -> None:
+def test_verify_never_raises(public: bytes, signature: bytes) -> None:
     assert verify(public, "a", b"x", signature) is False
 
 
-def test_small_order_keys_are_refused() -> None:
+def test_small_order_keys_are_rejected() -> None:
     # With A the identity, R = S·B with S = 0 passes a lax check for every message.
     identity = b"\x01" + b"\0" * 31
     assert not verify(identity, "a", b"x", identity + b"\0" * 32)
 
 
-def test_a_signature_with_s_plus_l_is_refused() -> None:
+def test_a_signature_with_s_plus_l_is_rejected() -> None:
     order = 2**252 + 27742317777372353535851937790883648493
     good = KEY.sign("a", b"x")
     moved = (int.from_bytes(good[32:], "little") + order).to_bytes(32, "little")
@@ -54,20 +55,20 @@ def test_key_files(tmp_path: Path) -> None:
     save_key(path, KEY)
     assert path.stat().st_mode & 0o777 == 0o600
     assert load_key(path).public == KEY.public
-    with pytest.raises(ConfigError, match="already there"):
+    with raises(ConfigError, "key-exists"):
         save_key(path, KEY)
     path.chmod(0o644)
-    with pytest.raises(ConfigError, match="open to other users"):
+    with raises(ConfigError, "key-permissions"):
         load_key(path)
 
 
-def test_key_files_that_are_not(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read"):
+def test_missing_and_malformed_key_files_are_rejected(tmp_path: Path) -> None:
+    with raises(ConfigError, "key-unreadable"):
         load_key(tmp_path / "none")
     path = tmp_path / "bad"
     path.touch(mode=0o600)
     path.write_text("zz")
-    with pytest.raises(ConfigError, match="not a key file"):
+    with raises(ConfigError, "key-invalid"):
         load_key(path)
 
 

@@ -5,7 +5,8 @@ import hashlib
 import msgspec
 import pytest
 
-from torchbft.primitives.errors import ConfigError
+from checks import raises
+from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
     DEFAULT_PAYLOAD_BUDGET,
@@ -60,11 +61,11 @@ def test_the_storage_table_is_signed() -> None:
 
 
 def test_a_version_1_run_cannot_have_a_storage_table() -> None:
-    with pytest.raises(ConfigError, match="version = 2"):
+    with raises(ConfigError, "needs-version-2"):
         parse_run(dump_run(run(storage=Storage())))
 
 
-def test_the_file_gives_the_run_back() -> None:
+def test_dump_and_parse_round_trip() -> None:
     spec = run()
     again = parse_run(dump_run(spec))
     assert again == spec
@@ -78,16 +79,16 @@ def test_signatures_and_comments_do_not_change_the_run_but_values_do() -> None:
     assert parse_run("# a comment\n" + dump_run(spec)).run_id == spec.run_id
     edited = parse_run(dump_run(spec).replace("learning_rate = 0.7", "learning_rate = 0.8"))
     assert edited.run_id != spec.run_id
-    with pytest.raises(ConfigError, match="0 of 3 needed members signed"):
+    with raises(ConfigError, "not-signed"):
         edited.check_signed()
 
 
-def test_too_few_signatures_and_signatures_of_strangers_do_not_count() -> None:
-    with pytest.raises(ConfigError, match="2 of 3"):
+def test_too_few_signatures_and_signatures_of_outsiders_do_not_count() -> None:
+    with raises(ConfigError, "not-signed"):
         run(2).check_signed()
-    with pytest.raises(ConfigError, match="2 of 3"):
-        run(2).signed("stranger", SigningKey.generate()).check_signed()
-    with pytest.raises(ConfigError, match="2 of 3"):
+    with raises(ConfigError, "not-signed"):
+        run(2).signed("outsider", SigningKey.generate()).check_signed()
+    with raises(ConfigError, "not-signed"):
         run(2).signed("peer-3", KEYS[0][0]).check_signed()
 
 
@@ -100,26 +101,26 @@ def test_too_few_signatures_and_signatures_of_strangers_do_not_count() -> None:
         ("version = 1", "version = 9", "version 9"),
         ("version = 1", f"version = 0x{'f' * 5000}", "version"),
         ("version = 1", f"version = {'9' * 5000}", "too many digits"),
-        ("f = -1", "f = 2", "n > 3f"),
-        ("f = -1", f"f = 0x{'f' * 5000}", r"\$\.f"),
+        ("f = -1", "f = 2", "fault-bound"),
+        ("f = -1", f"f = 0x{'f' * 5000}", "$.f"),
         ('name = "peer-1"', 'name = "Peer 1"', "members"),
-        ('name = "peer-1"', 'name = "peer-0"', "distinct names"),
-        ('name = "peer-1"', 'name = "peer-9"', "in order of name"),
+        ('name = "peer-1"', 'name = "peer-0"', "member-order"),
+        ('name = "peer-1"', 'name = "peer-9"', "member-order"),
         ('kind = "embedded"', 'kind = "magic"', "ledger.kind"),
         ("momentum = 0.5", "momentum = nan", "outer.momentum"),
         ('codec = "float32"', f'codec = "{"x" * 257}"', "aggregation.codec"),
         ("m_min = 0", f"m_min = {2**70}", "m_min"),
         ("samples = 0", f"samples = {2**70}", "samples"),
         ("inner_steps = 20", f"inner_steps = {2**40}", "35,184,372,088,832 samples"),
-        ('name = "test"', 'name = "\\u001b[2J"', "cannot be shown"),
+        ('name = "test"', 'name = "\\u001b[2J"', "run-name"),
     ],
 )
 def test_a_wrong_value_is_named(old: str, new: str, names: str) -> None:
     text = dump_run(run())
     assert old in text
-    with pytest.raises(Exception, match=names) as caught:
+    with pytest.raises((ConfigError, PreconditionError)) as caught:
         parse_run(text.replace(old, new, 1))
-    assert isinstance(caught.value, ConfigError | ValueError)
+    assert names == caught.value.code or names in str(caught.value)
 
 
 HOSTS = (
@@ -148,15 +149,15 @@ NO_HOSTS = (
 
 
 @pytest.mark.parametrize("host", [*HOSTS, *NO_HOSTS])
-def test_a_member_is_at_a_host_that_can_be(host: str) -> None:
-    """Looking up some of the others raises no error of a network."""
+def test_hosts_are_validated(host: str) -> None:
+    """Resolving an invalid name would raise UnicodeError instead of OSError."""
     spec = run()
     moved = msgspec.structs.replace(spec.members[1], host=host, port=7700)
     spec = msgspec.structs.replace(spec, members=(spec.members[0], moved, *spec.members[2:]))
     if host in HOSTS:
         spec.check()
     else:
-        with pytest.raises(ConfigError, match="the host of 'peer-1'"):
+        with raises(ConfigError, "invalid-host"):
             spec.check()
 
 
@@ -164,14 +165,14 @@ def test_a_round_goes_over_its_data_a_bounded_number_of_times() -> None:
     """Each pass is an entry in the ledger's state: one sample for 2^40 steps would fill memory."""
     few = run(training=Training(inner_steps=32, batch_size=32), data=Data(samples=1))
     few.check()
-    with pytest.raises(ConfigError, match="1,056 samples for each member and round, of a data set"):
+    with raises(ConfigError, "too-many-samples"):
         msgspec.structs.replace(few, training=Training(inner_steps=33, batch_size=32)).check()
 
 
-def test_a_voting_key_that_its_identity_did_not_certify_is_refused() -> None:
+def test_a_voting_key_that_its_identity_did_not_certify_is_rejected() -> None:
     spec = run()
     stolen = msgspec.structs.replace(spec.members[0], voting="cd" * 32)
-    with pytest.raises(ConfigError, match="voting key of 'peer-0' is not certified"):
+    with raises(ConfigError, "key-certificate"):
         parse_run(dump_run(msgspec.structs.replace(spec, members=(stolen, *spec.members[1:]))))
 
 
@@ -182,20 +183,20 @@ def test_garbage_is_one_clear_error(text: str) -> None:
 
 
 def test_files_that_cannot_be_read(tmp_path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with raises(ConfigError, "run-file-unreadable"):
         load_run(tmp_path / "none.toml")
     path = tmp_path / "run.toml"
     path.write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="is not text"):
+    with raises(ConfigError, "run-file-unreadable"):
         load_run(path)
     path.write_bytes(b"#" * 300_000)
-    with pytest.raises(ConfigError, match="is larger than"):
+    with raises(ConfigError, "oversized"):
         load_run(path)
 
 
-def test_a_peer_that_is_not_in_the_roster_is_told_what_to_do() -> None:
-    with pytest.raises(ConfigError, match="'stranger' is not in the roster") as caught:
-        run().member("stranger")
+def test_an_unknown_member_gets_a_hint() -> None:
+    with raises(ConfigError, "unknown-member") as caught:
+        run().member("outsider")
     assert "admit" in caught.value.hint
 
 
@@ -216,25 +217,23 @@ def test_the_engines_port_follows_the_members_unless_it_is_given() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "names"),
+    ("change", "code"),
     [
-        ({"ledger_id": ""}, "'peer-1' has no ledger_id"),
-        ({"ledger_id": connection_id(KEYS[0][0])}, "share a ledger_id"),
-        ({"port": 65_535}, "'peer-1' needs a ledger_port"),
-        ({"ledger_port": 7700}, "port 7700 of host-1 is listed twice"),
-        ({"host": "host-0", "port": 7701}, "port 7701 of host-0 is listed twice"),
+        ({"ledger_id": ""}, "ledger-id"),
+        ({"ledger_id": connection_id(KEYS[0][0])}, "ledger-id"),
+        ({"port": 65_535}, "ledger-port"),
+        ({"ledger_port": 7700}, "ledger-port"),
+        ({"host": "host-0", "port": 7701}, "ledger-port"),
     ],
 )
-def test_members_that_cometbft_could_not_tell_apart_or_reach(
-    change: dict[str, object], names: str
-) -> None:
+def test_cometbft_needs_distinct_ids_and_ports(change: dict[str, object], code: str) -> None:
     run = groups(**change)
-    with pytest.raises(ConfigError, match=names):
+    with raises(ConfigError, code):
         run.check()
     msgspec.structs.replace(run, ledger=Ledger()).check()
 
 
-def test_the_key_of_connections_is_derived_and_named_by_its_digest() -> None:
+def test_the_connection_key_is_derived_from_the_identity() -> None:
     identity = KEYS[0][0]
     key = connection_key(identity)
     assert key.public != identity.public

@@ -1,4 +1,4 @@
-"""Foreign TOML: a value, or the one remote error."""
+"""Untrusted TOML yields a value or a DecodeError."""
 
 import msgspec
 import pytest
