@@ -249,7 +249,7 @@ def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: Tens
 
 
 def test_the_loops_of_the_manual_reach_the_same_model(points: TensorDataset) -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "training.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "guides" / "training-loop.md").read_text()
     roots = []
     for code in re.findall(r"```python\n(.*?)```", manual, re.DOTALL)[:2]:
         member = Member()
