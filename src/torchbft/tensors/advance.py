@@ -170,18 +170,17 @@ def _ordered(
 ) -> list[tuple[PeerId, Update | PayloadReader]]:
     if f < 0 or len(updates) <= 2 * f:
         raise PreconditionError(
-            f"{len(updates)} contributions cannot outvote f={f} liars: n > 2f is needed",
-            where="advance",
+            f"a round needs n > 2f updates, got n={len(updates)}, f={f}", code="too-few-updates"
         )
     ordered = sorted(updates, key=lambda item: item[0])
     if len({peer for peer, _ in ordered}) != len(ordered):
-        raise MisuseError("one peer contributes twice", where="advance")
+        raise MisuseError("a peer has more than one update", code="duplicate-update")
     for peer, update in ordered:
         reason = update_error(update, layout) if isinstance(update, Update) else None
         if update.layout is not None and update.layout.architecture != layout.architecture:
             reason = WRONG_SHAPE
         if reason is not None:
-            raise MisuseError(f"update of {peer} was let through: {reason}", where="advance")
+            raise MisuseError(f"the update of {peer} is invalid: {reason}", code="invalid-update")
     return ordered
 
 

@@ -254,14 +254,14 @@ class StateLayout:
     def validate(self) -> None:
         """Check a layout that came from outside. Raises DecodeError at the first broken bound."""
         if len(self.tensors) + len(self.aliases) > MAX_TENSORS:
-            raise DecodeError(f"more than {MAX_TENSORS} tensors in a layout")
+            raise DecodeError(f"the layout has more than {MAX_TENSORS} tensors")
         names = [spec.name for spec in self.tensors]
         if any(a >= b for a, b in pairwise(names)):
             raise DecodeError("tensor names are not in strictly ascending order")
         for spec in self.tensors:
             _validate_spec(spec)
         if sum(spec.size for spec in self.tensors) > MAX_VALUES:
-            raise DecodeError(f"more than {MAX_VALUES} values in a layout")
+            raise DecodeError(f"the layout has more than {MAX_VALUES} values")
         self._validate_aliases(set(names))
 
     def _validate_aliases(self, names: set[str]) -> None:
@@ -281,7 +281,8 @@ class StateLayout:
             raise MisuseError(
                 "the model differs from the agreed layout:"
                 f" {_first_difference(self.architecture, found)}",
-                hint="build the model exactly as when the run was joined",
+                code="layout-mismatch",
+                hint="build the model exactly as when it joined the run",
             )
         return {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
 
@@ -321,7 +322,7 @@ def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None
             if tensor is not None:
                 full = _without_wrappers(f"{prefix}.{name}" if prefix else name)
                 if full in found and found[full][0] is not tensor:
-                    raise MisuseError(f"two tensors of the model are named {full!r}")
+                    raise MisuseError(f"two tensors are named {full!r}", code="unsupported-tensor")
                 found[full] = (tensor, owner)
     return found
 
@@ -335,7 +336,9 @@ def _place(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object, 
     module: those of several modules come apart when a model moves to another device."""
     if is_lazy(tensor) or tensor.is_meta:
         raise MisuseError(
-            f"tensor {name!r} has no values yet", hint="run one batch through lazy modules first"
+            f"tensor {name!r} has no values yet",
+            code="uninitialised-tensor",
+            hint="run one batch through lazy modules, and materialise meta tensors",
         )
     if tensor.numel() == 0:
         return (name,)
@@ -351,7 +354,9 @@ def _spec(name: str, tensor: Tensor, *, is_parameter: bool) -> TensorSpec:
     elif dtype in INT_DTYPES:
         kind = "int_buffer"
     else:
-        raise MisuseError(f"tensor {name!r} has dtype {dtype}, which peers cannot agree on")
+        raise MisuseError(
+            f"tensor {name!r} has unsupported dtype {dtype}", code="unsupported-tensor"
+        )
     return TensorSpec(name, tuple(tensor.shape), dtype, kind)
 
 
@@ -360,9 +365,9 @@ def _validate_spec(spec: TensorSpec) -> None:
     if len(spec.name.encode(errors="replace")) > MAX_NAME_BYTES:
         raise DecodeError(f"a tensor name is longer than {MAX_NAME_BYTES} bytes")
     if spec.dtype not in (INT_DTYPES if spec.kind == "int_buffer" else FLOAT_DTYPES):
-        raise DecodeError(f"tensor {shown} is a {spec.kind} of dtype {spec.dtype[:20]!r}")
+        raise DecodeError(f"{spec.kind} {shown} cannot have dtype {spec.dtype[:20]!r}")
     if len(spec.shape) > MAX_DIMENSIONS or any(n < 0 or n > MAX_VALUES for n in spec.shape):
-        raise DecodeError(f"tensor {shown} has an impossible shape")
+        raise DecodeError(f"tensor {shown} has an invalid shape")
 
 
 def _first_difference(agreed: StateLayout, found: StateLayout) -> str:
@@ -373,4 +378,4 @@ def _first_difference(agreed: StateLayout, found: StateLayout) -> str:
             )
     if len(agreed.tensors) != len(found.tensors):
         return f"{len(agreed.tensors)} tensors are now {len(found.tensors)}"
-    return "other weights are tied"
+    return "the tied weights differ"

@@ -42,11 +42,14 @@ class OuterSGD:
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.lr) and self.lr > 0):
-            raise PreconditionError(f"outer learning rate {self.lr} is not positive", where="outer")
-        if not 0 <= self.momentum < 1:
-            raise PreconditionError(f"outer momentum {self.momentum} not in [0, 1)", where="outer")
-        if self.nesterov and self.momentum == 0:
-            raise PreconditionError("Nesterov needs a momentum above 0", where="outer")
+            reason = f"lr must be positive and finite, got {self.lr}"
+        elif not 0 <= self.momentum < 1:
+            reason = f"momentum must be in [0, 1), got {self.momentum}"
+        elif self.nesterov and self.momentum == 0:
+            reason = "nesterov=True requires momentum > 0"
+        else:
+            return
+        raise PreconditionError(reason, where="outer optimizer", code="invalid-outer-optimizer")
 
     def step(
         self, parameters_D: Tensor, momentum_D: Tensor, pseudo_gradient_D: Tensor

@@ -37,7 +37,9 @@ class UpdatePipeline:
             rule.check(n=run.m_min, f=f)
             if rule.last.inputs:
                 raise PreconditionError(
-                    f"{rule.name} needs {', '.join(rule.last.inputs)}, which no run has"
+                    f"{rule.name} requires {', '.join(rule.last.inputs)}, which a run cannot"
+                    " supply",
+                    code="missing-rule-input",
                 )
         except PreconditionError as error:
             fitting = ", ".join(aggregation.rules_that_fit(run.m_min, f)) or "none; raise m_min"
@@ -48,8 +50,9 @@ class UpdatePipeline:
 def _refusal(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
     f = run.contributor_faults.f
     return ConfigError(
-        f"{error.what} (a round counts from {run.m_min} contributions with f={f})",
+        f"{error.what} (a round may have as few as {run.m_min} updates, with f={f})",
         where=f"run file {run.name!r}, [aggregation]",
+        code=error.code,
         hint=hint,
     )
 

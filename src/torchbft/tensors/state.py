@@ -141,7 +141,8 @@ class AgreedState:
         found = self.initial_values.get(name)
         if found is None or not self.layout.is_initial(spec, _digest_of(spec, found)):
             raise MisuseError(
-                f"the frozen tensor {name!r} does not have the values that the run started with",
+                f"the frozen tensor {name!r} does not have its initial values",
+                code="frozen-tensor-mismatch",
                 hint="build the model from the same pretrained weights or seed as the other"
                 f" members, or keep the member's {START_FILE} beside the checkpoint",
             )
@@ -301,9 +302,9 @@ class AgreedState:
                 for name in content.frozen:
                     state.value(name)
         except (msgspec.MsgspecError, MisuseError, *INPUT_ERRORS) as error:
-            raise DecodeError(f"not a model state: {error}") from error
+            raise DecodeError(f"not a valid model state: {error}") from error
         if layout is not None and state.layout.architecture != layout.architecture:
-            raise DecodeError("the state has another layout than this model")
+            raise DecodeError("the state's layout differs from the model's", code="layout-mismatch")
         if trusted and not copied:
             object.__setattr__(state, "mapped", view)
         return state
@@ -332,9 +333,10 @@ class AgreedState:
                 os.close(folder)
         except OSError as error:
             raise StorageError(
-                f"the model state could not be written: {error.strerror}",
+                f"cannot write the model state: {error.strerror}",
                 where=str(target),
-                hint="free space on this disk or check the directory's permissions",
+                code="state-write-failed",
+                hint="free disk space or check the directory's permissions",
             ) from error
 
     @staticmethod
@@ -359,16 +361,20 @@ class AgreedState:
             data = map_file(path)
         except OSError as error:
             raise StorageError(
-                f"the model state could not be read: {error.strerror}", where=str(path)
+                f"cannot read the model state: {error.strerror}",
+                where=str(path),
+                code="state-read-failed",
             ) from error
         if data.nbytes > max_bytes:
             raise DecodeError(
-                f"{data.nbytes} bytes are no state within {max_bytes}", where=str(path)
+                f"the state file has {data.nbytes} bytes, more than max_bytes={max_bytes}",
+                where=str(path),
+                code="state-too-large",
             )
         try:
             state = AgreedState.decode(data, layout, initial_values=initial_values, trusted=trusted)
         except DecodeError as error:
-            raise DecodeError(error.what, where=str(path)) from error
+            raise DecodeError(error.what, where=str(path), code=error.code) from error
         if initial_values is None and state.layout.version > 1 and state.inner_step:
             object.__setattr__(state, "initial_values", _initial_values_near(Path(path)))
         return state
@@ -403,7 +409,7 @@ def _from_content(
         initial_values,
     )
     if state.inner_step and content.frozen:
-        raise DecodeError("only the start state holds frozen tensors")
+        raise DecodeError("only the start state may contain frozen tensors")
     if layout.version == 1 or state.inner_step:
         return state
     if layout.frozen and not (content.frozen or initial_values):
@@ -433,9 +439,10 @@ def _snapshot(
             return AgreedState.decode(map_file(file.fileno()), trusted=True)
     except OSError as error:
         raise StorageError(
-            f"the initial model could not be written: {error.strerror}",
+            f"cannot write the initial model: {error.strerror}",
             where=str(directory or tempfile.gettempdir()),
-            hint="free space there" + ("" if directory else ", or set TMPDIR"),
+            code="state-write-failed",
+            hint="free disk space there" + ("" if directory else ", or set TMPDIR"),
         ) from error
 
 
@@ -467,11 +474,11 @@ def _shape_error(state: AgreedState) -> str | None:
         expected += [("rule_state", h, torch.float32, layout.parameter_count) for h in histories]
     for name, values, dtype, size in expected:
         if values.dtype != dtype or tuple(values.shape) != (size,) or values.device.type != "cpu":
-            return f"{name} is not a CPU tensor of {size} {dtype}"
+            return f"{name} must be a CPU tensor of shape ({size},) and dtype {dtype}"
     if any(tensor.device.type != "cpu" for tensor in state.rule_state.values()):
-        return "rule_state is not on the CPU"
+        return "rule_state must be on the CPU"
     if any(not 0 <= count < 1 << 63 for count in _counters(state)):
-        return "a counter is negative or beyond 63 bits"
+        return f"counters must be in [0, 2**63), got {_counters(state)}"
     if len(state.membership_digest) != 32 or len(state.credit_digest) != 32:
-        return "membership and credit are digests of 32 bytes"
+        return "membership_digest and credit_digest must be 32 bytes long"
     return None

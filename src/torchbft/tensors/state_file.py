@@ -92,18 +92,18 @@ def decode(data: memoryview) -> Content:
     """Parse untrusted bytes. Raises DecodeError, or ValueError for malformed metadata."""
     tensors, metadata = tensor_file.decode(data)
     if metadata.keys() != {"torchbft"}:
-        raise DecodeError("no torchbft metadata")
+        raise DecodeError("the file has no torchbft metadata")
     header = _header(metadata["torchbft"])
     rule_state, frozen = _take(tensors, RULE), _take(tensors, FROZEN)
     too_long = any(len((RULE + key).encode()) > MAX_RULE_KEY_BYTES for key in rule_state)
     if len(rule_state) > MAX_RULE_TENSORS or too_long:
-        raise DecodeError("more rule history than any rule keeps")
+        raise DecodeError("the rule state has too many tensors, or a name that is too long")
     if any(values.dtype not in RULE_DTYPES for values in rule_state.values()):
-        raise DecodeError("rule history of an unknown dtype")
+        raise DecodeError("the rule state has an unsupported dtype")
     found = {name: (values.dtype, tuple(values.shape)) for name, values in frozen.items()}
     wanted = {spec.name: (spec.torch_dtype, spec.shape) for spec in header.layout.frozen}
     if tensors.keys() != set(FIXED_TENSORS) or (frozen and found != wanted):
-        raise DecodeError("a tensor is missing, or one that no state has")
+        raise DecodeError("the file has missing or unexpected tensors")
     return Content(header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen)
 
 
@@ -119,7 +119,7 @@ def _header(text: str) -> Header:
     if msgspec.json.encode(metadata).decode() != text:
         raise DecodeError("the metadata is not canonical")
     if metadata.version not in (1, 2):
-        raise DecodeError(f"state version {metadata.version}; this torchbft reads 1 and 2")
+        raise DecodeError(f"unsupported state version {metadata.version}, expected 1 or 2")
     layout = StateLayout(tuple(TensorSpec(*t) for t in metadata.tensors), metadata.aliases)
     layout.validate()
     if isinstance(metadata, _MetadataV2):

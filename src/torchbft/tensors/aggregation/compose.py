@@ -91,10 +91,12 @@ class Compose(Rule):
     def __init__(self, *parts: PreAggregation | Rule) -> None:
         *stages, last = parts or (None,)
         if not isinstance(last, Rule) or isinstance(last, Compose):
-            raise MisuseError("a composition ends with a single rule", where="Compose")
+            raise MisuseError("Compose must end with a single rule", code="invalid-composition")
         self.stages = tuple(stage for stage in stages if isinstance(stage, PreAggregation))
         if len(self.stages) != len(stages):
-            raise MisuseError("only pre-aggregations may stand before the rule", where="Compose")
+            raise MisuseError(
+                "only pre-aggregations may precede the rule", code="invalid-composition"
+            )
         self._last, self.stretches = last, any(part.stretches for part in parts)
         self.name = "+".join(part.name for part in (*self.stages, last))
 
@@ -155,8 +157,8 @@ def get(name: str | Rule, **more: Any) -> Rule:
     names = [part["name"] if part else "" for part in parts]
     if names[-1] not in _RULES or any(stage not in _PRE_AGGREGATIONS for stage in names[:-1]):
         raise PreconditionError(
-            f"no aggregation rule {name[:80]!r}",
-            where="aggregation",
+            f"unknown aggregation rule {name[:80]!r}",
+            code="unknown-rule",
             hint=f"join any of {', '.join(_PRE_AGGREGATIONS)} and one of {', '.join(_RULES)}"
             " with '+', the rule last",
         )
@@ -171,7 +173,9 @@ def get_stage(name: str) -> PreAggregation:
     part = _PART.fullmatch(name)
     if part is None or part["name"] not in _PRE_AGGREGATIONS:
         raise PreconditionError(
-            f"no pre-aggregation {name[:80]!r}", hint=f"one of {', '.join(_PRE_AGGREGATIONS)}"
+            f"unknown pre-aggregation {name[:80]!r}",
+            code="unknown-rule",
+            hint=f"use one of {', '.join(_PRE_AGGREGATIONS)}",
         )
     stage = _build(part["name"], part["given"])
     assert isinstance(stage, PreAggregation)
@@ -193,9 +197,9 @@ def _build(name: str, given: str | None, /, **more: Any) -> PreAggregation | Rul
         part: PreAggregation | Rule = cls(**values, **more)
     except (TypeError, msgspec.ValidationError) as error:
         raise PreconditionError(
-            f"{name} cannot be made from its name: {error}",
-            where="aggregation",
-            hint=f"parameters by name, as in {name}{inspect.signature(cls)}",
+            f"invalid parameters for {name}: {error}",
+            code="invalid-rule-parameter",
+            hint=f"pass parameters by name: {name}{inspect.signature(cls)}",
         ) from None
     return part
 
@@ -238,9 +242,9 @@ def describe(name: str) -> Description:
         cls: Any = {**_RULES, **_PRE_AGGREGATIONS}[name]
     except KeyError:
         raise PreconditionError(
-            f"no aggregation rule {name[:80]!r} of one part",
-            where="aggregation",
-            hint="ask for one part of a composition at a time, without parameters",
+            f"unknown rule or pre-aggregation {name[:80]!r}",
+            code="unknown-rule",
+            hint="describe one part of a composition at a time, without parameters",
         ) from None
     text = inspect.cleandoc(cls.__doc__ or "")
     flat = " ".join(text.split())

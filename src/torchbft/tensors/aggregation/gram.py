@@ -92,7 +92,7 @@ def centred_gram(
         centre_of = _zero if precise else _true_median
         gram_TT = _product(rows_ND, references, centre_of, torch.float64)
     if not np.isfinite(gram_TT).all():
-        raise MisuseError("squared lengths overflow", where="aggregation")
+        raise MisuseError("the squared norms of the updates overflow", code="aggregation-overflow")
     return gram_TT
 
 

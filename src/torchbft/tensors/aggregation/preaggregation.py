@@ -106,7 +106,10 @@ class NormClipping(_Clipping):
 
     def __init__(self, threshold: float | None = None) -> None:
         if threshold is not None and not threshold > 0.0:
-            raise PreconditionError(f"norm_clipping needs threshold > 0, not {threshold}")
+            raise PreconditionError(
+                f"{self.name} requires threshold > 0, got {threshold}",
+                code="invalid-rule-parameter",
+            )
         self.threshold = threshold
 
     def bound(self, norms_N: list[float], n: int, f: int) -> float:
@@ -150,7 +153,9 @@ class NormScaling(PreAggregation):
 
     def __init__(self, most: float = 32.0) -> None:
         if not 1.0 <= most < math.inf:
-            raise PreconditionError(f"norm_scaling needs 1 <= most < inf, not {most}")
+            raise PreconditionError(
+                f"norm_scaling requires 1 <= most < inf, got {most}", code="invalid-rule-parameter"
+            )
         self.most = most
 
     def kappa_after(self, kappa: float, n: int, f: int) -> float | None:
@@ -197,7 +202,10 @@ class Bucketing(PreAggregation):
 
     def __init__(self, size: int = 2, seed: int = 0, from_rows: bool = True) -> None:
         if size < 1 or seed < 0:
-            raise PreconditionError(f"bucketing needs size >= 1 and seed >= 0, not {size}, {seed}")
+            raise PreconditionError(
+                f"bucketing requires size >= 1 and seed >= 0, got size={size}, seed={seed}",
+                code="invalid-rule-parameter",
+            )
         self.size, self.seed, self.from_rows = size, seed, from_rows
 
     def fits(self, n: int, f: int) -> bool:

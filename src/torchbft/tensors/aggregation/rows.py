@@ -43,7 +43,7 @@ class Piece(Protocol):
 
 class _InMemory:
     def __init__(self, values: Tensor) -> None:
-        check_dense("a row", values)
+        check_dense("an update", values)
         self._values, self.size = values.detach().reshape(-1), values.numel()
 
     def read(self, start: int, stop: int, into_B: Tensor) -> None:
@@ -56,14 +56,17 @@ class _InFile:
     def __init__(self, path: Path, dtype: torch.dtype) -> None:
         if path.suffix in _WITH_HEADER:
             raise MisuseError(
-                "holds more than raw values",
-                where=str(path),
-                hint="load it memory-mapped and hand the tensors to Rows.of",
+                f"{path} has a header, but only raw values can be read",
+                code="invalid-update-file",
+                hint="load it memory-mapped and pass the tensors to Rows.of",
             )
         self._path, self._dtype = path, dtype
         self._bytes, length = dtype.itemsize, path.stat().st_size
         if length % self._bytes:
-            raise MisuseError(f"{length} bytes are no whole number of {dtype}", where=str(path))
+            raise MisuseError(
+                f"{path} has {length} bytes, not a multiple of the size of {dtype}",
+                code="invalid-update-file",
+            )
         self.size = length // self._bytes
         self._file = os.open(path, os.O_RDONLY)
 
@@ -73,7 +76,7 @@ class _InFile:
         while done < len(buffer):
             count = os.preadv(self._file, [buffer[done:]], at + done)
             if count == 0:
-                raise MisuseError("the file has become shorter", where=str(self._path))
+                raise MisuseError(f"{self._path} was truncated", code="invalid-update-file")
             done += count
 
     def __del__(self) -> None:
@@ -90,13 +93,15 @@ class Rows:
     def __init__(self, pieces: Sequence[Sequence[Piece]], dtype: torch.dtype) -> None:
         sizes = [[piece.size for piece in row] for row in pieces]
         if not sizes:
-            raise MisuseError("there is nothing to aggregate", where="aggregation")
+            raise MisuseError("there are no updates to aggregate", code="no-updates")
         if odd := odd_one([tuple(row) for row in sizes]):
             raise MisuseError(
-                f"row {odd[0]}: not of equal length with row {odd[1]}", where="aggregation"
+                f"updates {odd[0]} and {odd[1]} differ in size", code="update-mismatch"
             )
         if dtype not in SUPPORTED_DTYPES:
-            raise MisuseError(f"rows of dtype {dtype} cannot be aggregated", where="aggregation")
+            raise MisuseError(
+                f"cannot aggregate updates of dtype {dtype}", code="unsupported-dtype"
+            )
         self._pieces, self._ends = pieces, np.cumsum(sizes[0]).tolist()
         self.shape = torch.Size((len(pieces), self._ends[-1] if self._ends else 0))
         self.dtype, self.device = dtype, torch.device("cpu")
@@ -109,14 +114,16 @@ class Rows:
         """
         rows = [[one] if isinstance(one, Tensor) else _entries(one, updates[0]) for one in updates]
         if odd := odd_one([tuple(values.shape for values in row) for row in rows]):
-            raise MisuseError(f"row {odd[0]}: other shapes than row {odd[1]}", where="aggregation")
+            raise MisuseError(
+                f"updates {odd[0]} and {odd[1]} differ in shape", code="update-mismatch"
+            )
         dtypes = {values.dtype for row in rows for values in row} or {torch.float32}
         wrong = dtypes - set(SUPPORTED_DTYPES)
         if wrong:
             raise MisuseError(
-                f"values of dtype {min(map(str, wrong))} cannot be aggregated",
-                where="aggregation",
-                hint="hand over floats only; counters are no update",
+                f"cannot aggregate values of dtype {min(map(str, wrong))}",
+                code="unsupported-dtype",
+                hint="pass floating-point tensors only, without counters",
             )
         widest = dtypes.pop()
         for dtype in dtypes:
@@ -132,7 +139,9 @@ class Rows:
         """Return a copy of some rows and consecutive columns. Raises MisuseError (step, values)."""
         chosen, columns = self._pieces[at[0]], range(*at[1].indices(self.shape[1]))
         if columns.step != 1:
-            raise MisuseError("columns are read without a step", where="Rows")
+            raise MisuseError(
+                f"the column step must be 1, got {columns.step}", code="invalid-option"
+            )
         start, stop = columns.start, max(columns.start, columns.stop)
         block_NB = torch.empty(len(chosen), stop - start, dtype=self.dtype, device=self.device)
         place, low = bisect_right(self._ends, start), start
@@ -147,5 +156,5 @@ class Rows:
 
 def _entries(one: Parameters | Tensor, first: Parameters | Tensor) -> list[Tensor]:
     if isinstance(one, Tensor) or isinstance(first, Tensor) or one.keys() != first.keys():
-        raise MisuseError("rows must hold the same names", where="aggregation")
+        raise MisuseError("all updates must have the same keys", code="update-mismatch")
     return [one[name] for name in first]

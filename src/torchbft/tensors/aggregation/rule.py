@@ -180,27 +180,27 @@ class Stage(ABC):
         return True
 
     def returned(
-        self, found: Any, shape: tuple[int, ...], wanted: str, *, finite: bool = True
-    ) -> Any:
-        """Pass on what a subclass computed. Raises MisuseError unless it is of this shape and, if
-        the class is a user's, finite where it must be. Ours are tested for that."""
-        if (got := getattr(found, "shape", type(found))) != shape:
-            what = f"returned {got} instead of an array of shape {tuple(shape)}"
-            raise MisuseError(what, where=type(self).__name__, hint=f"return {wanted}")
-        if finite and self._by_user and not (abs(found) < math.inf).all():  # array or tensor
-            hint = "look for a division by zero, as where updates are equal"
-            raise MisuseError("returned NaN or infinity", where=type(self).__name__, hint=hint)
-        return found
+        self, result: Any, shape: tuple[int, ...], wanted: str, *, finite: bool = True
+    ) -> None:
+        if (got := getattr(result, "shape", type(result))) != shape:
+            what, hint = f"{got} instead of an array of shape {tuple(shape)}", f"return {wanted}"
+        elif finite and self._by_user and not (abs(result) < math.inf).all():  # array or tensor
+            what, hint = "NaN or Inf", "look for a division by zero, such as when updates are equal"
+        else:
+            return
+        raise MisuseError(
+            f"{type(self).__name__} returned {what}", code="invalid-rule-result", hint=hint
+        )
 
     def need(self, holds: bool, bound: str, *, n: int, f: int) -> None:
         """Raise PreconditionError, naming rule, n, f and the bound, unless ``holds``."""
         if not hasattr(f, "__index__"):
-            raise PreconditionError(f"f is a whole number of liars, not {f!r}", where=self.name)
+            raise PreconditionError(f"f must be an integer, got {f!r}", code="invalid-option")
         if n < 1 or f < 0 or not holds:
             raise PreconditionError(
-                f"{self.name} needs {bound}, but n={n}, f={f}",
-                where="aggregation",
-                hint="take a rule that fits (rules_that_fit), a smaller f, or admit more peers",
+                f"{self.name} requires {bound}, got n={n}, f={f}",
+                code="rule-precondition",
+                hint="choose a rule from robust.rules_that_fit, lower f, or add peers",
             )
 
 
@@ -235,7 +235,7 @@ class PreAggregation(Stage):
     def mixing(self, gram_TT: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Return what ``select`` does. Raises MisuseError as ``returned`` does."""
         mixing_MT = self.select(gram_TT, n=n, f=f, refs=refs)
-        wanted = "for each of rows_after(n, f) rows a weight for each row and each reference"
+        wanted = "rows_after(n, f) rows, each with a weight for each update and each reference"
         self.returned(mixing_MT, (self.rows_after(n, f), len(gram_TT)), wanted)
         return mixing_MT
 
@@ -390,7 +390,7 @@ class Rule(Stage):
         updates = checked_call(updates, mode, self.name)
         rows_ND: RowSource = as_rows(updates) if isinstance(updates, Tensor) else updates
         exact = mode == "deterministic"
-        result = checked_out(out, updates.shape[1:], updates, self.name)
+        result = checked_out(out, updates.shape[1:], updates)
         device = home = rows_ND.device
         if exact and device != _CPU:  # on the CPU, whatever holds the rows
             rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
@@ -404,9 +404,9 @@ class Rule(Stage):
             first = self.init(d, device)
             if self.last.inputs and first:
                 raise MisuseError(
-                    f"{self.name} needs {', '.join(self.last.inputs)}",
-                    where=self.name,
-                    hint="hand each over by name: state={name: vector}",
+                    f"{self.name} requires {', '.join(self.last.inputs)}",
+                    code="missing-rule-input",
+                    hint="pass each input by name: state={name: vector}",
                 )
             return first
         found = {}
@@ -420,9 +420,9 @@ class Rule(Stage):
                 name: x.shape if isinstance(x, Tensor) else type(x) for name, x in state.items()
             }
             raise MisuseError(
-                f"the history holds {held}",
-                where=self.name,
-                hint=f"start from init({d}) and pass on what aggregate returns",
+                f"{self.name} got an unexpected state: {held}",
+                code="invalid-rule-state",
+                hint=f"start from init({d}), then pass the state that aggregate returns",
             )
         return found
 
@@ -503,7 +503,7 @@ def checked_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
     """Return the updates, a list of them as rows. Raises MisuseError (their kind, mode, subnormal
     numbers that are flushed where bits count)."""
     if mode not in MODES:
-        raise MisuseError(f"unknown mode {mode!r}", where=where, hint=f"one of {MODES}")
+        raise MisuseError(f"mode must be one of {MODES}, got {mode!r}", code="invalid-option")
     if mode == "deterministic":
         refuse_flushed_subnormals(where)
     if isinstance(getattr(updates, "dtype", None), torch.dtype):
@@ -513,18 +513,16 @@ def checked_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
     raise no_tensor("updates", updates)
 
 
-def checked_out(
-    out: Tensor | None, shape: tuple[int, ...], updates: Tensor | RowSource, where: str
-) -> Tensor:
+def checked_out(out: Tensor | None, shape: tuple[int, ...], updates: Tensor | RowSource) -> Tensor:
     """Return what takes a result of this shape: ``out``, or a new tensor. Raises MisuseError."""
     if out is None:
         return torch.empty(shape, dtype=updates.dtype, device=updates.device)
     check_dense("out", out)
     if (out.shape, out.dtype) != (shape, updates.dtype) or out.requires_grad:
         raise MisuseError(
-            f"out is a {out.dtype} of shape {tuple(out.shape)}",
-            where=where,
-            hint=f"a {updates.dtype} of shape {tuple(shape)} without gradient",
+            f"out must be {updates.dtype} of shape {tuple(shape)} without requires_grad,"
+            f" got {out.dtype} of shape {tuple(out.shape)}",
+            code="invalid-out",
         )
     increment_version(out)  # autograd sees neither NumPy nor the compiled loops write
     return out
@@ -562,6 +560,9 @@ def delivered(out_D: Tensor, result: Tensor, by: Stage, *, strict: bool = True) 
         out_D.nan_to_num_()  # a history is made of it
         result.nan_to_num_()
         if lost:
-            hint = "scale the updates down, or hand them over as float64"
-            raise MisuseError("stretched rows overflow to both sides", where=by.name, hint=hint)
+            raise MisuseError(
+                f"{by.name} overflowed to both +Inf and -Inf",
+                code="aggregation-overflow",
+                hint="scale the updates down, or pass them as float64",
+            )
     return result

@@ -87,7 +87,7 @@ class SMEA(SpanRule):
     """
 
     name = "smea"
-    requirement = f"2f < n and n over f <= {MOST_SETS}"
+    requirement = f"2f < n and comb(n, f) <= {MOST_SETS}"
 
     def fits(self, n: int, f: int) -> bool:
         """2f < n, and the sets can be looked at."""
@@ -245,7 +245,9 @@ class DnC(SpanRule):
 
     def __init__(self, c: float = 1.0) -> None:
         if not 0.0 < c <= 2.0:
-            raise PreconditionError(f"dnc needs 0 < c <= 2, not {c}")
+            raise PreconditionError(
+                f"dnc requires 0 < c <= 2, got {c}", code="invalid-rule-parameter"
+            )
         self.c = c
 
     def fits(self, n: int, f: int) -> bool:

@@ -64,7 +64,7 @@ class SpanRule(Rule):
         mixture = Mixture(gram_TT, case)
         gram_PP = mixture.gram_PP
         weights_P = self.select(gram_PP, n=mixture.m, f=mixture.f, refs=mixture.refs)
-        self.returned(weights_P, (len(gram_PP),), "a weight for each row and each reference")
+        self.returned(weights_P, (len(gram_PP),), "a weight for each update and each reference")
         weights_T = mixture.compose(weights_P[None, :])
         return Plan(weights_T, mixture.f, mixture.refused, mixture.norms_N)
 
@@ -170,7 +170,7 @@ class WeightedMean(Mean):
     """
 
     name = "weighted_mean"
-    requirement = "f = 0 and one weight per row"
+    requirement = "f = 0 and one weight per update"
 
     def __init__(self, weights: Sequence[float] | None = None, most: float = 4.0) -> None:
         self.given = None if weights is None else [float(weight) for weight in weights]
@@ -182,9 +182,9 @@ class WeightedMean(Mean):
             usual = min(math.fsum(others) / len(others), kth_smallest(others, len(others) // 2 + 1))
             if not 0.0 < weight <= most * usual < math.inf:
                 raise PreconditionError(
-                    f"weighted_mean refuses the weight {weight} of row {row}",
-                    where="aggregation",
-                    hint=f"weights are above 0, at most {most} times the others' mean and median",
+                    f"weighted_mean rejects the weight {weight} of update {row}",
+                    code="invalid-rule-parameter",
+                    hint=f"use weights in (0, {most} times the mean and median of the others]",
                 )
 
     def fits(self, n: int, f: int) -> bool:
@@ -233,7 +233,8 @@ class MultiKrum(SpanRule):
     def __init__(self, *, m: int | None = None, variant: str = "blanchard") -> None:
         if variant not in _OTHERS:
             raise PreconditionError(
-                f"{self.name} has no variant {variant[:40]!r}", hint=f"one of {', '.join(_OTHERS)}"
+                f"{self.name} has no variant {variant[:40]!r}; use one of {', '.join(_OTHERS)}",
+                code="invalid-rule-parameter",
             )
         self.m, self.variant = m, variant
 
@@ -338,7 +339,11 @@ class CentredClipping(SpanRule):
         self, threshold: float | None = None, iterations: int = 3, history: bool = True
     ) -> None:
         if (threshold is not None and not threshold > 0.0) or iterations < 1:
-            raise PreconditionError("centred_clipping needs threshold > 0 and iterations >= 1")
+            raise PreconditionError(
+                "centred_clipping requires threshold > 0 and iterations >= 1,"
+                f" got {threshold=}, {iterations=}",
+                code="invalid-rule-parameter",
+            )
         self.threshold, self.iterations, self.history = threshold, iterations, history
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:

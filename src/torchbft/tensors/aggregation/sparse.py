@@ -27,9 +27,9 @@ class SparseRows:
         matrix = coo and updates_ND.dim() == updates_ND.sparse_dim() == 2
         if not matrix or updates_ND.dtype not in SUPPORTED_DTYPES:
             raise MisuseError(
-                "sparse updates are a float matrix in COO layout",
-                where="aggregation",
-                hint="sparse along both axes; torch.stack joins sparse rows",
+                "sparse updates must be a floating-point matrix in COO layout",
+                code="invalid-sparse-updates",
+                hint="make both axes sparse; torch.stack joins sparse rows",
             )
         entries = updates_ND.detach().coalesce()
         rows_E, coordinates_E = entries.indices()
@@ -55,10 +55,10 @@ def _refuse_bad(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None
     if bool(bad_E.any()):
         entry = int(bad_E.to(torch.uint8).argmax())
         raise MisuseError(
-            f"row {int(rows_E[entry])}: {float(values_E[entry]):.3g} at coordinate"
+            f"update {int(rows_E[entry])}: {float(values_E[entry]):.3g} at coordinate"
             f" {int(coordinates_E[entry])}",
-            where="aggregation",
-            hint="refuse rows with such values before the rule runs",
+            code="non-finite-update",
+            hint="drop such updates before aggregating",
         )
 
 
@@ -77,7 +77,7 @@ def aggregate_sparse(
     """
     rule = get(rule)
     if rule.init(1) or rule.last.inputs:
-        raise MisuseError(f"{rule.name} needs a history or inputs, which are dense", where="sparse")
+        raise MisuseError(f"{rule.name} needs state or inputs", code="stateful-rule-unsupported")
     rows = SparseRows(updates_ND)
     result_U, _, info = rule.aggregate(rows, f, {}, mode)
     columns_1U = rows.columns_U.to(result_U.device)[None]

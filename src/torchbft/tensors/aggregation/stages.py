@@ -61,7 +61,7 @@ def pre_aggregate(
     rows_ND = as_rows(updates) if isinstance(updates, Tensor) else updates
     n, d = rows_ND.shape
     stage.check(n=n, f=f)
-    result = checked_out(out, (stage.rows_after(n, f), *updates.shape[1:]), updates, stage.name)
+    result = checked_out(out, (stage.rows_after(n, f), *updates.shape[1:]), updates)
     by_loops = exact or serving(rows_ND) is not None
     if (reads := stage.reads) == "nothing":
         check_values(rows_ND, ())

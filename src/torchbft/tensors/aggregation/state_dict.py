@@ -79,7 +79,9 @@ def aggregate(
     """
     rule = get(rule)
     if non_finite not in ("refuse", "absent"):
-        raise MisuseError(f"unknown policy {non_finite!r}", where="non_finite")
+        raise MisuseError(
+            f'non_finite must be "refuse" or "absent", got {non_finite!r}', code="invalid-option"
+        )
     by_peer = _by_peer(updates)
     absent = _absent(by_peer, f) if non_finite == "absent" else {}
     present = [one for peer, one in by_peer.items() if peer not in absent]
@@ -100,8 +102,12 @@ def aggregate(
         found = _by_groups(present, per, run)
     except MisuseError:  # a rule knows rows and coordinates, not peers and entries
         for peer, name, reason in _no_numbers(by_peer) if non_finite == "refuse" else ():
-            hint = 'non_finite="absent" leaves such rows out'
-            raise MisuseError(f"row {peer}: {reason}", where=name, hint=hint) from None
+            raise MisuseError(
+                f"update {peer}: {reason}",
+                where=name,
+                code="non-finite-update",
+                hint='non_finite="absent" drops such updates',
+            ) from None
         raise
     for name, values in like.items():
         entries = [one[name] for one in present]
@@ -135,26 +141,27 @@ def _by_peer(updates: Any) -> dict[Any, Parameters]:
     try:
         peers = sorted(given)
     except TypeError as error:
-        raise MisuseError(f"peer ids have no order: {error}", where="aggregation") from None
+        raise MisuseError(f"peer ids must be sortable: {error}", code="invalid-option") from None
     rows = [
         one if isinstance(one, Mapping) else {VECTOR: one} for one in map(given.__getitem__, peers)
     ]
     if not any(rows):
-        raise MisuseError("there is nothing to aggregate", where="aggregation")
+        raise MisuseError("there are no updates to aggregate", code="no-updates")
 
-    def alike(what: str, kinds: list[Any], where: str = "aggregation") -> None:
+    def alike(what: str, kinds: list[Any]) -> None:
         if odd := odd_one(kinds):
             raise MisuseError(
-                f"row {peers[odd[0]]}: other {what} than row {peers[odd[1]]}", where=where
+                f"update {peers[odd[0]]} differs from update {peers[odd[1]]} in {what}",
+                code="update-mismatch",
             )
 
-    alike("names", [frozenset(one) for one in rows])
+    alike("its keys", [frozenset(one) for one in rows])
     for name in rows[0]:
         entries: list[Any] = [one[name] for one in rows]
         for peer, values in zip(peers, entries, strict=True):
-            check_dense(f"row {peer}: {name}", values)
-        alike("shapes", [values.shape for values in entries], name)
-        alike("dtypes", [x.dtype in SUPPORTED_DTYPES or x.dtype for x in entries], name)
+            check_dense(f"update {peer}: {name}", values)
+        alike(f"the shape of {name}", [values.shape for values in entries])
+        alike(f"the dtype of {name}", [x.dtype in SUPPORTED_DTYPES or x.dtype for x in entries])
     # a liar's order of names must not say which coordinate of a history is which
     orders = [tuple(one) for one in rows]
     order = orders[odd[1] if (odd := odd_one(orders)) else 0]
@@ -169,7 +176,8 @@ def _alike(what: str, one: Parameters | Tensor, like: Parameters) -> Parameters:
     for name, values in like.items():
         if values.is_floating_point() and getattr(found.get(name), "shape", None) != values.shape:
             raise MisuseError(
-                f"{what} has no {name} of shape {tuple(values.shape)}", where="inputs"
+                f"inputs[{what!r}] needs an entry {name!r} of shape {tuple(values.shape)}",
+                code="missing-rule-input",
             )
     return found
 
@@ -190,9 +198,8 @@ def _absent(by_peer: Mapping[Any, Parameters], f: int) -> dict[Any, str]:
     found = {peer: f"{name}: {reason}" for peer, name, reason in _no_numbers(by_peer)}
     if found and len(found) > f:
         raise PreconditionError(
-            f"{len(found)} updates hold values that are no numbers, but f={f}",
-            where="aggregation",
-            hint=f"rows {', '.join(map(str, found))}",
+            f"{len(found)} updates contain NaN or Inf, more than f={f}: {list(found)}",
+            code="too-many-non-finite",
         )
     return found
 
@@ -206,8 +213,8 @@ def _state_of(
         return given or None
     if not (isinstance(state, Mapping) and isinstance(state.get(key), Mapping) and state[key]):
         raise MisuseError(
-            f"{rule.name} needs {', '.join(names)} for the group {key!r}",
-            where="state",
+            f"{rule.name} requires {', '.join(names)} for group {key!r}",
+            code="missing-rule-input",
             hint=f"inputs={{{names[0]!r}: update}}" if rule.last.inputs else "state=outcome.state",
         )
     return {**state[key], **given}
@@ -242,7 +249,7 @@ def _write(parameters: dict[str, Tensor], out: Mapping[str, Tensor]) -> None:
         to = out.get(name)
         if to is None or to.shape != values.shape or not torch.can_cast(values.dtype, to.dtype):
             wanted = f"{values.dtype} of shape {tuple(values.shape)}"
-            raise MisuseError(f"has no place for {name}, a {wanted}", where="out")
+            raise MisuseError(f"out[{name!r}] must be able to hold {wanted}", code="invalid-out")
         check_dense(f"out: {name}", to)
     parameters |= {
         name: out[name].copy_(_narrowed(values, out[name].dtype))
@@ -264,9 +271,7 @@ def _groups(like: Parameters, per: Groups) -> dict[str, Sequence[str]]:
     whole = {name for name, x in like.items() if not (x.is_floating_point() or x.is_complex())}
     names = [name for name in like if name not in whole]
     if not names:
-        raise MisuseError(
-            "there is nothing to aggregate: no entry has a float dtype", where="aggregation"
-        )
+        raise MisuseError("the updates have no floating-point entry", code="no-updates")
     if per == VECTOR or (isinstance(per, int) and per > 0):
         return {VECTOR: names}
     listed = [[name] for name in names] if per == "layer" else per
@@ -276,9 +281,9 @@ def _groups(like: Parameters, per: Groups) -> dict[str, Sequence[str]]:
     ]
     if sorted(name for group in groups for name in group) != sorted(names):
         raise MisuseError(
-            f"groups {per!r} do not hold each entry once",
-            where="per",
-            hint='"vector", "layer", the length of a block, or lists of names that cover all',
+            f"per={per!r} does not cover each entry exactly once",
+            code="invalid-option",
+            hint='use "vector", "layer", a block length, or lists of names',
         )
     return {group[0]: group for group in groups if group}
 
@@ -301,7 +306,7 @@ def stream(
     """
     rule = get(rule)
     if rule.init(1) or rule.last.inputs:
-        raise MisuseError(f"{rule.name} needs a history or inputs, not blocks", where="stream")
+        raise MisuseError(f"{rule.name} needs state or inputs", code="stateful-rule-unsupported")
     rule.check(n=n, f=f)
     lengths: list[int] = []
 
@@ -310,14 +315,17 @@ def stream(
         for block_NB in blocks() if callable(blocks) else blocks:
             check_dense("a block", block_NB)
             if (rows := len(block_NB) if block_NB.ndim else 0) != n:
-                raise MisuseError(f"a block of {rows} rows, not {n}", where="stream")
+                raise MisuseError(
+                    f"a block has {rows} rows, expected n={n}", code="update-mismatch"
+                )
             lengths[-1] += block_NB.numel() // n
             yield block_NB
         if lengths[-1] != lengths[0]:
             raise MisuseError(
-                f"{rule.name} reads the blocks twice: {lengths[0]} columns came, then {lengths[1]}",
-                where="stream",
-                hint="hand over a function that begins anew at each call",
+                f"{rule.name} reads the blocks twice, but got {lengths[0]} columns, then"
+                f" {lengths[1]}",
+                code="stream-not-repeatable",
+                hint="pass a list, or a function that returns a new iterator on each call",
             )
 
     gram_NN: Float64s | None = None

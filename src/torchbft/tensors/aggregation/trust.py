@@ -86,7 +86,11 @@ class Zeno(Rule):
 
     def __init__(self, score: Callable[[Tensor], float], penalty: float = 0.0) -> None:
         if not (callable(score) and 0.0 <= penalty < math.inf):
-            raise PreconditionError("zeno needs a scoring function and a penalty >= 0")
+            raise PreconditionError(
+                f"zeno requires a callable score and a finite penalty >= 0, got {score!r},"
+                f" {penalty}",
+                code="invalid-rule-parameter",
+            )
         self.score, self.penalty = score, penalty
 
     def fits(self, n: int, f: int) -> bool:
@@ -103,7 +107,7 @@ class Zeno(Rule):
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
         """See Rule. A Gram matrix does not tell what an update is worth."""
-        raise MisuseError("zeno judges whole updates, not slices of them", where=self.name)
+        raise MisuseError("zeno scores whole updates, not slices", code="stateful-rule-unsupported")
 
     def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
         """See Rule."""
@@ -114,7 +118,7 @@ class Zeno(Rule):
     def run(self, work: Work) -> AggregationInfo:
         """See Rule."""
         if work.stages:
-            raise MisuseError("zeno judges single updates and takes no stage", where=self.name)
+            raise MisuseError("zeno cannot follow a pre-aggregation", code="invalid-composition")
         work.check()
         n, squares_N = work.rows_ND.shape[0], row_squares(work.rows_ND)
         rows = (work.rows_ND[row : row + 1, :][0].to(work.home, copy=True) for row in range(n))

@@ -35,7 +35,7 @@ def check_updates(
 
 def _refusal(update: Tensor, d: int, dtype: torch.dtype | None) -> str | None:
     if not is_dense(update):
-        return "no dense tensor"
+        return "not a dense tensor"
     if update.dtype not in SUPPORTED_DTYPES or dtype not in (None, update.dtype):
         wanted = "a float dtype" if dtype is None else str(dtype)
         return f"wrong dtype: {update.dtype} instead of {wanted}"
@@ -73,18 +73,17 @@ def odd_one(kinds: Sequence[Hashable]) -> tuple[int, int] | None:
 
 
 def no_tensor(what: str, found: object) -> MisuseError:
-    """Return the error for something that stands in the place of a dense tensor."""
     kind: object = type(found).__name__
     if isinstance(found, Tensor):
-        kind = "a nested one" if found.is_nested else found.layout
+        kind = "a nested tensor" if found.is_nested else found.layout
     if kind is torch.strided:
         hint = "gather sharded or offloaded tensors first"
-        lost = "its storage was freed or shrunk, or is of the meta device"
-        return MisuseError(f"{what}: {lost}", where="aggregation", hint=hint)
+        reason = "its storage was freed or shrunk, or is on the meta device"
+        return MisuseError(f"{what}: {reason}", code="missing-storage", hint=hint)
     return MisuseError(
-        f"{what}: {kind} instead of a dense tensor",
-        where="aggregation",
-        hint="torch.as_tensor converts arrays; dictionaries of parameters go to robust.aggregate,"
+        f"{what}: expected a dense tensor, got {kind}",
+        code="not-dense-tensor",
+        hint="convert arrays with torch.as_tensor; pass state dicts to robust.aggregate and"
         " sparse updates to robust.aggregate_sparse",
     )
 
@@ -103,13 +102,13 @@ def joined(updates: Sequence[Tensor]) -> Tensor | Listed:
     """Return a list of contributions, all of one shape and dtype, as rows (N, ...): long vectors on
     the CPU where they lie, anything else as a copy."""
     if not updates:
-        raise MisuseError("there is nothing to aggregate", where="aggregation")
-    rows = [readable(f"row {row}", update) for row, update in enumerate(updates)]
+        raise MisuseError("there are no updates to aggregate", code="no-updates")
+    rows = [readable(f"update {row}", update) for row, update in enumerate(updates)]
     if odd := odd_one([(update.shape, update.dtype) for update in updates]):
         raise MisuseError(
-            f"row {odd[0]}: not a tensor of the same shape and dtype as row {odd[1]}",
-            where="aggregation",
-            hint="refuse such rows with check_updates before the rule runs",
+            f"update {odd[0]} differs from update {odd[1]} in shape or dtype",
+            code="update-mismatch",
+            hint="filter the updates with robust.check_updates first",
         )
     like = rows[0]
     long = like.ndim == 1 and len(like) > COPIED_COLUMNS and like.dtype in SUPPORTED_DTYPES
@@ -131,8 +130,8 @@ def real_memory(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device
     """Return an empty tensor in the place of a lazy one. Raises MisuseError if all new ones are."""
     found = torch.empty(shape, dtype=dtype, device=device)
     if found.numel() and is_lazy(found):
-        hint = "call the rule outside of functionalize and fake tensors"
-        raise MisuseError("new tensors have no memory here", where="aggregation", hint=hint)
+        hint = "call the rule outside torch.func.functionalize and FakeTensorMode"
+        raise MisuseError("new tensors have no storage", code="missing-storage", hint=hint)
     return found
 
 
@@ -143,13 +142,13 @@ def as_rows(updates: Tensor) -> Tensor:
     """
     if updates.dtype not in SUPPORTED_DTYPES:
         raise MisuseError(
-            f"updates of dtype {updates.dtype} cannot be aggregated",
-            where="aggregation",
+            f"cannot aggregate updates of dtype {updates.dtype}",
+            code="unsupported-dtype",
             hint="convert them to float32 first",
         )
     rows_ND, shape = readable("updates", updates), updates.shape
     if not shape or shape[0] == 0:
-        raise MisuseError("updates need a first axis of contributions", where="aggregation")
+        raise MisuseError(f"updates must have shape (N > 0, ...), got {shape}", code="no-updates")
     if len(shape) != 2:
         rows_ND = rows_ND.reshape(shape[0], shape[1:].numel())
     return rows_ND if rows_ND.stride()[1] else rows_ND.contiguous()  # kernels read along the row
@@ -163,7 +162,7 @@ def check_values(rows_ND: RowSource, history: Iterable[Tensor]) -> None:
         for row, values_D in enumerate(rows_ND.rows):
             refuse_non_finite(values_D[None], first_row=row)
     if not all(map(all_finite, history)):
-        raise MisuseError("the history holds a non-finite value", where="aggregation")
+        raise MisuseError("the rule state contains NaN or Inf", code="non-finite-rule-state")
 
 
 def refuse_non_finite(rows_NB: Tensor, first: int = 0, first_row: int = 0) -> None:
@@ -177,7 +176,7 @@ def refuse_non_finite(rows_NB: Tensor, first: int = 0, first_row: int = 0) -> No
     for row, values_B in enumerate(rows_NB if _not_finite(rows_NB, first) else (), first_row):
         if (reason := _not_finite(values_B, first)) is not None:
             raise MisuseError(
-                f"row {row}: {reason}",
-                where="aggregation",
-                hint='robust.aggregate(..., non_finite="absent") leaves such rows out',
+                f"update {row}: {reason}",
+                code="non-finite-update",
+                hint='robust.aggregate(..., non_finite="absent") drops such updates',
             )

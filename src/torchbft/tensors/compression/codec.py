@@ -54,12 +54,10 @@ class Codec:
         """Raise PreconditionError when this codec's messages defeat the rule."""
         if f > 0 and not self.robust_compatible and rule_name not in SPARSE_SAFE_RULES:
             raise PreconditionError(
-                f"{self.name} with rule {rule_name} and f={f}: most coordinates of raw top-k "
-                "messages have no sender or one, and honest ones are nearly orthogonal, so neither "
-                "medians nor distances tell a liar",
-                where="codec",
-                hint="use a dense codec (int8), the rule norm_clipping+mean (bounded, not robust), "
-                "or f=0",
+                f"codec {self.name} is not robust with rule {rule_name} and f={f}: honest top-k"
+                " updates barely overlap, so neither medians nor distances single out an attacker",
+                code="sparse-codec-not-robust",
+                hint="use a dense codec (int8), norm_clipping+mean (bounded, not robust), or f=0",
             )
 
     @property
@@ -126,7 +124,7 @@ class Codec:
         update_D, size = update.parameters_D, len(update.parameters_D)
         before_D = lazy_zeros(size) if residual is None else residual.values_D
         if before_D.shape != update_D.shape:
-            raise MisuseError("residual and update are of different models", where="codec")
+            raise MisuseError("the residual and the update differ in size", where="codec")
         start = wire.head_bytes(update.layout)
         sent_D = self._values_at(buffer, start, size) if self.lossless else lazy_zeros(size)
         # The codes of a dense section have a known place. All other columns wait until the end.
@@ -195,7 +193,7 @@ class Codec:
             codes, indices_RW = wire.read_sparse(section, self.selector, self.quantiser, size)
             values_D = self.selector.scatter(self.quantiser.values(codes), indices_RW, size)
         if check and (fault := self.quantiser.fault(codes)) is not None:
-            raise DecodeError(f"not canonical: {fault}")
+            raise DecodeError(f"payload is not canonical: {fault}", code="payload-not-canonical")
         return self.transform.inverse(values_D)
 
     def _dense(self, codes: Codes, size: int) -> Tensor:
@@ -225,14 +223,15 @@ def get_codec(name: str) -> Codec:
     quantiser = QUANTISERS.get(parts[3] if len(parts) == 4 else "bfloat16")
     if not sparse or quantiser is None:
         raise PreconditionError(
-            f"no codec is named {name[:80]!r}",
-            where="codec",
-            hint=f"one of {', '.join(CODEC_NAMES)}",
+            f"unknown codec {name[:80]!r}",
+            code="unknown-codec",
+            hint=f"use one of {', '.join(CODEC_NAMES)}",
         )
     chunk, k = int(parts[1]), int(parts[2])
     if not 1 <= k <= chunk <= MAX_CHUNK or k == MAX_CHUNK:
         raise PreconditionError(
-            f"{name}: needs 1 <= k <= chunk <= {MAX_CHUNK} and k < {MAX_CHUNK}", where="codec"
+            f"codec {name} requires 1 <= k <= chunk <= {MAX_CHUNK} and k < {MAX_CHUNK}",
+            code="invalid-codec-parameter",
         )
     return Codec(name, ChunkTopK(chunk, k), quantiser, Identity())
 

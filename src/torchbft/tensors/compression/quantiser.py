@@ -67,7 +67,7 @@ class Float32:
 
     def fault(self, codes: Codes) -> str | None:
         negative_zero = codes.codes_RW.numpy().min(initial=0) == _SIGN  # the smallest int32
-        return "a negative zero" if negative_zero else None
+        return "it stores a negative zero" if negative_zero else None
 
 
 _NEGATIVE_ZERO = -(2**15)
@@ -96,7 +96,7 @@ class BFloat16:
 
     def fault(self, codes: Codes) -> str | None:
         negative_zero = bool((codes.codes_RW == _NEGATIVE_ZERO).any())
-        return "a negative zero" if negative_zero else None
+        return "it stores a negative zero" if negative_zero else None
 
 
 class Int8Blocks:
@@ -143,10 +143,10 @@ class Int8Blocks:
         codes_RW, scales_R = codes.codes_RW.numpy(), codes.scales_R.numpy()
         least_R = codes_RW.min(axis=1, initial=0)
         if (least_R == -128).any():
-            return "an int8 code of -128"
+            return "it stores the int8 code -128"
         largest_R = np.maximum(codes_RW.max(axis=1, initial=0), -least_R)
         if ((largest_R < 64) & (scales_R > 0) & (scales_R != 255)).any():
-            return "an int8 scale larger than its block needs"
+            return "an int8 scale is larger than its block needs"
         return None
 
 

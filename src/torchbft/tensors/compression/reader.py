@@ -55,12 +55,16 @@ class InFile:
             except OSError as error:
                 raise self._error(error.strerror) from error
             if not count:
-                raise self._error("the file has become shorter")
+                raise self._error("the file was truncated")
             into, offset = into[count:], offset + count
 
     def _error(self, cause: str | None) -> StorageError:
-        hint = "check this path and its disk, then start again"
-        return StorageError(f"reading a payload failed: {cause}", where=str(self._path), hint=hint)
+        return StorageError(
+            f"cannot read the payload: {cause}",
+            where=str(self._path),
+            code="payload-read-failed",
+            hint="check the path and its disk, then restart",
+        )
 
 
 class PayloadReader:
@@ -71,8 +75,10 @@ class PayloadReader:
     """
 
     def __init__(self, codec: Codec, source: InMemory | InFile, layout: StateLayout) -> None:
-        if source.size > codec.max_bytes(layout):
-            raise DecodeError(f"oversized: {source.size} bytes, at most {codec.max_bytes(layout)}")
+        if source.size > (limit := codec.max_bytes(layout)):
+            raise DecodeError(
+                f"payload of {source.size} bytes exceeds {limit}", code="payload-too-large"
+            )
         self._codec, self._source = codec, source
         head = self._bytes(0, min(source.size, wire.max_head_bytes(layout)))
         expected = wire.preamble(codec.selector, codec.quantiser)
@@ -90,25 +96,25 @@ class PayloadReader:
             widths = [2 * rows, scales, 2 * total, total * codec.quantiser.code_dtype.itemsize]
         if sum(widths) != len(section):
             problem = "short" if sum(widths) > len(section) else "long"
-            raise DecodeError(f"wrong shape: the parameter section is too {problem}")
+            raise DecodeError(f"the parameter section is too {problem}", code="payload-wrong-size")
         self._columns = [section.start + sum(widths[:i]) for i in range(len(widths))]
 
     def _count_values(self, section: range, rows: int, k: int) -> np.ndarray:
         if 2 * rows > len(section):
-            raise DecodeError("wrong shape: the parameter section is too short")
+            raise DecodeError("the parameter section is too short", code="payload-wrong-size")
         counts_R = np.frombuffer(self._bytes(section.start, 2 * rows), "<u2")
         if counts_R.max(initial=0) > k:
-            raise DecodeError(f"a chunk with more than k={k} values")
+            raise DecodeError(f"a chunk has more than k={k} values", code="payload-not-canonical")
         return np.concatenate([[0], np.cumsum(counts_R, dtype=np.int64)])
 
     def validate(self) -> None:
         """Raise DecodeError unless every value is canonical and passes ``update.check``."""
         for span in spans(self.layout.parameter_count, self._codec.block_values):
             if not all_finite(self._decode(span.start, span.stop, check=True)):
-                raise DecodeError(NON_FINITE_PARAMETERS)
+                raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
         reason = buffers_error(self.layout, self.read)
         if reason is not None:
-            raise DecodeError(reason)
+            raise DecodeError(reason, code="payload-invalid-values")
 
     def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
         """Return consecutive values of one group, written to contiguous ``into_B`` if given."""

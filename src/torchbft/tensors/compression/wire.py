@@ -100,13 +100,13 @@ def split(
         The tensors that the payload contains, and where its sections are.
     """
     if head.nbytes < HEADER.size:
-        raise DecodeError(f"a payload of {length} bytes has no header")
+        raise DecodeError(f"payload of {length} bytes is shorter than a header")
     magic, version, *fields = HEADER.unpack_from(head)
     if magic != MAGIC:
         raise DecodeError("not a payload: wrong magic")
     if tuple(fields[:5]) != expected or not WHOLE <= version <= layout.version:
         found = [version, *fields[:5]]
-        raise DecodeError(f"header {found} where this run's codec writes {[WHOLE, *expected]}")
+        raise DecodeError(f"header {found} does not match this run's codec, {[WHOLE, *expected]}")
     layout = (
         _contained(head[HEADER.size :], layout)
         if version == PARTIAL
@@ -114,12 +114,17 @@ def split(
     )
     size, parameters, floats, ints = fields[5:]
     if size != layout.parameter_count:
-        raise DecodeError(f"wrong shape: {size} parameters, not {layout.parameter_count}")
+        raise DecodeError(
+            f"payload has {size} parameters, expected {layout.parameter_count}",
+            code="payload-wrong-size",
+        )
     if floats != 4 * layout.float_buffer_count or ints != 8 * layout.int_buffer_count:
-        raise DecodeError(f"wrong shape: {floats} and {ints} bytes of buffers")
+        raise DecodeError(
+            f"wrong buffer sizes: {floats} and {ints} bytes", code="payload-wrong-size"
+        )
     start = head_bytes(layout)
     if start + parameters + floats + ints != length:
-        raise DecodeError(f"sections do not add up to the payload's {length} bytes")
+        raise DecodeError(f"sections do not add up to {length} bytes", code="payload-wrong-size")
     return layout, {
         "parameter": range(start, start + parameters),
         "float_buffer": range(start + parameters, length - ints),
@@ -130,9 +135,7 @@ def split(
 def _contained(mask: memoryview, layout: StateLayout) -> StateLayout:
     bits, everything = int.from_bytes(mask, "little"), (1 << len(layout.specs)) - 1
     if bits >= everything:
-        raise DecodeError(
-            "not canonical: the mask must leave out a tensor, and name no unknown one"
-        )
+        raise DecodeError("the tensor mask is full or out of range", code="payload-not-canonical")
     return layout.select({name for i, name in enumerate(layout.specs) if bits >> i & 1})
 
 
@@ -200,7 +203,7 @@ def read_sparse(
     codes_RW[present_RW], indices_RW[present_RW] = codes_K, indices_K
     codes = Codes(codes_RW, scales_R)
     if bool((quantiser.values(codes)[present_RW] == 0).any()):
-        raise DecodeError("a zero among the values that travel")
+        raise DecodeError("sparse payload stores an explicit zero", code="payload-not-canonical")
     return codes, indices_RW
 
 
@@ -208,6 +211,6 @@ def _check_places(indices_K: Tensor, counts_R: Tensor, chunk: int, size: int) ->
     rows_K = torch.arange(len(counts_R)).repeat_interleave(counts_R)
     places_K = rows_K * chunk + indices_K
     if bool((indices_K >= chunk).any()) or bool((places_K >= size).any()):
-        raise DecodeError("an index beyond its chunk")
+        raise DecodeError("a sparse index is out of range", code="payload-not-canonical")
     if bool((places_K[1:] <= places_K[:-1]).any()):
-        raise DecodeError("indices that do not ascend")
+        raise DecodeError("sparse indices are not ascending", code="payload-not-canonical")

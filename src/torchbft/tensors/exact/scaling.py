@@ -63,8 +63,9 @@ def refuse_flushed_subnormals(where: str) -> None:
     ``torch.set_flush_denormal`` or an import of some libraries. Python's floats share that mode."""
     if sys.float_info.min * 0.5 == 0.0:
         raise MisuseError(
-            "this process rounds subnormal numbers to zero, so its bits would differ from others'",
+            "this thread flushes subnormals to zero, so its results would differ from other peers'",
             where=where,
+            code="flushed-subnormals",
             hint="call torch.set_flush_denormal(False), or find the library built with -ffast-math",
         )
 

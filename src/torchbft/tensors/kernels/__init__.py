@@ -469,7 +469,8 @@ def active() -> Kernels | None:
         wanted = os.environ.get(SWITCH, LEVELS[-1])
         if wanted not in (OFF, *LEVELS):
             raise MisuseError(
-                f"unknown vectors {wanted!r}", where=SWITCH, hint=f"{OFF}, or {', '.join(LEVELS)}"
+                f"{SWITCH} must be one of {(OFF, *LEVELS)}, got {wanted!r}",
+                code="unknown-kernel-level",
             )
         found = built() if wanted != OFF else ()
         _chosen.kernels = found[: LEVELS.index(wanted) + 1][-1] if found else None

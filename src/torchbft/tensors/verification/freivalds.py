@@ -183,7 +183,11 @@ class ExactWeight:
     def from_float(weight_OI: Tensor, bias_O: Tensor | None) -> ExactWeight:
         """Round a float32 weight to the grid on which its largest value has 19 bits."""
         if max(weight_OI.shape) > EXACT_WIDTH:
-            raise PreconditionError(f"exact products are at most {EXACT_WIDTH} wide")
+            raise PreconditionError(
+                f"exact products support at most {EXACT_WIDTH} features, got"
+                f" {max(weight_OI.shape)}",
+                code="layer-too-wide",
+            )
         _, exponent = torch.frexp(weight_OI.abs().max())
         per_one = 2.0 ** (WEIGHT_BITS - int(exponent))
         step = 1 / (per_one * 2.0 ** (INPUT_BITS - INPUT_RANGE_BITS))
@@ -291,7 +295,10 @@ def head_columns(width: int, heads: int, chosen: list[int], fused: int = 1) -> T
     own columns for every head. Raises PreconditionError if the heads do not share equally.
     """
     if width % (heads * fused):
-        raise PreconditionError(f"{width} columns cannot be shared by {heads} heads, {fused} times")
+        raise PreconditionError(
+            f"{width} columns are not divisible by {heads} heads x {fused} fused matrices",
+            code="indivisible-layer",
+        )
     return torch.arange(width).view(fused, heads, -1)[:, chosen].reshape(-1)
 
 

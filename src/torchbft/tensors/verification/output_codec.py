@@ -41,10 +41,18 @@ def encode_output(answer: Any) -> bytes:
         return encode(_Encoded(answer, "", (), b""))
     text, tensor = answer if isinstance(answer, tuple) and len(answer) == 2 else (None, answer)
     if not isinstance(tensor, Tensor) or not isinstance(text, str | None):
-        raise PreconditionError("an answer is a text, a tensor, or a pair of both")
+        raise PreconditionError(
+            "an output must be a str, a tensor or a (str, tensor) pair, got"
+            f" {type(answer).__name__}",
+            code="unsupported-output",
+        )
     dtype = str(tensor.dtype).removeprefix("torch.")
     if dtype not in DTYPES:
-        raise PreconditionError(f"no {dtype} in answers", hint=f"one of {', '.join(DTYPES)}")
+        raise PreconditionError(
+            f"an output cannot have dtype {dtype}",
+            code="unsupported-output",
+            hint=f"use one of {', '.join(DTYPES)}",
+        )
     flat = tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
     return encode(_Encoded(text, dtype, tuple(tensor.shape), flat.numpy().tobytes()))
 
@@ -54,13 +62,13 @@ def decode_output(data: Buffer) -> Answer:
     found = decode(bytes(data), _Encoded, limit=len(data))
     if not found.dtype:
         if found.text is None or found.shape or found.data:
-            raise DecodeError("an answer without text and tensor")
+            raise DecodeError("an output without a dtype must have text, and no shape or data")
         return found.text
     dtype = DTYPES.get(found.dtype)
     if dtype is None or math.prod(found.shape) * dtype.itemsize != len(found.data):
-        raise DecodeError(f"{len(found.data)} bytes are no {found.dtype} {found.shape}")
+        raise DecodeError(f"{len(found.data)} bytes do not match {found.dtype} {found.shape}")
     if not found.data and math.prod(max(1, size) for size in found.shape) > MAX_EMPTY:
-        raise DecodeError(f"no tensor has the shape {found.shape}")
+        raise DecodeError(f"empty tensor of oversized shape {found.shape}", code="output-too-large")
     raw = torch.frombuffer(bytearray(found.data or bytes(dtype.itemsize)), dtype=dtype)
     tensor = raw[: math.prod(found.shape)].view(found.shape)
     return tensor if found.text is None else (found.text, tensor)

@@ -53,8 +53,11 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if self.distance not in KNOWN:
-            known = ", ".join(KNOWN)
-            raise PreconditionError(f"no distance {self.distance[:40]!r}", hint=f"one of {known}")
+            raise PreconditionError(
+                f"unknown distance {self.distance[:40]!r}",
+                code="unknown-distance",
+                hint=f"use one of {', '.join(KNOWN)}",
+            )
 
     def __call__(self, one: Any, other: Any) -> float:
         """How far apart two answers are. Total, whatever a liar answers."""
@@ -74,7 +77,11 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
         except OSError as error:
-            raise StorageError(f"cannot be written ({error.strerror})", where=str(path)) from None
+            raise StorageError(
+                f"cannot write the tolerance: {error.strerror}",
+                where=str(path),
+                code="tolerance-write-failed",
+            ) from None
 
     @classmethod
     def load(cls, path: str | Path) -> Tolerance:
@@ -83,9 +90,10 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return msgspec.json.decode(Path(path).read_bytes(), type=cls)
         except (OSError, msgspec.DecodeError, PreconditionError) as error:
             raise ConfigError(
-                f"no tolerance can be read ({error})",
+                f"cannot read a tolerance: {error}",
                 where=str(path),
-                hint=f"make one with: torchbft calibrate distance --out {path}",
+                code="invalid-tolerance",
+                hint=f"create one with: torchbft calibrate distance --out {path}",
             ) from None
 
 
