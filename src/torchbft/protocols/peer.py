@@ -151,6 +151,8 @@ class BasePeer:
     ``EraseKey`` and ``PeerSuspected``.
     """
 
+    _round_class = RoundMachine
+
     def __init__(
         self,
         run: RunSpec,
@@ -163,7 +165,7 @@ class BasePeer:
         self._keys = keys = KeyRing.of(key)
         self._looked: LedgerState | None = None
         self._catch_up(run, keys, records)
-        self._round = RoundMachine(
+        self._round = self._round_class(
             RoundConfig(me, run.timing),
             keys,
             secret,

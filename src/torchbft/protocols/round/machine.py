@@ -364,10 +364,7 @@ class RoundMachine:
 
     # --- the steps --------------------------------------------------------------------------------
 
-    def _check_run(self, state: LedgerState, now: float) -> list[Effect]:
-        if state is self._checked:
-            return []
-        self._checked = state
+    def _check_log(self) -> list[Effect]:
         foreign = self._own.foreign() if self._guard_log else None
         if foreign is not None:
             return self._halt(
@@ -375,6 +372,14 @@ class RoundMachine:
                 "the log was lost, or the key is used twice; rotate the key by vote",
                 mute=True,
             )
+        return []
+
+    def _check_run(self, state: LedgerState, now: float) -> list[Effect]:
+        if state is self._checked:
+            return []
+        self._checked = state
+        if halt := self._check_log():
+            return halt
         beyond = told.too_many_convicts(state)
         if beyond is not None:
             return self._halt(beyond)

@@ -217,6 +217,14 @@ def parse(tx: bytes) -> ParsedTx:
     return ParsedTx(statement, signed.statement, signed.signature, slot_of(statement))
 
 
+def try_parse(tx: bytes) -> ParsedTx | None:
+    """Decode a transaction, or return None if it is malformed."""
+    try:
+        return parse(tx)
+    except DecodeError:
+        return None
+
+
 def sign(statement: Statement, key: SigningKey) -> bytes:
     """The transaction of a statement."""
     body = encode(statement)

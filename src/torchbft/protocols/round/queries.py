@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.ids import Round as RoundNumber
+from torchbft.protocols.round import state as _state
 from torchbft.protocols.round.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
 from torchbft.protocols.round.state import (
     LedgerState,
@@ -14,6 +15,8 @@ from torchbft.protocols.round.state import (
     RoundVerdict,
     SignedRoot,
 )
+
+equivocators, committed_authors = _state.equivocators, _state.committed_authors
 
 
 def quorum_size(current: RoundState) -> int:
