@@ -14,7 +14,7 @@ import msgspec
 import pytest
 import torch
 
-from torchbft.cli.init import with_task
+from torchbft.cli.init import pin_task
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
@@ -64,7 +64,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Place:
         for number, (name, mine) in enumerate(keys.items())
     )
     bare = RunSpec(name="bad", seed="44" * 32, members=members, training=Training(rounds=2))
-    place = Place(folder, keys, with_task(bare, "digits"))
+    place = Place(folder, keys, pin_task(bare, "digits"))
     shutil.copytree(folder / "all" / "bank-a", place.peer)
     place.write(place.run)
     return place

@@ -1,1 +1,4 @@
-"""Commands. Data goes to stdout, words to stderr; every command takes ``--json``."""
+"""The ``torchbft`` command line.
+
+Results go to stdout; progress, warnings and errors go to stderr. Every command accepts ``--json``.
+"""

@@ -1,4 +1,4 @@
-"""``torchbft calibrate``: measures on this machine what a bound should be."""
+"""``torchbft calibrate``: measure the tolerance for comparing inference outputs."""
 
 from __future__ import annotations
 
@@ -7,86 +7,80 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.options import A_TASK
-from torchbft.cli.output import Json, emit, print_status, report_if_slow
-from torchbft.primitives.errors import ConfigError
+from torchbft.cli.options import TASK_CHOICES, Json, check_choice
+from torchbft.cli.output import print_result, print_status, report_if_slow
 
 if TYPE_CHECKING:
     from torchbft.bench.calibration import Calibration
 
-KINDS = ("distance",)
 DTYPES = ("float32", "float64", "bfloat16")
 DISTANCES = ("text_and_logits", "relative_l2", "max_abs", "cosine", "kl", "top_k")
 
 
 def calibrate(
-    kind: Annotated[str, typer.Argument(help=f"What is measured: {', '.join(KINDS)}.")],
-    task: Annotated[str, typer.Option(help=f"Whose model: {A_TASK}")] = "digits",
+    kind: Annotated[str, typer.Argument(help="What to calibrate: distance.")],
+    task: Annotated[str, typer.Option(help=f"Task with the model: {TASK_CHOICES}.")] = "digits",
     state: Annotated[
-        Path | None, typer.Option(help="A checkpoint of a run; else the model is trained here.")
+        Path | None, typer.Option(help="Checkpoint to load. Default: train the model first.")
     ] = None,
-    steps: Annotated[int, typer.Option(help="Training steps without a checkpoint.", min=1)] = 300,
-    samples: Annotated[int, typer.Option(help="Requests that are answered.", min=2)] = 64,
+    steps: Annotated[int, typer.Option(help="Training steps, without --state.", min=1)] = 300,
+    samples: Annotated[int, typer.Option(help="Number of inputs to measure on.", min=2)] = 64,
     dtypes: Annotated[
-        str, typer.Option(help=f"What honest workers compute in: of {', '.join(DTYPES)}.")
+        str, typer.Option(help=f"Comma-separated dtypes of honest workers: {', '.join(DTYPES)}.")
     ] = "float32,float64",
     distance: Annotated[
-        str, typer.Option(help=f"Which one is written: {', '.join(DISTANCES)}.")
+        str, typer.Option(help=f"Distance to write to --out: {', '.join(DISTANCES)}.")
     ] = DISTANCES[0],
     out: Annotated[
-        Path | None, typer.Option(help="File for torchbft.vote; into the run's folder, say.")
+        Path | None, typer.Option(help="Write the tolerance to this file, for torchbft.vote.")
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Measure up to which distance two answers are the same.
+    """Measure the tolerance for comparing inference outputs.
 
-    A model answers with every count of threads, vector width, batch and precision that honest
-    workers may have, and as a cheat that rounds its weights. ε goes between the two; half of the
-    requests only test it.
+    Runs a model with the thread counts, SIMD widths, batch sizes and dtypes that honest workers
+    may use, and as a cheating worker that rounds its weights. The tolerance ε is placed between
+    the two. Half of the inputs are held out to test it.
 
     Example: torchbft calibrate distance --task digits --out run/distance.json
     """
-    chosen = tuple(dtypes.split(","))
-    if kind not in KINDS or distance not in DISTANCES or {*chosen} - {*DTYPES}:
-        raise ConfigError(
-            "no such thing to calibrate", hint="torchbft calibrate --help lists what there is"
-        )
+    check_choice("KIND", kind, ("distance",))
+    check_choice("--distance", distance, DISTANCES)
+    for dtype in dtypes.split(","):
+        check_choice("--dtypes", dtype, DTYPES)
     from torchbft.bench import calibration
 
-    with report_if_slow("the model answers in several ways"):
-        findings = calibration.calibrate(task, state, steps, samples, chosen)
+    with report_if_slow("running the model in each configuration"):
+        results = calibration.calibrate(task, state, steps, samples, tuple(dtypes.split(",")))
     measured = calibration.machine_info() | {"task": task, "samples": samples, "dtypes": dtypes}
-    rows = [row(finding) for finding in findings]
-    where = ", ".join(f"{name} {value}" for name, value in measured.items())
-    text = "\n".join([where, *map(told, rows)])
-    emit({"measured": measured, "distances": rows}, as_json=as_json, text=text)
+    rows = [_row_data(result) for result in results]
+    header = ", ".join(f"{name} {value}" for name, value in measured.items())
+    text = "\n".join([header, *map(_format_row, rows)])
+    print_result({"measured": measured, "distances": rows}, as_json=as_json, text=text)
     if out is not None:
-        (found,) = (f for f in findings if f.tolerance.distance == distance)
-        calibration.save_calibration(found, measured, out)
-        print_status(
-            f"{distance}: torchbft.tensors.verification.tolerance.Tolerance.load({str(out)!r})"
-        )
+        (selected,) = (result for result in results if result.tolerance.distance == distance)
+        calibration.save_calibration(selected, measured, out)
+        loader = "torchbft.tensors.verification.tolerance.Tolerance.load"
+        print_status(f"wrote the {distance} tolerance; load it with {loader}({str(out)!r})")
 
 
-def row(finding: Calibration) -> dict[str, Any]:
-    """One distance for JSON."""
-    tolerance = finding.tolerance
+def _row_data(result: Calibration) -> dict[str, Any]:
+    tolerance = result.tolerance
     return {
         "distance": tolerance.distance,
         "epsilon": tolerance.epsilon,
         "alpha": tolerance.alpha if tolerance.distance == "text_and_logits" else None,
-        "honest": finding.honest,
-        "lies": dict(finding.cheats),
-        "false_alarms": finding.false_alarms,
-        "told_apart": dict(finding.detected),
+        "honest": result.honest,
+        "lies": dict(result.cheats),
+        "false_alarms": result.false_alarms,
+        "told_apart": dict(result.detected),
     }
 
 
-def told(row: dict[str, Any]) -> str:
-    """One distance for people."""
+def _format_row(row: dict[str, Any]) -> str:
     alpha = "" if row["alpha"] is None else f", α = {row['alpha']:.1f}"
-    apart = ", ".join(f"{share:.0%} of {name}" for name, share in row["told_apart"].items())
+    detected = ", ".join(f"{share:.0%} of {name}" for name, share in row["told_apart"].items())
     return (
-        f"{row['distance']}: ε = {row['epsilon']:.1e}{alpha}; honest answers within "
-        f"{row['honest']:.1e}, {row['false_alarms']:.1%} beyond ε; told apart: {apart}"
+        f"{row['distance']}: ε = {row['epsilon']:.1e}{alpha}; honest outputs within "
+        f"{row['honest']:.1e}, {row['false_alarms']:.1%} false alarms; detected: {detected}"
     )

@@ -1,4 +1,4 @@
-"""``torchbft doctor``: what would keep this member from taking part, before it matters."""
+"""``torchbft doctor``: preflight checks for a member."""
 
 from __future__ import annotations
 
@@ -18,369 +18,327 @@ import typer
 
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import Forecast, ModelSize
-from torchbft.cli.init import own_name
-from torchbft.cli.output import ExitCode, Json, emit, stop
-from torchbft.cli.quantities import format_bytes as size
+from torchbft.cli.member_files import find_member
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.pytorch.tasks import names
+from torchbft.report.formatting import format_bytes as size
+from torchbft.report.run_view import load_run_view
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.wal import read_log
 
 OK, WARN, FAIL = "ok", "warn", "fail"
 CONNECT_SECONDS = 2.0
-"""A handshake round the globe takes a third of a second."""
-CLOCK_TOLERANCE = 60.0
-"""Seconds; agreement never reads a clock, but times in traces should compare."""
+"""Timeout of a TCP connection. An intercontinental handshake takes about a third of a second."""
+CLOCK_TOLERANCE_SECONDS = 60.0
+"""The embedded engine never reads the wall clock, but times in traces should be comparable."""
 MIN_FREE_BYTES = 1 << 30
-"""Payloads, checkpoints and logs of a small run; the forecast covers larger ones."""
+"""Enough for the payloads, checkpoints and logs of a small run. The forecast covers larger ones."""
 PACKAGES = ("torchbft", "torch", "numpy", "msgspec", "pynacl", "cryptography", "safetensors")
 LOGS = ("blocks.log", "votes.log", "statements.log", "chain.log")
+_SYNC_CLOCK = "synchronize the clock, for example with timedatectl set-ntp true"
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """One thing that was looked at: ``state`` is ok, warn or fail."""
+class CheckResult:
+    """The result of one check. ``state`` is ``ok``, ``warn`` or ``fail``."""
 
     check: str
     state: str
     detail: str
     hint: str = ""
 
+    def __str__(self) -> str:
+        hint = f"\n      hint: {self.hint}" if self.hint else ""
+        return f"{self.state:4}  {self.check}: {self.detail}{hint}"
+
 
 def doctor(
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
-    name: Annotated[str, typer.Option(help="Which member, if the folder has several.")] = "",
-    task: Annotated[str, typer.Option(help="Compare this task with the run file's.")] = "",
+    run_file: RunFile = DEFAULT_RUN_FILE,
+    name: MemberName = "",
+    task: Annotated[
+        str, typer.Option(help="Check this task (file.py:Class) against the run file.")
+    ] = "",
     as_json: Json = False,
     parameters: Annotated[
-        str, typer.Option(metavar="COUNT", help="Forecast for a model of this size, such as 7B.")
+        str, typer.Option(metavar="COUNT", help="Model size for the forecast, such as 7B.")
     ] = "",
     trainable: Annotated[
-        str,
-        typer.Option(metavar="COUNT", help="How many of them train, such as 20M. Default: all."),
+        str, typer.Option(metavar="COUNT", help="Trainable parameters, such as 20M. Default: all.")
     ] = "",
 ) -> None:
-    """Look for whatever would keep this member from taking part in a run.
+    """Check that this member is ready to join a run.
 
-    Run file and its signatures, keys, own port, reachability of the others, clock, versions,
-    disk, logs of an earlier start. Ends with 1 if something fails; a warning does not.
+    Checks the run file and its signatures, keys, ports, connectivity to the other members, the
+    clock, package versions, free disk space and existing logs. Exits with 1 if a check fails;
+    warnings do not affect the exit code.
 
     Also forecasts memory, disk and traffic, and warns if they exceed this machine. The model's
     size comes from --parameters and --trainable, the member's saved state, or the task.
 
     Example: torchbft doctor run.toml --name clinic-c
     """
-    given = forecasts.size_from_options(parameters, trainable)
-    findings = list(examine(run_file, name, task))
-    forecast, costs = _forecast(run_file, name, task, given)
-    findings += costs
-    lines = [f"{f.state:4}  {f.check}: {f.detail}" + (f"\n      hint: {f.hint}" if f.hint else "")
-             for f in findings]  # fmt: skip
-    failed = any(finding.state == FAIL for finding in findings)
-    data = {"ok": not failed, "findings": findings, "forecast": forecast}
-    emit(data, as_json=as_json, text="\n".join(lines))
+    model = forecasts.size_from_options(parameters, trainable)
+    results = list(run_checks(run_file, name, task))
+    forecast, forecast_results = _forecast(run_file, name, task, model)
+    results += forecast_results
+    failed = any(result.state == FAIL for result in results)
+    data = {"ok": not failed, "findings": results, "forecast": forecast}
+    print_result(data, as_json=as_json, text="\n".join(map(str, results)))
     if failed:
-        raise stop(ExitCode.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def examine(run_file: Path, name: str = "", task: str = "") -> Iterator[Finding]:
-    """All findings, in the order in which a start would meet them."""
+def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[CheckResult]:
+    """Run all checks except the forecast, in the order in which a starting node would fail."""
     try:
         run = load_run(run_file)
     except ConfigError as error:
-        yield _failed("run file", error)
-        yield from _machine(run_file.parent)
+        yield _failure("run file", error)
+        yield from _check_machine(run_file.parent)
         return
-    yield Finding("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
-    yield _tried("signatures", lambda: _signatures(run))
-    yield _tried("rule", lambda: _rule(run))
+    yield CheckResult("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
+    yield _attempt("signatures", lambda: _check_signatures(run))
+    yield _attempt("rule", lambda: _check_rule(run))
     others = run.members
     try:
-        named = own_name(run_file, name)
-        me = member_entry(run, run_file.parent / "peers" / named, named)
+        own_name, directory = find_member(run_file, name)
+        me = member_entry(run, directory, own_name)
     except ConfigError as error:
-        yield _failed("roster", error)
+        yield _failure("roster", error)
     else:
-        if me not in run.members:
-            told = f"{me.name!r} is not in the run file: it takes part once the members vote it in"
-            yield Finding("roster", WARN, told, "the members: torchbft vote run.toml admit REQUEST")
         others = tuple(member for member in run.members if member.name != me.name)
-        yield from _own(run, me, run_file.parent / "peers" / me.name)
-        yield _clock_of_others(run, me, run_file.parent / "peers" / me.name)
+        yield from _check_member(run, me, directory)
     if task:
-        yield _tried("task", lambda: _task(run, task))
-    yield from reachability(others, run.ledger.kind)
-    yield from _machine(run_file.parent)
+        yield _attempt("task", lambda: _check_task(run, task))
+    yield from check_reachability(others, run.ledger.kind)
+    yield from _check_machine(run_file.parent)
+
+
+def _failure(check: str, error: TorchbftError) -> CheckResult:
+    return CheckResult(check, FAIL, f"{error} [{error.code}]", error.hint)
+
+
+def _attempt(check: str, run_check: Callable[[], str]) -> CheckResult:
+    """Run a check that returns its detail on success and raises a TorchbftError on failure."""
+    try:
+        return CheckResult(check, OK, run_check())
+    except TorchbftError as error:
+        return _failure(check, error)
+
+
+def _result(check: str, is_ok: bool, detail: str, otherwise: str, hint: str) -> CheckResult:
+    return CheckResult(check, OK, detail) if is_ok else CheckResult(check, otherwise, detail, hint)
 
 
 def _forecast(
     run_file: Path, name: str, task: str, model: ModelSize | None
-) -> tuple[Forecast | None, list[Finding]]:
-    """Return the forecast, if the model's size is known, and the findings that report it."""
-    hint = "give the model's size: --parameters 7B [--trainable 20M], or --task file.py:Class"
+) -> tuple[Forecast | None, list[CheckResult]]:
+    """Return the forecast, if the model's size is known, and the results that report it."""
+    hint = "pass --parameters 7B [--trainable 20M], or --task file.py:Class"
+    try:
+        directory = find_member(run_file, name)[1]
+    except ConfigError:  # already reported by the roster check; a forecast needs no keys
+        directory = None
     try:
         run = load_run(run_file)
-        directory = _member_directory(run_file, name)
         if model is None and directory is not None:
             model = forecasts.size_from_directory(directory)
         task = task or (run.task.name if run.task.name.replace("-", "_") in names() else "")
         if model is None and task:
             model = forecasts.size_from_task(run, task)
         if model is None:
-            return None, [Finding("forecast", OK, "none: the model's size is not known yet", hint)]
+            return None, [CheckResult("forecast", OK, "skipped: the model size is unknown", hint)]
         forecast = forecasts.forecast(run, model)
     except TorchbftError as error:
-        return None, [Finding("forecast", WARN, f"none: {error}", error.hint or hint)]
+        return None, [CheckResult("forecast", WARN, f"skipped: {error}", error.hint or hint)]
     stored = forecasts.stored_bytes(directory) if directory is not None else 0
     available = shutil.disk_usage(run_file.parent).free + stored
-    return forecast, [
-        _model_forecast(run, forecast),
-        _memory_forecast(forecast, forecasts.machine_memory()),
-        _disk_forecast(run, forecast, available),
-        Finding(
-            "traffic forecast",
-            OK,
-            f"{size(forecast.traffic_bytes_per_round)} per round and"
-            f" {size(forecast.traffic_bytes)} for the run, in each direction",
-        ),
-    ]
+    return forecast, list(_check_forecast(run, forecast, available))
 
 
-def _member_directory(run_file: Path, name: str) -> Path | None:
-    try:
-        return run_file.parent / "peers" / own_name(run_file, name)
-    except ConfigError:  # reported as the roster finding; a forecast needs no keys
-        return None
-
-
-def _model_forecast(run: RunSpec, forecast: Forecast) -> Finding:
+def _check_forecast(run: RunSpec, forecast: Forecast, disk: int) -> Iterator[CheckResult]:
+    limit = run.transport.max_payload_bytes
+    fits = forecast.payload_bytes <= limit
     detail = (
         f"model {size(forecast.model_bytes)}, trainable {size(forecast.trainable_bytes)}, payload"
         f" {size(forecast.payload_bytes)} with {run.aggregation.codec} (from {forecast.source})"
-    )
-    limit = run.transport.max_payload_bytes
-    if forecast.payload_bytes <= limit:
-        return Finding("forecast", OK, detail)
+    ) + ("" if fits else f"; the run's limit is {size(limit)}")
     hint = "raise max_payload_bytes under [transport] and sign again, or choose a smaller codec"
-    return Finding("forecast", WARN, f"{detail}; the run admits only {size(limit)}", hint)
+    yield _result("forecast", fits, detail, WARN, hint)
 
-
-def _memory_forecast(forecast: Forecast, memory: int) -> Finding:
+    memory = forecasts.machine_memory()
+    fits = forecast.trainer_memory_bytes + forecast.node_memory_bytes <= memory
     detail = (
         f"trainer {size(forecast.trainer_memory_bytes)} above the plain loop, node"
         f" {size(forecast.node_memory_bytes)} above an idle node; this machine has {size(memory)}"
     )
-    if forecast.trainer_memory_bytes + forecast.node_memory_bytes <= memory:
-        return Finding("memory forecast", OK, detail)
     hint = "train fewer parameters (LoRA, frozen layers), or use a machine with more memory"
-    return Finding("memory forecast", WARN, detail, hint)
+    yield _result("memory forecast", fits, detail, WARN, hint)
 
-
-def _disk_forecast(run: RunSpec, forecast: Forecast, available: int) -> Finding:
     rounds = run.training.rounds
     kept = "all" if forecast.rounds_kept == rounds else f"the last {forecast.rounds_kept} of"
     detail = (
         f"{size(forecast.disk_bytes_per_round)} per round and {size(forecast.disk_bytes)} for the"
-        f" run, which keeps {kept} {rounds} rounds; {size(available)} available"
+        f" run, which keeps {kept} {rounds} rounds; {size(disk)} available"
     )
-    if forecast.disk_bytes <= available:
-        return Finding("disk forecast", OK, detail)
     hint = "free disk space, or start a run with a smaller --disk-budget or --codec"
-    return Finding("disk forecast", WARN, detail, hint)
+    yield _result("disk forecast", forecast.disk_bytes <= disk, detail, WARN, hint)
+
+    per_round, total = size(forecast.traffic_bytes_per_round), size(forecast.traffic_bytes)
+    detail = f"{per_round} per round and {total} for the run, in each direction"
+    yield CheckResult("traffic forecast", OK, detail)
 
 
-def _own(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
-    """What concerns this member alone."""
-    yield _tried("keys", lambda: _keys(folder, run, me))
-    yield _own_port(bind_host(me.host), me.port, folder)
-    if run.ledger.kind == "cometbft" and me.validator:
-        yield from _engine(run, me, folder)
-    yield from _logs(folder)
-
-
-def _engine(run: RunSpec, me: Member, folder: Path) -> Iterator[Finding]:
-    """What CometBFT needs here: its binary, its port, and the state of what its key signed."""
-    from torchbft.cometbft.binary import COMETBFT_VERSION, find_binary
-    from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
-
-    yield _tried("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
-    yield _own_port(bind_host(me.host), me.ledger_address[1], folder)
-    home = CometBftHome(folder / HOME_DIRNAME)
-    if not home.is_fresh:
-        yield _tried("genesis", lambda: home.check(run))
-        if lock_holder(folder) is None:
-            yield _tried("signing state", lambda: _signing_state(run, me, home.folder))
-
-
-def _signing_state(run: RunSpec, me: Member, home: Path) -> str:
-    from torchbft.cometbft.genesis import chain_id
-    from torchbft.cometbft.privval.sign_state import SignState, state_path
-
-    public = bytes.fromhex(me.voting)
-    state = SignState(state_path(home, public), public, chain_id(run))
-    state.close()
-    return f"up to height {state.last.height}"
-
-
-def _clock_of_others(run: RunSpec, me: Member, folder: Path) -> Finding:
-    """Whether this clock is that of the members who answer now. CometBFT needs it."""
-    from torchbft.net import clock_skew as clocks
-
-    check = "clock of others"
-    try:
-        identity = PeerKeys.load(folder).identity
-    except ConfigError as error:
-        return Finding(check, WARN, "cannot be asked without this member's keys", error.hint)
-    others = [member for member in run.validators if member.name != me.name]
-    found = asyncio.run(clocks.read_clocks(others, run.run_id, identity))
-    off = clocks.estimate_skew(found, run.validator_faults.f)
-    if off is None:
-        return Finding(check, OK, f"agrees with that of the {len(found)} members who answer")
-    state = FAIL if run.ledger.kind == "cometbft" else WARN
-    hint = "set it (timedatectl set-ntp true)"
-    return Finding(check, state, f"this machine's is {clocks.describe_skew(off)}", hint)
-
-
-def _failed(check: str, error: TorchbftError) -> Finding:
-    return Finding(check, FAIL, str(error), error.hint)
-
-
-def _tried(check: str, look: Callable[[], str]) -> Finding:
-    try:
-        return Finding(check, OK, look())
-    except TorchbftError as error:
-        return _failed(check, error)
-
-
-def _signatures(run: RunSpec) -> str:
+def _check_signatures(run: RunSpec) -> str:
     run.check_signed()
-    return f"{len(run.countersigned_by())} of {len(run.members)} members signed this content"
+    return f"signed by {len(run.countersigned_by())} of {len(run.members)} members"
 
 
-def _rule(run: RunSpec) -> str:
+def _check_rule(run: RunSpec) -> str:
     from torchbft.tensors.pipeline import UpdatePipeline
 
     UpdatePipeline.from_run(run)
-    faults = run.contributor_faults
-    return f"{run.aggregation.rule} holds for {run.m_min} contributions with f={faults.f}"
+    return f"{run.aggregation.rule} supports {run.m_min} updates with f={run.contributor_faults.f}"
 
 
-def _keys(folder: Path, run: RunSpec, me: Member) -> str:
-    PeerKeys.load(folder).check(run, me.name, folder)
-    return f"those of {me.name!r}, readable by their owner alone"
-
-
-def _task(run: RunSpec, task: str) -> str:
+def _check_task(run: RunSpec, task: str) -> str:
     from torchbft.pytorch.task import load_task, start_state
 
-    start = start_state(load_task(task, run.task.digest), run).root().hex()
-    if start != run.task.start_root:
-        return "the source is the run file's; another machine drew its start values: copied from it"
-    return "source and start state are those of the run file"
+    if start_state(load_task(task, run.task.digest), run).root().hex() != run.task.start_root:
+        return "source matches; the initial model differs here and will be fetched from a peer"
+    return "source and initial model match the run file"
 
 
-def _own_port(host: str, port: int, folder: Path) -> Finding:
-    """Whether this member can listen where the roster says it does."""
-    check = f"port {port}"
-    if lock_holder(folder) is not None:
-        return Finding(check, OK, "is for this member's own node, which is running")
-    try:
-        check_port(host, port)
-    except ConfigError as error:
-        return _failed(check, error)
-    return Finding(check, OK, "is free")
+def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
+    def check_keys() -> str:
+        PeerKeys.load(directory).check(run, me.name, directory)
+        return f"belong to {me.name!r} and are readable only by their owner"
 
-
-def _logs(folder: Path) -> Iterator[Finding]:
-    """Logs of an earlier start: a damaged one would stop the node."""
-    from torchbft.storage.wal import read_log
-
-    for path in (folder / name for name in LOGS):
-        if not path.exists():
-            continue
-        try:
+    if me not in run.members:
+        detail = f"{me.name!r} is not in the run file and must be admitted by vote"
+        hint = "each member runs: torchbft members run.toml admit REQUEST"
+        yield CheckResult("roster", WARN, detail, hint)
+    yield _attempt("keys", check_keys)
+    yield _check_own_port(me.host, me.port, directory)
+    if run.ledger.kind == "cometbft" and me.validator:
+        yield from _check_cometbft(run, me, directory)
+    for path in filter(Path.exists, (directory / name for name in LOGS)):
+        try:  # a corrupt log would stop the node at startup
             count = sum(1 for _ in read_log(path, strict=False))
-            yield Finding(path.name, OK, f"{count} records")
+            yield CheckResult(path.name, OK, f"{count} records")
         except CorruptLogError as error:
-            yield _failed(path.name, error)
+            yield _failure(path.name, error)
+    yield _check_clock_skew(run, me, directory)
 
 
-def reachability(others: tuple[Member, ...], kind: EngineName = "embedded") -> list[Finding]:
-    """One connection to each other member, and to its CometBFT if there is one, all at once."""
-    places = [(f"reach {member.name}", member.host, member.port) for member in others]
-    if kind == "cometbft":
-        places += [(f"reach {m.name}'s CometBFT", *m.ledger_address) for m in others if m.validator]
-    if not places:
-        return []
-    with ThreadPoolExecutor(max_workers=len(places)) as pool:
-        return list(pool.map(lambda place: _reach(*place), places))
+def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:
+    def check() -> str:
+        if lock_holder(directory) is not None:
+            return "in use by this member's running node"
+        check_port(bind_host(host), port)
+        return "free"
+
+    return _attempt(f"port {port}", check)
 
 
-def _reach(check: str, host: str, port: int) -> Finding:
-    place = f"{host}:{port}"
+def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
+    from torchbft.cometbft.binary import COMETBFT_VERSION, find_binary
+    from torchbft.cometbft.genesis import chain_id
+    from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
+    from torchbft.cometbft.privval.sign_state import SignState, state_path
+
+    home = CometBftHome(directory / HOME_DIRNAME)
+
+    def check_sign_state() -> str:
+        public = bytes.fromhex(me.voting)
+        state = SignState(state_path(home.folder, public), public, chain_id(run))
+        state.close()
+        return f"signed up to height {state.last.height}"
+
+    yield _attempt("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
+    yield _check_own_port(me.host, me.ledger_address[1], directory)
+    if not home.is_fresh:
+        yield _attempt("genesis", lambda: home.check(run))
+        if lock_holder(directory) is None:
+            yield _attempt("signing state", check_sign_state)
+
+
+def _check_clock_skew(run: RunSpec, me: Member, directory: Path) -> CheckResult:
+    """Compare the clock with those of reachable validators. Only CometBFT depends on it."""
+    from torchbft.net import clock_skew
+
+    check = "clock of others"
+    try:
+        identity = PeerKeys.load(directory).identity
+    except ConfigError as error:
+        return CheckResult(check, WARN, "skipped: needs this member's keys", error.hint)
+    others = [member for member in run.validators if member.name != me.name]
+    readings = asyncio.run(clock_skew.read_clocks(others, run.run_id, identity))
+    skew = clock_skew.estimate_skew(readings, run.validator_faults.f)
+    if skew is None:
+        return CheckResult(check, OK, f"no skew against {len(readings)} reachable members")
+    detail = f"this machine's clock is {clock_skew.describe_skew(skew)}"
+    return CheckResult(check, FAIL if run.ledger.kind == "cometbft" else WARN, detail, _SYNC_CLOCK)
+
+
+def check_reachability(
+    others: tuple[Member, ...], engine: EngineName = "embedded"
+) -> list[CheckResult]:
+    """Connect in parallel to each other member's node and, if it has one, its CometBFT port."""
+    probes = [(f"reach {member.name}", member.host, member.port) for member in others]
+    if engine == "cometbft":
+        probes += [(f"reach {m.name}'s CometBFT", *m.ledger_address) for m in others if m.validator]
+    with ThreadPoolExecutor(max_workers=max(1, len(probes))) as pool:
+        return list(pool.map(lambda probe: _connect(*probe), probes))
+
+
+def _connect(check: str, host: str, port: int) -> CheckResult:
     try:
         with socket.create_connection((host, port), timeout=CONNECT_SECONDS):
-            return Finding(check, OK, f"{place} answers")
+            return CheckResult(check, OK, f"connected to {host}:{port}")
     except ConnectionRefusedError:
-        return Finding(check, WARN, f"{place} is there but nothing listens: not started, or done")
+        detail = f"{host}:{port}: connection refused; the node has not started or has finished"
+        return CheckResult(check, WARN, detail)
     except socket.gaierror:
-        return Finding(check, FAIL, f"the name {host!r} is unknown", "correct the host")
+        return CheckResult(check, FAIL, f"cannot resolve {host!r}", "fix the host in the run file")
     except OSError as error:
-        why = "no answer" if isinstance(error, TimeoutError) else error.strerror
-        hint = "open the port in the firewall, or correct host and port in the run file"
-        return Finding(check, FAIL, f"{place}: {why} within {CONNECT_SECONDS:g} s", hint)
+        is_timeout = isinstance(error, TimeoutError)
+        cause = f"timed out after {CONNECT_SECONDS:g} s" if is_timeout else error.strerror
+        hint = "open the port in the firewall, or fix the host and port in the run file"
+        return CheckResult(check, FAIL, f"{host}:{port}: {cause}", hint)
 
 
-def _machine(folder: Path) -> Iterator[Finding]:
-    yield clock(folder, time.time())
-    yield _versions()
-    free = shutil.disk_usage(folder).free
-    detail = f"{free / 2**30:.1f} GiB free"
-    short = "free some space: a full disk stops this member, not the others"
-    state = OK if free >= MIN_FREE_BYTES else FAIL
-    yield Finding("disk", state, detail, "" if state == OK else short)
+def _check_machine(run_dir: Path) -> Iterator[CheckResult]:
+    yield check_clock(run_dir, time.time())
+    yield _check_versions()
+    free = shutil.disk_usage(run_dir).free
+    hint = "free some space; a full disk stops this member, though not the others"
+    yield _result("disk", free >= MIN_FREE_BYTES, f"{free / 2**30:.1f} GiB free", FAIL, hint)
 
 
-def clock(folder: Path, now: float) -> Finding:
-    """Whether the clock lags behind what was written already, here or by other members.
-
-    Traces carry the writers' UNIX time, and files theirs; none can lie in the future.
-    """
-    from torchbft.report.run_view import load_run_view
-
-    times = [path.stat().st_mtime for path in folder.glob("*.toml")]
-    times += [path.stat().st_mtime for path in folder.glob("peers/*/*.key")]
-    if (folder / "peers").is_dir() or times:
-        view = load_run_view(folder)
-        times += [peer.last_at for peer in view.peers.values()]
-    ahead = max(times, default=now) - now
-    if ahead > CLOCK_TOLERANCE:
-        return Finding(
-            "clock",
-            FAIL,
-            f"is {ahead:.0f} s behind the newest file of this run",
-            "set it (timedatectl set-ntp true); agreement does not need it, reports do",
-        )
-    return Finding("clock", OK, time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now)))
+def check_clock(run_dir: Path, now: float) -> CheckResult:
+    """Check that no file or trace record in the run directory is dated after ``now``."""
+    times = [p.stat().st_mtime for glob in ("*.toml", "peers/*/*.key") for p in run_dir.glob(glob)]
+    if (run_dir / "peers").is_dir() or times:
+        times += [peer.last_at for peer in load_run_view(run_dir).peers.values()]
+    lag = max(times, default=now) - now
+    if lag > CLOCK_TOLERANCE_SECONDS:
+        return CheckResult("clock", FAIL, f"{lag:.0f} s behind the run's newest file", _SYNC_CLOCK)
+    return CheckResult("clock", OK, time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now)))
 
 
-def _versions() -> Finding:
-    found = {name: _version(name) for name in PACKAGES}
-    missing = [name for name, version in found.items() if not version]
-    text = f"python {sys.version.split()[0]}, " + ", ".join(
-        f"{name} {version}" for name, version in found.items() if version
-    )
-    if missing:
-        hint = "install the package again: pip install torchbft"
-        return Finding("versions", FAIL, f"missing: {', '.join(missing)}", hint)
-    return Finding("versions", OK, text)
-
-
-def _version(package: str) -> str:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return ""
+def _check_versions() -> CheckResult:
+    versions, missing = [f"python {sys.version.split()[0]}"], []
+    for package in PACKAGES:
+        try:
+            versions.append(f"{package} {metadata.version(package)}")
+        except metadata.PackageNotFoundError:
+            missing.append(package)
+    detail = f"missing: {', '.join(missing)}" if missing else ", ".join(versions)
+    return _result("versions", not missing, detail, FAIL, "reinstall torchbft")

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from torchbft.cli.output import Json, RunDirectory, emit, print_status, report_if_slow
+from torchbft.cli.options import Json, RunDirectory
+from torchbft.cli.output import print_result, print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 _LOAD_WITH = {
     "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
-    "transformers": "from_pretrained({folder!r}) of the model's class",
+    "transformers": "the model class's from_pretrained({folder!r})",
     "peft": "peft.PeftModel.from_pretrained(base_model, {folder!r})",
 }
 
@@ -29,15 +30,15 @@ def export(
     out: Annotated[
         Path | None,
         typer.Option(
-            help="Directory to write (default: DIR/export), or a .safetensors file for the"
-            " weights alone."
+            help="Output directory, or a .safetensors file for only the weights."
+            " Default: DIR/export."
         ),
     ] = None,
     name: Annotated[str, typer.Option(help="Use only this member's checkpoints and config.")] = "",
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Write the agreed model as safetensors for PyTorch, transformers or peft.
+    """Export the trained model for PyTorch, transformers or peft.
 
     Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
     adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
@@ -48,45 +49,45 @@ def export(
     with report_if_slow("checking the ledger and the checkpoint"):
         from torchbft.verify.signed_checkpoint import member_directories, signed_checkpoint
 
-        found = signed_checkpoint(run_dir, name)
-    for reason in found.skipped:
+        checkpoint = signed_checkpoint(run_dir, name)
+    for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
-    config = _common_config([found.folder] if name else member_directories(run_dir))
+    config = _common_config([checkpoint.folder] if name else member_directories(run_dir))
     kind = config.library if config else "state_dict"
     weights, texts = _targets(out or run_dir / "export", config)
-    if not force and (taken := [path for path in (weights, *texts) if path.exists()]):
-        raise ConfigError(
-            "exists already", where=str(taken[0]), hint="choose another --out, or add --force"
-        )
+    if not force and (existing := [path for path in (weights, *texts) if path.exists()]):
+        hint = "choose another --out, or add --force"
+        raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
     with report_if_slow(f"writing {weights}"):
         try:
-            tensors = _tensors(found.state, config)
+            tensors = _tensors(checkpoint.state, config)
         except MisuseError as error:
             raise StorageError(
                 error.what,
-                where=str(found.folder),
+                code="missing-frozen-tensors",
+                where=str(checkpoint.folder),
                 hint="its start.safetensors is missing or damaged; pick another member with --name",
             ) from error
-        root = found.state.root().hex()
-        _write(weights, tensors, texts, {"run_id": found.run.run_id.hex(), "root": root})
-    if not found.is_final:
+        root = checkpoint.state.root().hex()
+        _write(weights, tensors, texts, {"run_id": checkpoint.run.run_id.hex(), "root": root})
+    if not checkpoint.is_final:
         print_status("warning: this is not the final model of a finished run")
     result = {
         "format": kind,
         "weights": str(weights),
         "files": [str(path) for path in (weights, *texts)],
         "tensors": len(tensors),
-        "run_id": found.run.run_id.hex(),
-        "round": found.state.round,
+        "run_id": checkpoint.run.run_id.hex(),
+        "round": checkpoint.state.round,
         "root": root,
-        "final": found.is_final,
-        "member": found.folder.name,
+        "final": checkpoint.is_final,
+        "member": checkpoint.folder.name,
     }
-    text = f"wrote {weights}: the model after round {found.state.round}, signed root {root}"
+    text = f"wrote {weights}: the model after round {checkpoint.state.round}, signed root {root}"
     if texts or config is None:
         usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
         text += f"\nload it with {usage}"
-    emit(result, as_json=as_json, text=text)
+    print_result(result, as_json=as_json, text=text)
 
 
 def _common_config(folders: list[Path]) -> ModelConfig | None:
@@ -112,9 +113,8 @@ def _targets(out: Path, config: ModelConfig | None) -> tuple[Path, dict[Path, st
     if out.suffix == ".safetensors" and not out.is_dir():
         return out, {}
     if out.exists() and not out.is_dir():
-        raise ConfigError(
-            "is not a directory", where=str(out), hint="--out is a directory or a .safetensors file"
-        )
+        hint = "--out must be a directory or a .safetensors file"
+        raise ConfigError("not a directory", code="bad-path", where=str(out), hint=hint)
     if config is None:
         return out / "model.safetensors", {}
     weights = "adapter_model.safetensors" if config.library == "peft" else "model.safetensors"
@@ -134,6 +134,7 @@ def _tensors(state: AgreedState, config: ModelConfig | None) -> dict[str, Tensor
     if unknown := sorted(adapter - tensors.keys()):
         raise DecodeError(
             f"the stored adapter config names {unknown[0]!r}, which the agreed model lacks",
+            code="adapter-mismatch",
             hint="use another member's config (--name), or delete model_config.json in peers/*/",
         )
     return {key: tensors[name] for key, name in (others | config.adapter_keys).items()}
@@ -158,7 +159,7 @@ def _write(
 
     def fill(path: Path) -> None:
         path.touch()
-        mode = path.stat().st_mode  # by the umask; save_file leaves a file that only we can read
+        mode = path.stat().st_mode  # from the umask; save_file would leave the file owner-only
         save_file(separate, path, metadata)
         path.chmod(mode)
 
@@ -166,8 +167,7 @@ def _write(
     try:
         replace_file(weights, fill)
     except SafetensorError as error:
-        raise StorageError(
-            f"cannot be written: {error}", where=str(weights), hint="check free space and access"
-        ) from error
+        what, hint = f"cannot write the file: {error}", "check free space and permissions"
+        raise StorageError(what, code="disk-error", where=str(weights), hint=hint) from error
     for path, content in texts.items():
         path.write_text(content, encoding="utf-8")

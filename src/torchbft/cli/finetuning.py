@@ -1,4 +1,4 @@
-"""What ``torchbft demo --data lora`` adds to the demo: its defaults, time limits and figures."""
+"""Defaults, time limits and results of ``torchbft demo --data lora``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torchbft.report.run_view import RunView
 
 LORA_DEFAULTS = {"rounds": 4, "inner_steps": 5, "batch_size": 2}
-"""Sized so that distilgpt2 with four members and the references takes minutes on two CPU cores."""
+"""Sized so that distilgpt2 with four members and the baselines takes minutes on two CPU cores."""
 DIVERGED_LOSS = 3.4e38
 """Reported for a loss that is NaN or Inf: JSON has neither, and it must still compare as worse."""
 SLOWDOWN = 4.0
@@ -31,7 +31,7 @@ def finite_loss(loss: float) -> float:
 
 
 @dataclass(frozen=True)
-class Baseline:
+class PretrainedStats:
     """The pretrained model before fine-tuning.
 
     Attributes:
@@ -47,25 +47,30 @@ class Baseline:
     run_seconds: float
 
 
-def measure_baseline(local: LocalRun, task: LoraFineTuning) -> Baseline:
+def measure_pretrained(local: LocalRun, task: LoraFineTuning) -> PretrainedStats:
     """Evaluate the initial model, and estimate the run's duration from the time that takes."""
     from torchbft.pytorch.data import round_samples
     from torchbft.pytorch.task import build_model, evaluate
 
     print_status(f"evaluating {task.model_name} on held-out text…")
     model = build_model(task, local.run)
-    began = time.monotonic()
+    started = time.monotonic()
     loss, _ = evaluate(task, model)
-    evaluation = SLOWDOWN * len(local.names) * (time.monotonic() - began)  # as if on one core
+    evaluation = SLOWDOWN * len(local.names) * (time.monotonic() - started)  # as if on one core
     # Forward and backward together cost at most three forward passes.
     training = 3 * evaluation * round_samples(local.run) / len(task.held_out)
     trainable = sum(weight.nbytes for weight in model.parameters() if weight.requires_grad)
-    return Baseline(loss, trainable, evaluation, local.plan.rounds * (training + evaluation))
+    return PretrainedStats(loss, trainable, evaluation, local.plan.rounds * (training + evaluation))
 
 
-def finetuning_results(local: LocalRun, task: LoraFineTuning, before: Baseline) -> dict[str, Any]:
-    """Return the demo's keys for a fine-tuning run. ``loss`` and ``accuracy`` are those of the
-    signed checkpoint, which ``export`` writes; ``loss`` is None if there is none."""
+def finetuning_results(
+    local: LocalRun, task: LoraFineTuning, before: PretrainedStats
+) -> dict[str, Any]:
+    """Return the additional ``demo.json`` keys of a fine-tuning run.
+
+    ``loss`` and ``accuracy`` are measured on the signed checkpoint, which is what ``export``
+    writes. ``loss`` is None if there is no such checkpoint.
+    """
     from torchbft.pytorch.task import build_model, evaluate
     from torchbft.verify.signed_checkpoint import signed_checkpoint
 
@@ -100,19 +105,16 @@ def add_final_evaluation(view: RunView, result: Mapping[str, Any]) -> None:
                 peer.add(Evaluated(at=ended.at, round=number, loss=loss, accuracy=accuracy))
 
 
-def finetuning_summary(result: Mapping[str, Any]) -> list[str]:
-    """Return the lines that a fine-tuning run adds to the demo's summary."""
+def format_loss(loss: float | None) -> str:
+    """Format a result of ``finite_loss``, or a missing loss, for the demo's summary."""
+    return "–" if loss is None else "diverged" if loss == DIVERGED_LOSS else f"{loss:7.3f}"
 
-    def shown(key: str) -> str:
-        loss = result.get(key)
-        return "–" if loss is None else "diverged" if loss == DIVERGED_LOSS else f"{loss:.3f}"
 
+def finetuning_summary(result: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the labels and values that follow the held-out losses in the demo's summary."""
+    payload, trainable = result["payload_bytes"], result["trainable_bytes"]
     return [
-        f"held-out loss {shown('loss_before')} before, {shown('loss')} after"
-        f"; trusted mean {shown('reference_loss')}"
-        f"; honest peers alone {shown('honest_only_loss')}"
-        f"; without defence {shown('undefended_loss')}",
-        f"payload: {result['payload_bytes']:,} bytes per peer and round"
-        f"; trainable: {result['trainable_bytes']:,} bytes",
-        f"to get the adapter: torchbft export {result['folder']}",
+        ("", f"{format_loss(result['loss_before'])}  before fine-tuning"),
+        ("update size:", f"{payload:,} bytes per peer and round ({trainable:,} bytes trainable)"),
+        ("get the adapter:", f"torchbft export {result['folder']}"),
     ]

@@ -1,7 +1,7 @@
 """Forecast one member's memory, disk and traffic from the run file and the size of the model.
 
 T is the bytes of the trainable parameters in float32, M those of the whole model, P those of one
-payload, and n the number of contributors. ``docs/storage.md`` explains the figures.
+payload, and n the number of contributors. ``docs/guides/storage.md`` explains the figures.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CGROUP_LIMITS = (
 
 @dataclass(frozen=True, slots=True)
 class ModelSize:
-    """How large the model is, and ``source``, where that was read."""
+    """The size of a model. ``source`` describes where it was read from."""
 
     trainable_parameters: int
     model_bytes: int
@@ -111,6 +111,7 @@ def size_from_options(parameters: str, trainable: str) -> ModelSize | None:
     if trained > total:
         raise ConfigError(
             f"--trainable {trainable} exceeds --parameters {parameters}",
+            code="conflicting-options",
             hint="--parameters counts the whole model, frozen parameters included",
         )
     return ModelSize(trained or total, FLOAT32_BYTES * total, "the command line")
@@ -125,8 +126,8 @@ def size_from_directory(directory: Path) -> ModelSize | None:
     from torchbft.node.model_store import START
     from torchbft.tensors.state import AgreedState
 
-    found = directory.glob("checkpoints/round-*.safetensors")
-    rounds = [int(n) for path in found if (n := path.stem.removeprefix("round-")).isdecimal()]
+    checkpoints = directory.glob("checkpoints/round-*.safetensors")
+    rounds = [int(n) for path in checkpoints if (n := path.stem.removeprefix("round-")).isdecimal()]
     path = directory / START
     if rounds:
         path = directory / "checkpoints" / checkpoint_name(Round(max(rounds)))

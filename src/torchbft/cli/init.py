@@ -1,40 +1,39 @@
-"""``torchbft init``: a member's keys, and a run file if there is none yet."""
+"""``torchbft init``: create a member's keys, and a run file if there is none."""
 
 from __future__ import annotations
 
-import os
 import secrets
-from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
-import tomli_w
 import typer
 
+from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
-    A_TASK,
     DEFAULT_CODEC,
     DEFAULT_RULE,
-    ENGINES,
+    DEFAULT_RUN_FILE,
+    TASK_CHOICES,
     CodecName,
     InnerSteps,
+    Json,
     Rounds,
     RuleName,
-    engine_named,
+    RunFile,
+    parse_engine,
 )
-from torchbft.cli.output import Json, emit, print_status, report_if_slow
+from torchbft.cli.output import print_result, print_status, report_if_slow
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import is_loopback
-from torchbft.node.launch import KEY_FILES, PeerKeys
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.ids import PeerId, parse_peer_id
+from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
     NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
     Data,
-    EngineName,
     Ledger,
     RunSpec,
     Storage,
@@ -46,94 +45,91 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 
+if TYPE_CHECKING:
+    from torchbft.pytorch.task import Task as TrainingTask
+
 DEFAULT_PORT = 7700
-ON_HOSTS = (
-    "the ledger is CometBFT, because {host} is reached from other machines: between owners nobody"
-    " should have to trust an engine that we wrote ourselves"
+RUN_OPTIONS = (
+    *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
+    *("codec", "ledger", "disk_budget", "archive"),
 )
-OF_A_NEW_RUN = (
-    "title",
-    "task",
-    "private",
-    "samples",
-    "rounds",
-    "inner_steps",
-    "batch_size",
-    "rule",
-    "codec",
-    "ledger",
-    "disk_budget",
-    "archive",
-)
-"""Options that describe a run, not a member."""
+"""Options that configure a new run, as opposed to this member."""
 
 
 def init(
     context: typer.Context,
     name: Annotated[str, typer.Option(help="This member's name: a-z, 0-9 and '-'.")],
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
-    host: Annotated[str, typer.Option(help="Where others reach this member.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(help="TCP port.", min=1, max=65_535)] = DEFAULT_PORT,
-    title: Annotated[str, typer.Option(help="Name of a new run.")] = "run",
+    run_file: RunFile = DEFAULT_RUN_FILE,
+    host: Annotated[
+        str, typer.Option(help="Address at which other members reach this one.")
+    ] = "127.0.0.1",
+    port: Annotated[
+        int, typer.Option(help="TCP port of this member's node.", min=1, max=65_535)
+    ] = DEFAULT_PORT,
+    title: Annotated[str, typer.Option(help="Name of the new run.")] = "run",
     task: Annotated[
-        str, typer.Option(help=f"It fixes code, data and start of a new run: {A_TASK}")
+        str, typer.Option(help=f"Pin the code, data and initial model of a task: {TASK_CHOICES}.")
     ] = "",
-    private: Annotated[bool, typer.Option("--private", help="Each its own shard.")] = False,
+    private: Annotated[
+        bool, typer.Option("--private", help="Each member trains on its own private data.")
+    ] = False,
     samples: Annotated[
-        int, typer.Option(help="Size of the public data set of a plain loop (no --task).", min=0)
+        int, typer.Option(help="Size of the shared dataset, for a loop without --task.", min=0)
     ] = 0,
     rounds: Rounds = 40,
     inner_steps: InnerSteps = 20,
     rule: RuleName = DEFAULT_RULE,
     codec: CodecName = DEFAULT_CODEC,
     ledger: Annotated[
-        str, typer.Option(help=f"Ordering engine: {' or '.join(ENGINES)}; default by --host.")
+        str,
+        typer.Option(
+            help="Consensus engine: embedded (the built-in PBFT) or cometbft. Default: embedded"
+            " if --host is a loopback address, otherwise cometbft."
+        ),
     ] = "",
     ledger_port: Annotated[
-        int,
-        typer.Option(help="Port of CometBFT; default: one above --port.", min=0, max=65_535),
+        int, typer.Option(help="CometBFT's P2P port; 0 means --port + 1.", min=0, max=65_535)
     ] = 0,
     vote: Annotated[
-        bool, typer.Option("--vote/--no-vote", help="Whether it votes, or contributes only.")
+        bool, typer.Option(help="Be a validator. With --no-vote, only contribute updates.")
     ] = True,
     as_json: Json = False,
-    batch_size: Annotated[int, typer.Option(help="Samples in a batch.", min=1)] = 32,
+    batch_size: Annotated[int, typer.Option(help="Samples per batch.", min=1)] = 32,
     disk_budget: Annotated[
         str,
         typer.Option(
             metavar="SIZE",
-            help="Disk for each member's payloads, such as 20GB; older rounds are pruned."
-            " Default: 4GiB.",
+            help="Disk space for each member's stored updates, such as 20GB. Older rounds are"
+            " pruned. Default: 4GiB.",
         ),
     ] = "",
     archive: Annotated[
-        bool, typer.Option("--archive", help="Keep every payload, so verify replays every round.")
+        bool, typer.Option("--archive", help="Keep all updates, so verify can replay every round.")
     ] = False,
 ) -> None:
-    """Make this member's keys, and a run file if there is none.
+    """Create this member's keys, and a run file if there is none.
 
-    A new run file has this member as its first. Keys go to peers/NAME/ beside the run file,
-    readable by their owner alone; those that are there already are used. To get into a run file
-    that exists, go on with: torchbft request. Whatever else a run is made of (learning rates,
-    time-outs, f) may be edited in a new run file before it is signed: torchbft admit.
+    Keys are stored in peers/NAME/ next to the run file, readable only by you. Existing keys are
+    reused. A new run file has this member as its only member; you can edit its other settings
+    (learning rates, timeouts, f) and then sign it again with torchbft admit. If the run file
+    already exists, continue with torchbft request to join it.
 
     Example: torchbft init --name clinic-c --host clinic-c.example.org --task task.py:Digits
     """
     parse_peer_id(name)
-    check_names(rule, codec)
-    kind = engine_for(host, ledger)
-    storage = _storage_of(disk_budget, archive)
-    created = not run_file.exists()
-    run = load_run(run_file) if not created else None
-    if run is not None:
-        _check_of_this_run(context, run, run_file)
-    folder = run_file.parent / "peers" / name
-    keys = PeerKeys.create(folder)
-    place: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
-    member = new_member(name, keys.identity, keys.voting, validator=vote, **place)
-    write_whole(folder / "member.toml", tomli_w.dumps(msgspec.to_builtins(member)))
-    if run is None:
-        bare = RunSpec(
+    check_rule_and_codec(rule, codec)
+    engine = parse_engine(ledger or ("embedded" if is_loopback(host) else "cometbft"))
+    storage = _storage_settings(disk_budget, archive)
+    existing = load_run(run_file) if run_file.exists() else None
+    if existing is not None:
+        _reject_run_options(context, existing, str(run_file))
+    directory = run_file.parent / "peers" / name
+    keys = PeerKeys.create(directory)
+    address: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
+    member = new_member(name, keys.identity, keys.voting, validator=vote, **address)
+    write_atomic(directory / "member.toml", to_toml(member))
+    if (run := existing) is None:
+        draft = RunSpec(
             name=title,
             seed=secrets.token_hex(32),
             members=(member,),
@@ -141,56 +137,50 @@ def init(
             data=Data(mode="private") if private else Data(samples=samples),
             training=Training(rounds=rounds, inner_steps=inner_steps, batch_size=batch_size),
             aggregation=Aggregation(rule=rule, codec=codec),
-            ledger=Ledger(kind=kind),
+            ledger=Ledger(kind=engine),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
         )
-        run = _with_code(bare, task).signed(name, keys.identity)
-        write_whole(run_file, dump_run(run))
+        run = _complete_run(draft, task).signed(name, keys.identity)
+        write_atomic(run_file, dump_run(run))
         print_status(
-            f"wrote {run_file}, a new run with {name} as its first member; send it to the others"
+            f"wrote {run_file}, a new run with {name} as its first member; send it to the others\n"
+            "hint: to join an existing run instead, copy its run file here and run torchbft request"
         )
-        print_status(
-            "hint: to be in a run of others, put its run file here instead; then: torchbft request"
-        )
-        if not ledger and kind == "cometbft":
-            print_status(f"note: {ON_HOSTS.format(host=host)}; --ledger embedded overrides this")
+        if not ledger and engine == "cometbft":
+            print_status(
+                f"note: using CometBFT because {host} is not a loopback address, and it is better"
+                " tested than the embedded engine; override with --ledger embedded"
+            )
     else:
-        print_status(f"{run_file} is there; to be admitted to it: torchbft request {run_file}")
-    told = {
+        print_status(f"{run_file} already exists; to join it, run: torchbft request {run_file}")
+    data = {
         "name": name,
         "identity": member.identity,
-        "keys": str(folder),
+        "keys": str(directory),
         "run_file": str(run_file),
         "run_id": run.run_id.hex(),
-        "created_run": created,
+        "created_run": existing is None,
         "ledger": run.ledger.kind,
     }
-    emit(told, as_json=as_json, text=f"{name} {member.identity}")
+    print_result(data, as_json=as_json, text=f"{name} {member.identity}")
 
 
-def engine_for(host: str, asked: str) -> EngineName:
-    """The ordering engine of a new run: the one asked for, or the one that suits a member at this
-    host. Raises ConfigError if there is none of that name."""
-    if asked:
-        return engine_named(asked)
-    return "embedded" if is_loopback(host) else "cometbft"
-
-
-def _storage_of(disk_budget: str, archive: bool) -> Storage:
+def _storage_settings(disk_budget: str, archive: bool) -> Storage:
     if not disk_budget:
         return Storage(archive=archive)
     if archive:
         raise ConfigError(
-            f"--archive keeps every payload, so --disk-budget {disk_budget} would have no effect",
-            hint="give only one of the two options",
+            f"--archive keeps every update, so --disk-budget {disk_budget} would have no effect",
+            code="conflicting-options",
+            hint="use only one of the two options",
         )
     return Storage(payload_budget_bytes=parse_bytes(disk_budget, "--disk-budget"))
 
 
-def check_names(rule: str, codec: str) -> None:
-    """Raise PreconditionError unless rule and codec are known: now, not when the run starts."""
-    if (rule, codec) != (DEFAULT_RULE, DEFAULT_CODEC):
+def check_rule_and_codec(rule: str, codec: str) -> None:
+    """Raise PreconditionError for an unknown rule or codec now, not when the run starts."""
+    if (rule, codec) != (DEFAULT_RULE, DEFAULT_CODEC):  # the defaults need not load torch
         from torchbft.tensors import aggregation
         from torchbft.tensors.compression import get_codec
 
@@ -198,87 +188,55 @@ def check_names(rule: str, codec: str) -> None:
         get_codec(codec)
 
 
-def _check_of_this_run(context: typer.Context, run: RunSpec, run_file: Path) -> None:
-    """Raise ConfigError if options were given that a run file which is there would not take in."""
-    sources = {name: context.get_parameter_source(name) for name in OF_A_NEW_RUN}
-    given = [
+def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> None:
+    """Raise ConfigError for options that would be ignored because the run file exists."""
+    options = ", ".join(
         f"--{name.replace('_', '-')}"
-        for name, source in sources.items()
-        if source is not None and source.name != "DEFAULT"
-    ]
-    if given:
+        for name in RUN_OPTIONS
+        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT"
+    )
+    if options:
         raise ConfigError(
-            f"is there already (run {run.name!r}), and {', '.join(given)} would change nothing",
-            where=str(run_file),
-            hint=f"leave {'it' if len(given) == 1 else 'them'} out to make this member's keys; "
-            "for a run of your own name another file, or move this one away",
+            f"run {run.name!r} already exists, so {options} would have no effect",
+            code="run-exists",
+            where=where,
+            hint=f"omit {options} to create only keys, or name another file for a new run",
         )
 
 
-def _with_code(run: RunSpec, task: str) -> RunSpec:
-    data = run.data
+def _complete_run(run: RunSpec, task: str) -> RunSpec:
+    """Validate a new run, and pin its task if it has one."""
     run.check()
-    if not task:
-        print_status(
-            "note: without --task the run file fixes neither code nor data, so nobody can replay"
-        )
-        if data.mode == "assigned" and not data.samples:
-            print_status(
-                "note: a run of public data starts only with its --samples, or with --task"
-            )
-        return run
-    with report_if_slow("loading PyTorch and the task, to fix code, data and start"):
-        return with_task(run, task)
+    if task:
+        with report_if_slow("loading PyTorch and the task"):
+            return pin_task(run, task)
+    print_status("note: without --task, code and data are not pinned and cannot be replayed")
+    if run.data.mode == "assigned" and not run.data.samples:
+        print_status("note: a run on shared data cannot start without --samples or --task")
+    return run
 
 
-def with_task(run: RunSpec, task: str, loaded: Any = None) -> RunSpec:
-    """The run file with a task's source digest, start root and data set filled in."""
+def pin_task(run: RunSpec, spec: str, task: TrainingTask | None = None) -> RunSpec:
+    """Return ``run`` with the digests of a task's source, initial model and dataset filled in.
+
+    Args:
+        run: The run to complete.
+        spec: The name of a built-in task, or ``file.py:Class``.
+        task: The task, if it is already loaded.
+    """
     from torchbft.pytorch.data import dataset_digest
     from torchbft.pytorch.task import dry_run, load_task, source_digest, start_state
 
-    with user_code_errors(task):
-        made = loaded or load_task(task)
-        if ".py:" in task:
-            dry_run(made, run)
-    fixed = Task(
-        name=task.rpartition(":")[2],
-        digest=source_digest(made),
-        start_root=start_state(made, run).root().hex(),
+    with user_code_errors(spec):
+        task = task or load_task(spec)
+        if ".py:" in spec:
+            dry_run(task, run)
+    pinned = Task(
+        name=spec.rpartition(":")[2],
+        digest=source_digest(task),
+        start_root=start_state(task, run).root().hex(),
     )
-    data: dict[str, Any] = {"mode": run.data.mode}
-    if run.data.mode == "assigned":
-        data |= {"samples": len(made.train_set), "digest": dataset_digest(made.train_set)}
-    return msgspec.structs.replace(run, task=fixed, data=Data(**data))
-
-
-def own_name(run_file: Path, name: str = "") -> PeerId:
-    """Which member this is: ``name``, or the only one whose keys are in this folder."""
-    if name:
-        return parse_peer_id(name)
-    found = sorted(path.parent.name for path in run_file.parent.glob(f"peers/*/{KEY_FILES[0]}"))
-    if len(found) == 1:
-        return PeerId(found[0])
-    raise ConfigError(
-        f"holds the keys of {', '.join(found)}" if found else "holds no member's keys",
-        where=str(run_file.parent / "peers"),
-        hint="say which with --name"
-        if found
-        else "new here: torchbft init --name NAME; a member already: bring back its identity.key",
-    )
-
-
-def own_keys(run_file: Path, name: str = "") -> tuple[PeerId, PeerKeys]:
-    """Name and keys of this folder's member. Raises ConfigError if one is missing or open."""
-    me = own_name(run_file, name)
-    return me, PeerKeys.load(run_file.parent / "peers" / me)
-
-
-def write_whole(path: Path, text: str) -> None:
-    """Write a file whole under its name, or not at all."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    draft = path.with_name(path.name + ".part")
-    with draft.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(path)
+    data = Data(mode=run.data.mode)
+    if data.mode == "assigned":
+        data = Data(samples=len(task.train_set), digest=dataset_digest(task.train_set))
+    return msgspec.structs.replace(run, task=pinned, data=data)

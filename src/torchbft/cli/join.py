@@ -1,4 +1,4 @@
-"""``torchbft join``: take part in a run with a task, as one peer."""
+"""``torchbft join``: start this member's node and train a task until the run ends."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.init import own_name
-from torchbft.cli.output import ExitCode, Json, emit, print_status, report_if_slow, stop
+from torchbft.cli.member_files import find_member
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.launch import PeerKeys
@@ -24,124 +25,127 @@ from torchbft.storage.lock import DirectoryLock
 
 
 def join(
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
+    run_file: RunFile = DEFAULT_RUN_FILE,
     task: Annotated[
-        str, typer.Option(help="file.py:Class; default: the run's, if torchbft ships it.")
+        str, typer.Option(help="Your copy of the task, as file.py:Class. Not needed if built in.")
     ] = "",
     data: Annotated[
-        Path | None, typer.Option(help="Own shard (private data): a file of safetensors, x and y.")
+        Path | None,
+        typer.Option(help="This member's private data: a safetensors file with tensors x and y."),
     ] = None,
     listen: Annotated[
-        str, typer.Option(help="HOST:PORT to listen on; default: the roster's.")
+        str, typer.Option(help="HOST:PORT to listen on. Default: the address in the run file.")
     ] = "",
     head: Annotated[
         str,
-        typer.Option(
-            help="HEIGHT:HASH of a block to trust: a peer without a chain begins from a snapshot."
-        ),
+        typer.Option(help="HEIGHT:HASH of a trusted CometBFT block, to start from a snapshot."),
     ] = "",
     metrics: Annotated[
         int,
         typer.Option(
-            help="Port of loopback for Prometheus; CometBFT's own figures are one port above.",
+            help="Serve Prometheus metrics on this loopback port, and CometBFT's on the next one;"
+            " 0 disables them.",
             min=0,
             max=65_534,
         ),
     ] = 0,
-    name: Annotated[str, typer.Option(help="Which member, if there are keys of several.")] = "",
-    threads: Annotated[int, typer.Option(help="Torch threads of the trainer.", min=1)] = 1,
+    name: MemberName = "",
+    threads: Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)] = 1,
     as_json: Json = False,
 ) -> None:
-    """Take part in a run until it is over: starts this member's node and trains its task.
+    """Start this member's node and train until the run ends.
 
-    The task runs local code, whose sha256 must be the run file's; the swarm ships none, so a task
-    that torchbft does not ship must be named with --task. A peer
-    that was away resumes from its folder. Control-C leaves cleanly.
+    Peers never send code to each other. Unless the task is built in, pass your own copy with
+    --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
+    state. Press Ctrl-C to leave cleanly.
 
     Example: torchbft join run.toml --task task.py:Digits --listen [::]:7700
     """
-    run = load_run(run_file)
-    me = own_name(run_file, name)
-    folder = run_file.parent / "peers" / me
+    run, (me, directory) = load_run(run_file), find_member(run_file, name)
     if head:
         from torchbft.cometbft.sync.state_sync import parse_head
 
         parse_head(head)
-    named = task or _own_task(run)
+    spec = task or _builtin_task(run)
     if (data is not None) != (run.data.mode == "private"):
         raise ConfigError(
             f"the run's data mode is {run.data.mode!r}",
+            code="data-mode-mismatch",
             where="--data",
-            hint="give --data in a run with private data, and only there",
+            hint="--data is required for a run with private data, and not allowed otherwise",
         )
-    _check_start(run, me, folder, listen, metrics)  # last: a node that goes on alone ends by it
+    # Checked last, because taking the lock stops a node that is still running without a trainer.
+    _check_node_can_start(run, me, directory, listen, metrics)
     with report_if_slow("loading PyTorch and the task"):
-        from torchbft.pytorch.links import connect as connection
+        from torchbft.pytorch.links.connect import connect
         from torchbft.pytorch.links.ipc import NODE_ENDED
         from torchbft.pytorch.task import load_task
         from torchbft.pytorch.train import check_task, train_with
 
-        with user_code_errors(named):
-            made = load_task(named, run.task.digest)
-        check_task(made, run)
-    shard = _shard(data) if data is not None else None
-    print_status(f"{me} joins {run.name}; the node writes to {folder / 'node.log'}")
-    with _shown(run_file.parent, run.training.rounds):
-        link = connection.connect(run_file, folder, listen, head, metrics)
-        over = train_with(made, link, run, peer=me, train_set=shard, threads=threads, folder=folder)
+        with user_code_errors(spec):
+            loaded = load_task(spec, run.task.digest)
+        check_task(loaded, run)
+    shard = _load_shard(data) if data is not None else None
+    log, run_dir = directory / "node.log", run_file.parent
+    print_status(f"joining {run.name} as {me}; node log: {log}")
+    with _live_progress(run_dir, run.training.rounds):
+        link = connect(run_file, directory, listen, head, metrics)
+        over = train_with(
+            loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
+        )
     root = over.state.root().hex()
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
-    text = f"{over.status}{': ' + over.reason if over.reason else ''}; model {root[:16]}…"
-    emit(result, as_json=as_json, text=text)
+    text = f"{over.status}{': ' + over.reason if over.reason else ''}; model root {root[:16]}…"
+    print_result(result, as_json=as_json, text=text)
     if over.status == "finished":
-        print_status(
-            f"the model is in {folder / 'checkpoints'}; next: torchbft report {run_file.parent}"
-        )
-        print_status(f"to write it as named safetensors: torchbft export {run_file.parent}")
+        print_status(f"checkpoints are in {directory / 'checkpoints'}")
+        print_status(f"next: torchbft report {run_dir}, or torchbft export {run_dir}")
     if over.status == "stopped":
-        print_status(f"the node's own words are in {folder / 'node.log'}; join again to go on")
+        print_status(f"see {log} for details; run torchbft join again to resume")
     if over.reason == NODE_ENDED:
-        raise stop(ExitCode.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
     if over.status == "halted":
-        raise stop(ExitCode.HALTED)
+        raise typer.Exit(ExitCode.HALTED)
 
 
-def _check_start(run: RunSpec, me: PeerId, folder: Path, listen: str, metrics: int) -> None:
-    """Raise what would keep the node from starting, before anything slow is imported: it would
-    end at once, in a log of its own."""
+def _check_node_can_start(
+    run: RunSpec, me: PeerId, directory: Path, listen: str, metrics: int
+) -> None:
+    """Raise the node's startup errors here, before slow imports and not only in its log."""
     run.check_signed()
-    member = member_entry(run, folder, me)
-    PeerKeys.load(folder).check(run, me, folder)
-    DirectoryLock(folder).release()
+    member = member_entry(run, directory, me)
+    PeerKeys.load(directory).check(run, me, directory)
+    DirectoryLock(directory).release()
     host, port = parse_address(listen) if listen else (bind_host(member.host), member.port)
     check_port(host, port)
-    for port in range(metrics, metrics + 1 + (run.ledger.kind == "cometbft")) if metrics else ():
-        check_port("127.0.0.1", port)
+    if metrics:
+        check_port("127.0.0.1", metrics)
+        if run.ledger.kind == "cometbft":
+            check_port("127.0.0.1", metrics + 1)
 
 
-def _own_task(run: RunSpec) -> str:
-    """The run's task if torchbft ships it. Any other must be named by whoever runs its code: a run
-    file that somebody sent does not choose a file of this machine."""
+def _builtin_task(run: RunSpec) -> str:
+    """Return the run's task if it is built in.
+
+    Any other task must be named with ``--task``. A run file comes from other people, so it must
+    not be able to choose which local file is executed.
+    """
     name = run.task.name
     if name.replace("-", "_") in names():
         return name
     if not name:
-        raise ConfigError(
-            "the run file names no task",
-            where="--task",
-            hint="start the program that calls torchbft.join, or give --task file.py:Class",
-        )
-    digest = f" of sha256 {run.task.digest[:16]}…" if run.task.digest else ""
-    raise ConfigError(
-        f"the run's task {name!r} is none that torchbft ships, so its file{digest} must be named",
-        where="--task",
-        hint=f"--task file.py:{name.rpartition(':')[2]} with your copy of the file; read it first",
-    )
+        what = "the run file does not specify a task"
+        hint = "run the script that calls torchbft.join, or pass --task file.py:Class"
+    else:
+        digest = f" (SHA-256 {run.task.digest[:16]}…)" if run.task.digest else ""
+        what = f"the run's task {name!r}{digest} is not built in"
+        hint = f"review your copy of its source, then pass --task file.py:{name.rpartition(':')[2]}"
+    raise ConfigError(what, code="task-required", where="--task", hint=hint)
 
 
 @contextmanager
-def _shown(run_dir: Path, rounds: int) -> Iterator[None]:
-    """Shows what happens meanwhile, as ``up`` does: rounds, and whom the node waits for."""
+def _live_progress(run_dir: Path, rounds: int) -> Iterator[None]:
+    """Show the live view from a background thread while the block runs."""
     from torchbft.report.terminal import REFRESH_SECONDS, LiveView
 
     done = threading.Event()
@@ -161,8 +165,7 @@ def _shown(run_dir: Path, rounds: int) -> Iterator[None]:
         thread.join()
 
 
-def _shard(path: Path) -> Any:
-    """The peer's own samples: tensors ``x`` and ``y`` of a safetensors file."""
+def _load_shard(path: Path) -> Any:
     from safetensors import SafetensorError
     from safetensors.torch import load_file
     from torch.utils.data import TensorDataset
@@ -171,6 +174,5 @@ def _shard(path: Path) -> Any:
         tensors = load_file(path)
         return TensorDataset(tensors["x"], tensors["y"])
     except (OSError, KeyError, SafetensorError, AssertionError) as error:
-        raise ConfigError(
-            f"is no shard ({error})", where=str(path), hint="save tensors x and y as safetensors"
-        ) from None
+        what, hint = f"cannot load the data: {error}", "save tensors x and y in a safetensors file"
+        raise ConfigError(what, code="invalid-shard", where=str(path), hint=hint) from None

@@ -2,45 +2,29 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Annotated
-
 import typer
 
-from torchbft.cli.init import own_name
-from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
-from torchbft.primitives.errors import ConfigError
-from torchbft.storage.lock import lock_holder, stop_lock_holder
+from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.storage.lock import stop_lock_holder
 
 
 def leave(
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
-    name: Annotated[str, typer.Option(help="Which member, if there are keys of several.")] = "",
-    as_json: Json = False,
+    run_file: RunFile = DEFAULT_RUN_FILE, name: MemberName = "", as_json: Json = False
 ) -> None:
-    """Stop this member's running node; it may join again later and resumes where it was.
+    """Stop this member's running node.
 
-    The others go on as long as a quorum is left. The seat stays in the roster.
+    The member stays in the run and resumes from its saved state when it joins again. The other
+    members continue as long as they have a quorum. Exits with 1 if the node does not stop.
 
     Example: torchbft leave run.toml
     """
-    me = own_name(run_file, name)
-    folder = run_file.parent / "peers" / me
-    pid = running_node(me, folder)
-    print_status(f"asking the node of {me} (process {pid}) to stop…")
-    gone = stop_lock_holder(folder, pid)
-    emit({"name": me, "stopped": gone}, as_json=as_json, text="stopped" if gone else "still up")
-    if not gone:
-        raise stop(ExitCode.CHECK_FAILED)
-
-
-def running_node(me: str, folder: Path) -> int:
-    """The process of a member's node. Raises ConfigError if none runs."""
-    pid = lock_holder(folder)  # never the number in a file that a dead node left behind
-    if pid is None:
-        raise ConfigError(
-            f"no node of {me} runs on this machine",
-            where=str(folder),
-            hint="torchbft status shows who is up",
-        )
-    return pid
+    me, directory = find_member(run_file, name)
+    pid = running_node_pid(directory)
+    print_status(f"stopping the node of {me} (process {pid})…")
+    stopped = stop_lock_holder(directory, pid)
+    text = "stopped" if stopped else "still running"
+    print_result({"name": me, "stopped": stopped}, as_json=as_json, text=text)
+    if not stopped:
+        raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -1,7 +1,4 @@
-"""A swarm on this machine: its folder, its signed run file, its forked peers.
-
-``up`` runs it; ``demo`` puts liars into it and compares the outcome with trusted references.
-"""
+"""Create a run on this machine, fork its peers, and wait for them. Used by ``up`` and ``demo``."""
 
 from __future__ import annotations
 
@@ -11,15 +8,13 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-import msgspec
-
-from torchbft.cli.init import with_task
+from torchbft.cli.init import pin_task
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import print_status, report_if_slow
 from torchbft.cli.user_code import user_code_errors
@@ -31,8 +26,10 @@ from torchbft.primitives.runspec import (
     LATEST_VERSION,
     NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
+    Data,
     EngineName,
     Ledger,
+    Member,
     RunSpec,
     Storage,
     Training,
@@ -40,6 +37,7 @@ from torchbft.primitives.runspec import (
     dump_run,
     new_member,
 )
+from torchbft.report.run_view import read_status
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
@@ -48,15 +46,26 @@ if TYPE_CHECKING:
     from torchbft.pytorch.links.base import TrainerHook
     from torchbft.pytorch.task import Task
 
-FINISH_SECONDS = 15.0
-"""After the first honest peers finished, the slower ones get so long to follow: less than a node
-that has finished serves them (``ending.SPAN``)."""
+GRACE_SECONDS = 15.0
+"""Time that slower peers get after the first one finishes. It is shorter than the time for which
+a finished node keeps serving them (``node.shutdown.LINGER_SECONDS``)."""
 POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
 class SwarmPlan:
-    """What swarm to make. ``seed`` fixes data order, start model and who lies."""
+    """Settings of a local run.
+
+    Attributes:
+        out: The run directory.
+        seed: Determines the data order, the initial model and the demo's attackers.
+        kind: The consensus engine.
+        voters: How many peers, from the first, are validators; 0 means all. All peers contribute.
+        alpha: Dirichlet concentration of private shards; 0 means shared data.
+        replace: Overwrite an earlier demo in ``out``, once all settings have been validated.
+        model: Pretrained model for the task ``lora``; None means its default.
+        text: Text file for the task ``lora``; None means its default.
+    """
 
     out: Path
     task: str = "digits"
@@ -71,25 +80,28 @@ class SwarmPlan:
     encrypt: bool = True
     kind: EngineName = "embedded"
     voters: int = 0
-    """Peers that vote, the first ones; 0 means all. Every peer contributes."""
     alpha: float = 0.0
-    """Dirichlet parameter of private shards; 0 means assigned public data."""
     replace: bool = False
-    """An earlier demo in the folder gives way once everything else is checked."""
     model: str | None = None
-    """Pretrained model of the task ``lora``; None means its default."""
     text: Path | None = None
-    """Text file of the task ``lora``; None means its default."""
 
     @property
     def names(self) -> tuple[PeerId, ...]:
+        """The peer names, zero-padded so that they sort in numerical order."""
         width = len(str(self.peers))
         return tuple(PeerId(f"peer-{number:0{width}d}") for number in range(1, self.peers + 1))
 
 
 @dataclass
 class LocalRun:
-    """A swarm's folder with everything that its peers need."""
+    """A local run that is ready to start.
+
+    Attributes:
+        shards: Each peer's private data, or None if the data is shared.
+        builds: Replacements for a peer's protocol state machine, such as a protocol attack.
+        hooks: Hooks in a peer's trainer, such as a gradient attack.
+        evaluation_seconds: Extra grace time for the final evaluation of a large model.
+    """
 
     plan: SwarmPlan
     run: RunSpec
@@ -99,49 +111,58 @@ class LocalRun:
     builds: dict[PeerId, BuildPeer] = field(default_factory=dict)
     hooks: dict[PeerId, TrainerHook] = field(default_factory=dict)
     evaluation_seconds: float = 0.0
-    """Time that the last evaluation of a large model may take beyond ``FINISH_SECONDS``."""
 
     @property
     def names(self) -> tuple[PeerId, ...]:
+        """The names of all peers."""
         return tuple(PeerId(member.name) for member in self.run.members)
 
+    def without(self, excluded: Collection[PeerId]) -> list[PeerId]:
+        """Return the names of all peers except ``excluded``."""
+        return [name for name in self.names if name not in excluded]
+
     def folder(self, name: str) -> Path:
+        """Return a peer's directory."""
         return self.plan.out / "peers" / name
 
 
 def create_local_run(plan: SwarmPlan) -> LocalRun:
-    """Make the folder, keys and a run file that all members signed. Raises ConfigError, and has
-    made nothing then."""
+    """Create the run directory, with keys and a run file signed by all peers.
+
+    Raises:
+        ConfigError: The plan is invalid or the directory already has a run. Nothing was written.
+    """
     with report_if_slow("loading PyTorch"):
         import torch
 
-    torch.set_num_threads(1)  # nothing parallel may run before the peers are forked
-    replaced = plan.replace and (plan.out / "demo.json").exists()
-    if (plan.out / "run.toml").exists() and not replaced:
+    torch.set_num_threads(1)  # a thread pool started before the fork would hang the peers
+    run_file = plan.out / "run.toml"
+    replacing = plan.replace and (plan.out / "demo.json").exists()
+    if run_file.exists() and not replacing:
         raise ConfigError(
-            "holds a run already",
+            "the directory already contains a run",
+            code="run-exists",
             where=str(plan.out),
-            hint="choose another --out, or remove it; to go on with it start each peer: torchbft"
-            f" join {plan.out / 'run.toml'} --name peer-1",
+            hint="choose another --out or delete it; to resume the run, start each peer with"
+            f" torchbft join {run_file} --name NAME",
         )
     task = _load_task(plan)
     keys = {name: PeerKeys.generate() for name in plan.names}
-    voters = plan.names[: plan.voters or plan.peers]
+    validators = plan.names[: plan.voters or plan.peers]
     members = tuple(
-        new_member(name, mine.identity, mine.voting, validator=name in voters, **ports)
-        for (name, mine), ports in zip(keys.items(), _ports(plan), strict=True)
+        new_member(name, own.identity, own.voting, validator=name in validators, **ports)
+        for (name, own), ports in zip(keys.items(), _ports(plan), strict=True)
     )
-    run = _run_of(plan, members)
-    shards = _shards(plan, task)
-    run = _with_task(run, plan, task)
-    for name, mine in keys.items():
-        run = run.signed(name, mine.identity)
+    shards = _private_shards(plan, task) if plan.alpha else None
+    run = pin_task(_run_spec(plan, members), plan.task, task)
+    for name, own in keys.items():
+        run = run.signed(name, own.identity)
     run.check()
-    if replaced:
+    if replacing:
         shutil.rmtree(plan.out)
-    for name, mine in keys.items():
-        mine.save(plan.out / "peers" / name)
-    (plan.out / "run.toml").write_text(dump_run(run))
+    for name, own in keys.items():
+        own.save(plan.out / "peers" / name)
+    run_file.write_text(dump_run(run))
     return LocalRun(plan, run, task, keys, shards)
 
 
@@ -153,27 +174,27 @@ def _load_task(plan: SwarmPlan) -> Task:
             return load_task(plan.task)
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
-    given: dict[str, Any] = {"model": plan.model, "text": plan.text}
+    options: dict[str, Any] = {"model": plan.model, "text": plan.text}
     with report_if_slow("loading the pretrained model and the text"):
-        return LoraFineTuning(**{key: value for key, value in given.items() if value is not None})
+        return LoraFineTuning(**{key: value for key, value in options.items() if value is not None})
 
 
 def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
-    """Ports of each member: the node's, and its CometBFT's if there is one."""
+    """Return free ports for each member's node and, if it has one, its CometBFT process."""
     if plan.kind == "embedded":
         return [{"port": port} for port in free_ports(plan.peers)]
     free = iter(free_ports(2 * plan.peers))
     return [{"port": port, "ledger_port": next(free)} for port in free]
 
 
-def _run_of(plan: SwarmPlan, members: tuple[Any, ...]) -> RunSpec:
-    # n ≤ 3 means f = 0, and the rule is the mean (ROUND.md, head).
-    rule = plan.rule if plan.peers > 3 else "mean"
+def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
+    rule = plan.rule if plan.peers > 3 else "mean"  # up to three peers tolerate no faults
     return RunSpec(
         name=f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}",
         seed=plan.seed.to_bytes(32, "big").hex(),
         members=members,
         version=LATEST_VERSION,
+        data=Data(mode="private" if plan.alpha else "assigned"),
         training=Training(
             inner_steps=plan.inner_steps,
             batch_size=plan.batch_size,
@@ -187,15 +208,7 @@ def _run_of(plan: SwarmPlan, members: tuple[Any, ...]) -> RunSpec:
     )
 
 
-def _with_task(run: RunSpec, plan: SwarmPlan, task: Task) -> RunSpec:
-    if plan.alpha:
-        run = msgspec.structs.replace(run, data=msgspec.structs.replace(run.data, mode="private"))
-    return with_task(run, plan.task, task)
-
-
-def _shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle] | None:
-    if not plan.alpha:
-        return None
+def _private_shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle]:
     import torch
     from torch.utils.data import Subset
 
@@ -207,21 +220,22 @@ def _shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle] | None:
     except INPUT_ERRORS:
         raise ConfigError(
             f"needs one class label per sample, which the task {plan.task} does not have",
+            code="no-class-labels",
             where="--alpha",
-            hint="omit --alpha to train on assigned data",
+            hint="omit --alpha to train on shared data",
         ) from None
-    drawn = dirichlet_shards(labels, plan.peers, plan.alpha, seed=plan.seed)
-    return {name: Subset(samples, part) for name, part in zip(plan.names, drawn, strict=True)}
+    shards = dirichlet_shards(labels, plan.peers, plan.alpha, seed=plan.seed)
+    return {name: Subset(samples, shard) for name, shard in zip(plan.names, shards, strict=True)}
 
 
 def preload(local: LocalRun) -> None:
-    """Import all that peers need before they are forked: once instead of twice a peer.
+    """Import what the peers need before forking, so that it is loaded once and not per process.
 
-    The first step of a torch optimizer imports seconds' worth of modules, so one is taken here.
+    The first step of a torch optimizer imports modules for several seconds, so this takes one.
     """
     import torch
 
-    import torchbft.node.driver  # noqa: F401  (a node would take half a second for it at each start)
+    import torchbft.node.driver  # noqa: F401  (saves half a second on each node start)
     from torchbft.pytorch.task import build_model
 
     model = build_model(local.task, local.run)
@@ -231,29 +245,21 @@ def preload(local: LocalRun) -> None:
     local.task.build_optimizer(model).step()
 
 
-def supervisor(local: LocalRun) -> Supervisor:
-    """Fork all peers' processes, two each, and watch over them."""
+def build_supervisor(local: LocalRun) -> Supervisor:
+    """Return a supervisor that, once started, forks a node and a trainer for each peer."""
+    from torchbft.node.ipc import IpcEndpoint
+    from torchbft.node.launch import run_node
     from torchbft.node.supervisor import Supervisor
+    from torchbft.pytorch.links.ipc import ProcessLink
+    from torchbft.pytorch.train import train_with
 
     preload(local)
 
     def node(name: PeerId, sock: socket.socket) -> int:
-        from torchbft.node.launch import run_node
-
-        return run_node(
-            local.run,
-            name,
-            local.folder(name),
-            sock,
-            keys=local.keys[name],
-            build=local.builds.get(name),
-        )
+        keys, build = local.keys[name], local.builds.get(name)
+        return run_node(local.run, name, local.folder(name), sock, keys=keys, build=build)
 
     def trainer(name: PeerId, sock: socket.socket) -> int:
-        from torchbft.node.ipc import IpcEndpoint
-        from torchbft.pytorch.links.ipc import ProcessLink
-        from torchbft.pytorch.train import train_with
-
         over = train_with(
             local.task,
             ProcessLink(IpcEndpoint(sock)),
@@ -270,92 +276,97 @@ def supervisor(local: LocalRun) -> Supervisor:
 
 def run_swarm(
     local: LocalRun,
-    judged: Sequence[PeerId],
+    honest: Sequence[PeerId],
     *,
     seconds: float,
     quiet: bool = False,
-    tick: Callable[[Supervisor], None] = lambda running: None,
+    tick: Callable[[Supervisor], None] = lambda supervisor: None,
 ) -> tuple[str, float]:
-    """Start a swarm's peers, show and ``watch`` them, stop them; ``tick`` is called all along.
-    Returns how it ended, ``stopped`` at Control-C, and after how many seconds."""
+    """Start all peers, show their progress until the run ends, and stop them.
+
+    Args:
+        local: The run.
+        honest: The peers whose result decides the status.
+        seconds: Time limit.
+        quiet: Do not show the live view.
+        tick: Called on every poll, for example to inject faults.
+
+    Returns:
+        The status from ``wait_for_peers``, or ``stopped`` after Ctrl-C, and the elapsed seconds.
+    """
     from torchbft.report.terminal import LiveView
 
     if not quiet:
-        print_status(f"starting {len(local.names)} peers, who write to {local.plan.out / 'peers'}…")
-    running = supervisor(local)
-    if threading.current_thread() is threading.main_thread():  # kill PID leaves no peer behind
+        print_status(f"starting {len(local.names)} peers in {local.plan.out / 'peers'}…")
+    supervisor = build_supervisor(local)
+    if threading.current_thread() is threading.main_thread():  # SIGTERM must also stop the peers
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-    began, status = time.monotonic(), "stopped"
-    running.start()
-    view = nullcontext() if quiet else LiveView(local.plan.out, local.plan.rounds)
-    with view as shown:
-        show = shown.refresh if shown is not None else _nothing
+    started, status = time.monotonic(), "stopped"
+    supervisor.start()
+    with nullcontext() if quiet else LiveView(local.plan.out, local.plan.rounds) as live:
+
+        def on_poll() -> None:
+            tick(supervisor)
+            if live is not None:
+                live.refresh()
+
         try:
-            status = watch(
-                running, local, judged, show, seconds=seconds, tick=lambda: tick(running)
-            )
+            status = wait_for_peers(supervisor, local, honest, on_poll, seconds=seconds)
         except KeyboardInterrupt:
             print_status("stopping the peers…")
         finally:
-            running.stop()  # before the last look, which then sees all that they wrote
-    return status, time.monotonic() - began
+            supervisor.stop()  # before the view's final refresh, so that it sees every record
+    return status, time.monotonic() - started
 
 
-def _nothing() -> None:
-    """Shown in a quiet run."""
-
-
-def watch(
-    running: Supervisor,
+def wait_for_peers(
+    supervisor: Supervisor,
     local: LocalRun,
-    judged: Sequence[PeerId],
-    show: Callable[[], object],
+    honest: Sequence[PeerId],
+    on_poll: Callable[[], object],
     *,
     seconds: float,
-    tick: Callable[[], None] = lambda: None,
 ) -> str:
-    """Follow a swarm until every judged peer has ended and measured its model, or the first
-    finished, or more than f of all voters ended without, and the rest do not follow, or
-    ``seconds`` passed.
-    Returns ``finished``, ``halted`` or ``timed out``."""
-    until = time.monotonic() + seconds
-    grace = FINISH_SECONDS + local.evaluation_seconds
-    some_ended: float | None = None
-    voters = {PeerId(member.name) for member in local.run.validators}
-    while time.monotonic() < until:
-        running.poll()
-        tick()
-        show()
+    """Poll the peers until the run is over, or for at most ``seconds``.
+
+    The run is over when every ``honest`` peer is down, or has finished and evaluated its model.
+    It is also over a grace period after the first of them finishes, or after more than f
+    validators are down.
+
+    Returns:
+        ``finished`` if most of the ``honest`` peers finished, else ``halted`` or ``timed out``.
+    """
+    deadline = time.monotonic() + seconds
+    grace = GRACE_SECONDS + local.evaluation_seconds
+    grace_start: float | None = None
+    validators = {PeerId(member.name) for member in local.run.validators}
+    while time.monotonic() < deadline:
+        supervisor.poll()
+        on_poll()
         phases = {name: read_peer_phase(local, name) for name in local.names}
-        finished = {name for name in judged if phases[name] == "finished"}
-        down = {n for n in phases if phases[n] == "halted" or not running.peers[n].running}
-        training = {name for name in finished if running.peers[name].training}
-        if finished | down >= set(judged) and not training:
+        finished = {name for name in honest if phases[name] == "finished"}
+        down = {n for n in phases if phases[n] == "halted" or not supervisor.peers[n].running}
+        is_evaluating = any(supervisor.peers[name].training for name in finished)
+        if finished | down >= set(honest) and not is_evaluating:
             break
-        if not finished and len(down & voters) <= local.run.validator_faults.f:
-            some_ended = None  # one that is down for good does not stop the others
-        elif some_ended is None:
-            some_ended = time.monotonic()
-        if some_ended is not None and time.monotonic() > some_ended + grace:
+        if not finished and len(down & validators) <= local.run.validator_faults.f:
+            grace_start = None  # the remaining peers still have a quorum
+        elif grace_start is None:
+            grace_start = time.monotonic()
+        if grace_start is not None and time.monotonic() > grace_start + grace:
             break
         time.sleep(POLL_SECONDS)
     else:
         return "timed out"
-    return "finished" if len(finished) > len(judged) // 2 else "halted"
+    return "finished" if len(finished) > len(honest) // 2 else "halted"
 
 
 def read_peer_phase(local: LocalRun, name: str) -> str:
-    """What a peer's status file says it is doing; empty before it says anything."""
-    try:
-        status = msgspec.json.decode((local.folder(name) / "status.json").read_bytes())
-    except (OSError, msgspec.DecodeError):
-        return ""
-    return str(status.get("phase", "")) if isinstance(status, dict) else ""
+    """Return the phase in a peer's ``status.json``, or an empty string if there is none."""
+    status = read_status(local.folder(name) / "status.json")
+    return status.phase if status else ""
 
 
-def fresh_folder(out: Path | None, what: str) -> Path:
-    """The folder to use: the one asked for, or a new one below ``runs``."""
-    if out is not None:
-        return out
-    stamp = time.strftime("%Y%m%d-%H%M%S")
-    return Path("runs") / f"{what}-{stamp}-{secrets.token_hex(2)}"
+def new_run_directory(prefix: str) -> Path:
+    """Return a unique path in ``runs/``."""
+    return Path("runs") / f"{prefix}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"

@@ -1,14 +1,13 @@
-"""The ``torchbft`` program: finds the commands and turns every failure into one line and a code.
+"""Entry point of ``torchbft``: registers the commands and maps exceptions to exit codes.
 
-A command is a module of this package with a function of its own name. They are imported at start,
-so none may import torch, or anything heavy, at its top: ``torchbft --help`` must be quick.
+Each command is a module of this package with a function of the same name. All of them are imported
+at startup, so they must import torch and other heavy packages lazily to keep ``--help`` fast.
 """
 
 from __future__ import annotations
 
 import errno
 import importlib
-import importlib.util
 import io
 import os
 import sys
@@ -18,89 +17,87 @@ from functools import cache
 import typer
 
 from torchbft._version import __version__
-from torchbft.cli.output import ISSUES, ExitCode, exit_code, print_error, print_status
-from torchbft.cli.user_code import DEBUG_VARIABLE
-from torchbft.primitives.errors import TorchbftError
+from torchbft.cli.output import (
+    DEBUG_VARIABLE,
+    ExitCode,
+    configure_logging,
+    exit_code,
+    print_error,
+    print_status,
+)
+from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 
 COMMANDS = (
-    "demo",
-    "init",
-    "request",
-    "admit",
-    "doctor",
-    "up",
-    "join",
-    "status",
-    "leave",
-    "vote",
-    "void",
-    "report",
-    "verify",
-    "export",
-    "sim",
-    "bench",
-    "calibrate",
-    "serve",
+    *("demo", "init", "request", "admit", "doctor", "up", "join", "status", "leave", "members"),
+    *("void", "report", "verify", "export", "sim", "bench", "calibrate", "serve"),
 )
-"""In the order of a newcomer's first day."""
+"""In the order in which a new user needs them, which is also the order in ``--help``."""
+ALIASES = {"vote": "members"}
 
-UsageFailure: type[Exception] = typer.BadParameter.__mro__[2]
-"""Click's base of usage errors; some releases of typer carry their own click, so no import."""
+UsageError: type[Exception] = typer.BadParameter.__mro__[2]
+"""Click's base class of usage errors. Not imported, because some typer releases vendor click."""
 
-_PATH = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR}
-_DISK = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO}
+_PATH_ERRNOS = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR}
+_DISK_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO}
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         sys.stdout.write(f"torchbft {__version__}\n")
         raise typer.Exit
 
 
 @cache
 def build() -> typer.Typer:
-    """The program with every command whose module is there."""
+    """Return the typer application with all commands registered."""
     app = typer.Typer(
         name="torchbft",
         help="Train one PyTorch model across machines that do not trust each other.",
         pretty_exceptions_enable=False,
-        rich_markup_mode=None,  # plain help: quick, and the same in a pipe
+        rich_markup_mode=None,  # plain help loads faster and looks the same in a pipe
         context_settings={"help_option_names": ["-h", "--help"]},
-        epilog="Exit codes: 0 done; 1 a check failed; 2 wrong usage or configuration; "
-        "3 the run halted or voided; 4 storage; 70 a defect; 130 interrupted.",
+        epilog="Exit codes: 0 success; 1 a check failed; 2 invalid usage or configuration; 3 the"
+        " run halted or no round counted; 4 storage error; 70 internal error; 130 interrupted.",
     )
 
     @app.callback()
-    def program(
+    def root(
         version: bool = typer.Option(
-            False, "--version", callback=_version, is_eager=True, help="Print the version."
+            False, "--version", callback=_print_version, is_eager=True, help="Print the version."
         ),
     ) -> None:
         pass
 
-    for name in COMMANDS:
-        module = f"torchbft.cli.{name}"
-        if importlib.util.find_spec(module):
-            app.command(name)(getattr(importlib.import_module(module), name))
+    functions = {n: getattr(importlib.import_module(f"torchbft.cli.{n}"), n) for n in COMMANDS}
+    for name, function in functions.items():
+        app.command(name)(function)
+    for alias, name in ALIASES.items():
+        app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
     return app
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; never a traceback for an expected failure."""
+    """Run one command and return its exit code.
+
+    Failures are printed as ``error: WHERE: WHAT [code]`` and a hint, without a traceback. Set
+    ``TORCHBFT_DEBUG=1`` to get the traceback of an unexpected exception.
+
+    Args:
+        arguments: The command line without the program name. Defaults to ``sys.argv[1:]``.
+
+    Example:
+        >>> main(["--version"])  # doctest: +ELLIPSIS
+        torchbft ...
+        0
+    """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # a terminal without Unicode shows "?"
+    configure_logging()
     try:
-        given = list(sys.argv[1:] if arguments is None else arguments)
-        result = build()(args=given or ["--help"], prog_name="torchbft", standalone_mode=False)
+        args = list(sys.argv[1:] if arguments is None else arguments)
+        result = build()(args=args or ["--help"], prog_name="torchbft", standalone_mode=False)
         return int(result or 0)
-    except UsageFailure as error:
-        print_status(f"error: {error.format_message()}")  # type: ignore[attr-defined]
-        print_status("hint: torchbft COMMAND --help lists what it takes")
-        return ExitCode.USAGE
-    except TorchbftError as error:
-        print_error(error)
-        return exit_code(error)
     except (KeyboardInterrupt, typer.Abort):
         print_status("interrupted")
         return ExitCode.INTERRUPTED
@@ -108,25 +105,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return ExitCode.OK
     except Exception as error:
-        return _unexpected(error)
+        if (expected := _as_expected_error(error)) is not None:
+            print_error(expected)
+            return exit_code(expected)
+        if os.environ.get(DEBUG_VARIABLE):
+            raise
+        what = f"unexpected {type(error).__name__}: {error}"
+        hint = f"this is a bug in torchbft; rerun with {DEBUG_VARIABLE}=1 to get a traceback"
+        print_error(TorchbftError(what, code="internal-error", hint=hint))
+        return ExitCode.INTERNAL
 
 
-def _unexpected(error: Exception) -> int:
-    if isinstance(error, OSError) and error.errno in _DISK:
-        print_status(f"error: {error.filename or 'disk'}: {error.strerror}")
-        print_status("hint: free some space, or check the disk; what was finalized is not lost")
-        return ExitCode.STORAGE
-    if isinstance(error, OSError) and error.errno in _PATH and error.filename:
-        print_status(f"error: {error.filename}: {error.strerror}")
-        print_status("hint: check the path and who may read or write it")
-        return ExitCode.USAGE
-    if os.environ.get(DEBUG_VARIABLE):
-        raise error
-    print_status(f"error: unexpected {type(error).__name__}: {error}")
-    print_status(
-        f"hint: this is a defect; please report it at {ISSUES} ({DEBUG_VARIABLE}=1 shows where)"
-    )
-    return ExitCode.INTERNAL
+def _as_expected_error(error: Exception) -> TorchbftError | None:
+    """Return ``error`` as a TorchbftError if the user can fix it, or None if it is a bug."""
+    if isinstance(error, TorchbftError):
+        return error
+    if isinstance(error, UsageError):
+        what = error.format_message()  # type: ignore[attr-defined]
+        return ConfigError(what, code="usage", hint="see torchbft COMMAND --help")
+    if isinstance(error, OSError) and error.errno in _DISK_ERRNOS:
+        hint = "free some space or check the disk; finalized rounds are not lost"
+        where = str(error.filename or "disk")
+        return StorageError(str(error.strerror), code="disk-error", where=where, hint=hint)
+    if isinstance(error, OSError) and error.errno in _PATH_ERRNOS and error.filename:
+        where, hint = str(error.filename), "check the path and its permissions"
+        return ConfigError(str(error.strerror), code="bad-path", where=where, hint=hint)
+    return None
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""Options that several commands share, with the values that they take. None of it needs torch."""
+"""Arguments and options shared by several commands. This module must not import torch."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated, cast, get_args
 
 import typer
@@ -10,53 +11,75 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import MAX_MEMBERS, EngineName
 from torchbft.pytorch.tasks import names
 
+# These three lists repeat the registries in ``tensors`` so that ``--help`` need not load torch.
+# Tests keep them in sync.
 RULES = (
     *("mean", "median", "trimmed_mean", "krum", "multi_krum", "geometric_median"),
     *("centred_clipping", "meamed", "bulyan", "mda", "smea", "cge", "caf", "faba", "dnc"),
     *("sign_majority", "weighted_mean", "min_covariance"),
 )
-"""Those that need no input but the contributions."""
+"""Aggregation rules that need no input besides the updates."""
 STAGES = ("nnm", "arc", "norm_clipping", "static_clipping", "norm_scaling", "bucketing")
 CODECS = ("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]")
-"""What ``tensors`` knows, for help that does not load torch; a test compares them."""
-ENGINES: tuple[str, ...] = get_args(EngineName)
-A_TASK = f"{', '.join(names())}, or your own: file.py:Class."
-DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
 
-Peers = Annotated[int, typer.Option(help="How many peers.", min=1, max=MAX_MEMBERS)]
-Rounds = Annotated[int, typer.Option(help="Rounds of the run.", min=1)]
-InnerSteps = Annotated[int, typer.Option(help="H: inner steps a round.", min=1)]
-Seed = Annotated[int, typer.Option(help="Seed of everything random but keys.", min=0)]
+ENGINES: tuple[str, ...] = get_args(EngineName)
+TASK_CHOICES = f"{', '.join(names())}, or your own as file.py:Class"
+DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
+DEFAULT_RUN_FILE = Path("run.toml")
+
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on stdout.")]
+RunFile = Annotated[Path, typer.Argument(metavar="RUN.TOML", help="The run file.")]
+RunDirectory = Annotated[
+    Path,
+    typer.Argument(
+        metavar="DIR",
+        help="The run directory, or the run file in it.",
+        callback=lambda path: path.parent if path.is_file() else path,
+    ),
+]
+MemberName = Annotated[
+    str, typer.Option(help="Member to act as. Needed only if peers/ has keys of several members.")
+]
+TaskName = Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")]
+Peers = Annotated[int, typer.Option(help="Number of peers.", min=1, max=MAX_MEMBERS)]
+Rounds = Annotated[int, typer.Option(help="Number of training rounds.", min=1)]
+InnerSteps = Annotated[int, typer.Option(help="Local optimizer steps per round (H).", min=1)]
+Seed = Annotated[int, typer.Option(help="Seed for all randomness except keys.", min=0)]
+Jobs = Annotated[int, typer.Option(help="Worker processes; 0 means one per core.", min=0)]
 RuleName = Annotated[
     str,
     typer.Option(
-        "--rule",
-        help=f"Aggregation rule: one of {', '.join(RULES)}; before it, joined with '+', any of "
-        f"{', '.join(STAGES)}.",
+        help=f"Aggregation rule: {', '.join(RULES)}. Prefix it with pre-aggregation stages, joined"
+        f" by '+': {', '.join(STAGES)}.",
     ),
 ]
-CodecName = Annotated[
-    str, typer.Option("--codec", help=f"Codec of the payloads: {', '.join(CODECS)}.")
-]
-LocalLedger = Annotated[
-    str, typer.Option("--ledger", help=f"Ordering engine: {' or '.join(ENGINES)}.")
+CodecName = Annotated[str, typer.Option(help=f"Codec for updates: {', '.join(CODECS)}.")]
+LedgerName = Annotated[
+    str, typer.Option(help="Consensus engine: embedded (the built-in PBFT) or cometbft.")
 ]
 
 
-def engine_named(asked: str) -> EngineName:
-    """The ordering engine of this name. Raises ConfigError if there is none."""
-    if asked not in ENGINES:
+def check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
+    """Raise ConfigError unless ``value`` is one of ``choices``."""
+    if value not in choices:
         raise ConfigError(
-            f"no ordering engine is called {asked!r}", hint=f"--ledger {' or '.join(ENGINES)}"
+            f"invalid value {value[:40]!r}",
+            code="invalid-choice",
+            where=option,
+            hint=f"choose one of: {', '.join(choices)}",
         )
-    return cast(EngineName, asked)
 
 
-def engine_here(asked: str) -> EngineName:
-    """The same, for a swarm on this machine. Raises ConfigError if the engine is not installed."""
-    named = engine_named(asked)
-    if named == "cometbft":
+def parse_engine(name: str) -> EngineName:
+    """Return the consensus engine that ``--ledger`` names. Raises ConfigError if it is unknown."""
+    check_choice("--ledger", name, ENGINES)
+    return cast(EngineName, name)
+
+
+def installed_engine(name: str) -> EngineName:
+    """Like ``parse_engine``, but also raise ConfigError if the engine is not installed."""
+    if name == "cometbft":
         from torchbft.cometbft.binary import find_binary
 
         find_binary()
-    return named
+    return parse_engine(name)

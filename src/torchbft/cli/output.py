@@ -1,100 +1,95 @@
-"""What every command shares: exit codes, data on stdout, words on stderr, one-line errors."""
+"""Output shared by all commands: exit codes, results on stdout, messages and logs on stderr.
+
+Text may come from other peers, so control characters are replaced before it reaches a terminal.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
 import sys
 from contextlib import AbstractContextManager
 from enum import IntEnum
-from pathlib import Path
-from typing import Annotated
 
 import msgspec
-import typer
 
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
 from torchbft.primitives.timers import warn_if_slow
+from torchbft.report.formatting import printable
 
-ISSUES = "https://github.com/torchbft/torchbft/issues"
-
-SILENCE_SECONDS = 4.0
-"""Who waits longer without a word believes that the program hangs."""
+DEBUG_VARIABLE = "TORCHBFT_DEBUG"
+"""Environment variable that enables debug logs and tracebacks of unexpected exceptions."""
+SLOW_SECONDS = 4.0
+"""A step that takes longer prints a progress message, so that it does not look like a hang."""
 
 
 class ExitCode(IntEnum):
-    """The codes that commands end with; scripts may rely on them."""
+    """Exit codes of all commands. They are stable, so scripts can rely on them."""
 
     OK = 0
     CHECK_FAILED = 1
-    """The command ran and its answer is no: verify, doctor, sim, a demo that missed its mark."""
+    """The command ran and a check failed, as in ``verify``, ``doctor``, ``sim`` or ``demo``."""
     USAGE = 2
-    """A wrong option, run file or key; nothing was started or changed."""
+    """An option, the run file or a key is invalid. Nothing was started or changed."""
     HALTED = 3
-    """The run halted, or ended in void rounds: more than f peers failed. Nothing wrong counted."""
+    """The run halted, or no round counted, because more than f peers failed."""
     STORAGE = 4
-    """Something durable cannot be read or written: disk full, a damaged log."""
+    """Persistent state cannot be read or written, for example a full disk or a corrupt log."""
     INTERNAL = 70
-    """A defect of torchbft (EX_SOFTWARE)."""
+    """A bug in torchbft (``EX_SOFTWARE``)."""
     INTERRUPTED = 130
-    """Control-C; the peer left cleanly."""
-
-
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON value on stdout.")]
-"""The option that every command has."""
-
-
-def _folder(path: Path) -> Path:
-    """People name a run by its run file as well: other commands ask for that."""
-    return path.parent if path.is_file() else path
-
-
-RunDirectory = Annotated[
-    Path, typer.Argument(metavar="DIR", help="Folder of the run.", callback=_folder)
-]
-"""What commands that only read a run take."""
-
-
-def emit(data: object, *, as_json: bool, text: str = "") -> None:
-    """The command's answer on stdout: ``data`` as JSON, or ``text`` (if any) for people."""
-    if as_json:
-        sys.stdout.write(msgspec.json.format(_encoded(data), indent=2).decode() + "\n")
-    elif text:
-        sys.stdout.write(_harmless(text.rstrip("\n")) + "\n")
-    sys.stdout.flush()
-
-
-def _encoded(data: object) -> bytes:
-    return msgspec.json.encode(data, enc_hook=str)
-
-
-def print_status(words: str) -> None:
-    """Words for people, on stderr; control characters in them (peers write some) are replaced."""
-    sys.stderr.write(_harmless(words) + "\n")
-    sys.stderr.flush()
-
-
-def _harmless(words: str) -> str:
-    return "".join(c if c.isprintable() or c == "\n" else "\ufffd" for c in words)
-
-
-def report_if_slow(what: str) -> AbstractContextManager[None]:
-    """Say what a command is busy with, if that takes longer than people wait without a word."""
-    return warn_if_slow(SILENCE_SECONDS, lambda: print_status(f"{what}…"))
-
-
-def print_error(error: TorchbftError) -> None:
-    """``error: WHERE: WHAT`` and, if there is one, ``hint: WHAT TO DO``."""
-    print_status("error: " + " ".join(str(error).split()) + f" [{error.code}]")
-    if error.hint:
-        print_status("hint: " + " ".join(error.hint.split()))
+    """Interrupted by Ctrl-C, after a clean shutdown."""
 
 
 def exit_code(error: TorchbftError) -> ExitCode:
-    """The exit code that an error stands for."""
+    """Return the exit code for an error."""
     if isinstance(error, HaltError):
         return ExitCode.HALTED
     return ExitCode.STORAGE if isinstance(error, StorageError) else ExitCode.USAGE
 
 
-def stop(code: ExitCode) -> typer.Exit:
-    """To raise when a command ends with another code than 0."""
-    return typer.Exit(int(code))
+def print_result(data: object, *, as_json: bool, text: str = "") -> None:
+    """Print a command's result to stdout: ``data`` as JSON, or else ``text`` if there is any."""
+    if as_json:
+        encoded = msgspec.json.encode(data, enc_hook=str)
+        print(msgspec.json.format(encoded, indent=2).decode(), flush=True)
+    elif text:
+        print(_printable_lines(text.rstrip("\n")), flush=True)
+
+
+def print_status(message: str) -> None:
+    """Print a progress message, note or warning to stderr."""
+    sys.stderr.write(_printable_lines(message) + "\n")
+    sys.stderr.flush()
+
+
+def print_error(error: TorchbftError) -> None:
+    """Print ``error: WHERE: WHAT [code]`` to stderr, and ``hint: ...`` if the error has one."""
+    print_status(f"error: {' '.join(str(error).split())} [{error.code}]")
+    if error.hint:
+        print_status(f"hint: {' '.join(error.hint.split())}")
+
+
+def report_if_slow(activity: str) -> AbstractContextManager[None]:
+    """Print ``activity`` if the ``with`` block takes longer than ``SLOW_SECONDS``."""
+    return warn_if_slow(SLOW_SECONDS, lambda: print_status(f"{activity}…"))
+
+
+def configure_logging() -> None:
+    """Send torchbft's log records to stderr, unless the process has configured logging itself."""
+    if not logging.getLogger().handlers:
+        logging.getLogger().addHandler(_StderrHandler())
+        level = logging.DEBUG if os.environ.get(DEBUG_VARIABLE) else logging.INFO
+        logging.getLogger("torchbft").setLevel(level)
+
+
+class _StderrHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            print_status(self.format(record))
+        except Exception:  # as in the standard handlers, a failed write must not stop the caller
+            self.handleError(record)
+
+
+def _printable_lines(text: str) -> str:
+    return "\n".join(map(printable, text.split("\n")))

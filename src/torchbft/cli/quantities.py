@@ -1,4 +1,4 @@
-"""Numbers with a unit on the command line: byte sizes (``20GB``) and parameter counts (``7B``)."""
+"""Parse numbers with a unit: byte sizes (``20GB``) and parameter counts (``7B``)."""
 
 from __future__ import annotations
 
@@ -21,29 +21,26 @@ _BYTE_UNITS = {
 
 
 def parse_bytes(text: str, option: str) -> int:
-    """Return the bytes that ``text`` names. Raises ConfigError, which names ``option``."""
-    return _parse(text, option, _BYTE_UNITS, "write a size such as 500MB, 20GB or 4GiB")
+    """Parse a byte size. Raises ConfigError, which names ``option``, if it is invalid.
+
+    Example:
+        >>> parse_bytes("1.5 KiB", "--disk-budget")
+        1536
+    """
+    return _parse(text, option, _BYTE_UNITS, "use a size such as 500MB, 20GB or 4GiB")
 
 
 def parse_count(text: str, option: str) -> int:
-    """Return the count that ``text`` names. Raises ConfigError, which names ``option``."""
-    return _parse(text, option, _COUNT_UNITS, "write a count such as 50000, 20M or 7B")
-
-
-def format_bytes(count: float) -> str:
-    """Return a size with three digits and a binary unit, as ``parse_bytes`` reads it."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1024
-    return f"{count:.3g} TiB" if count < 999.5 else f"{count:.0f} TiB"
+    """Parse a count such as ``7B``. Raises ConfigError, which names ``option``, if invalid."""
+    return _parse(text, option, _COUNT_UNITS, "use a count such as 50000, 20M or 7B")
 
 
 def _parse(text: str, option: str, units: Mapping[str, int], hint: str) -> int:
     match = _QUANTITY.fullmatch(text.strip().lower())
     if match is None or match[2] not in units:
-        raise ConfigError(f"{text!r} is not a number with a known unit", where=option, hint=hint)
-    value = int(Fraction(match[1]) * units[match[2]])
-    if not 1 <= value <= MAX_QUANTITY:
-        raise ConfigError(f"must be between 1 and 2**62, got {text!r}", where=option, hint=hint)
-    return value
+        what = f"{text!r} is not a number with a known unit"
+    elif 1 <= (value := int(Fraction(match[1]) * units[match[2]])) <= MAX_QUANTITY:
+        return value
+    else:
+        what = f"must be between 1 and 2**62, got {text!r}"
+    raise ConfigError(what, code="invalid-quantity", where=option, hint=hint)

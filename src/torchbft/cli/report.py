@@ -1,4 +1,4 @@
-"""``torchbft report``."""
+"""``torchbft report``: write the HTML report of a run."""
 
 from __future__ import annotations
 
@@ -7,57 +7,52 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
-from torchbft.cli.verify import say_problems, told
-from torchbft.verify.findings import Verdict
+from torchbft.cli.options import Json, RunDirectory
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.verify import describe_failure, print_problems
+from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.run_view import load_run_view
 
 
 def report(
     run_dir: RunDirectory = Path(),
     out: Annotated[
-        Path | None, typer.Option(help="Where to write the page; default DIR/report.html.")
+        Path | None, typer.Option(help="File to write. Default: DIR/report.html.")
     ] = None,
-    prove: Annotated[
-        bool, typer.Option("--verify/--no-verify", help="Verify the log as well.")
-    ] = True,
+    verify: Annotated[bool, typer.Option(help="Also verify the ledger offline.")] = True,
     as_json: Json = False,
 ) -> None:
-    """Write one HTML page on a run.
+    """Write a self-contained HTML report of a run.
 
-    It holds the loss curve, the peer x round matrix with the reason for each refusal, bytes and
-    phase times, and answers from the trace: who may lie and how Sybils are kept out, what
-    agreement adds per inner step, how refused contributions were told from different ones.
-    The page needs no network, and says whether the log was verified offline. With --json the
-    figures themselves go to stdout. Ends with 1, after writing the page, if the log is not proven.
+    The report shows loss and accuracy, the outcome of every update in every round, time and
+    traffic per round, the fault tolerance of the run, and the evidence against rejected peers.
+    With --json, the underlying data is printed as well. If verification fails, the report is
+    still written and the exit code is 1.
 
     Example: torchbft report ./run --out run.html
     """
-    from torchbft.report.consensus_stats import ordering
     from torchbft.report.html import render
-    from torchbft.report.run_view import load_run_view
 
-    view, verdict = load_run_view(run_dir), _verdict(run_dir) if prove else None
+    view, verdict = load_run_view(run_dir), None
+    if verify:
+        from torchbft.verify.run import verify as verify_run
+
+        verdict = verify_run(run_dir)
     page = out or run_dir / "report.html"
-    if out is None:  # what stands there may be a link, in a folder that came from somebody
+    if out is None:  # the directory may be untrusted, so do not write through a symlink
         page.unlink(missing_ok=True)
     page.write_text(render(view, verdict), encoding="utf-8")
     print_status(f"wrote {page}")
-    figures = {
+    data = {
         "page": str(page),
         "ledger_verified": verdict.ok if verdict else None,
-        "ordering": ordering(view),
+        "ordering": consensus_stats(view),
         "rounds": view.costs(),
         "matrix": view.matrix(),
         "accusations": view.accusations(),
     }
-    emit(figures, as_json=as_json, text=str(page))
+    print_result(data, as_json=as_json, text=str(page))
     if verdict is not None and not verdict.ok:
-        say_problems(verdict)
-        print_status(f"{told(verdict)}; the page says so as well")
-        raise stop(ExitCode.CHECK_FAILED)
-
-
-def _verdict(run_dir: Path) -> Verdict:
-    from torchbft.verify.run import verify
-
-    return verify(run_dir)
+        print_problems(verdict)
+        print_status(describe_failure(verdict))
+        raise typer.Exit(ExitCode.CHECK_FAILED)

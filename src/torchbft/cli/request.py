@@ -1,4 +1,4 @@
-"""``torchbft request``: a member's signed wish to be in a run."""
+"""``torchbft request``: write a signed request to join a run."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-import tomli_w
 import typer
 
-from torchbft.cli.init import own_keys, own_name, write_whole
-from torchbft.cli.output import Json, emit, print_status
+from torchbft.cli.member_files import find_member, to_toml, write_atomic
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import print_result, print_status
+from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import verify
@@ -29,13 +30,20 @@ from torchbft.storage.keystore import create_rotated_key
 
 REQUEST_DOMAIN = "run/request"
 MAX_REQUEST_BYTES = 64 * 1024
-"""One roster entry and a signature."""
+"""Ample for one member entry and two signatures."""
 
 
-class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A roster entry, signed by its identity key for the run with this seed and no other.
-    ``admission``: its certificate for the voting key, should the members vote for it while the run
-    goes on; for the run file of now (``voted_body``)."""
+class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """``NAME.request.toml``: a member entry, signed by that member for one run.
+
+    Attributes:
+        run: The run's name.
+        seed: The run's seed. Unlike the run id, it stays the same while members are added.
+        member: The entry to add to the run file.
+        admission: Certificate of the voting key for the current run id (``voted_body``). It is
+            used if the member is admitted by vote during the run.
+        signature: The identity key's signature of ``body``.
+    """
 
     run: str
     seed: Hex32
@@ -45,101 +53,101 @@ class Request(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
 
     @property
     def body(self) -> bytes:
+        """The signed bytes."""
         entry = msgspec.to_builtins(self.member, order="sorted")
         return wire.encode((self.run, self.seed, entry, self.admission))
 
     def check(self, run: RunSpec, where: str) -> None:
-        """Raise ConfigError unless it is for this run and signed by the key that it names."""
+        """Raise ConfigError unless this is a correctly signed request for one vote in ``run``."""
         if self.seed != run.seed:
             raise ConfigError(
-                f"is a request for another run ({self.run!r}, seed {self.seed[:8]}…), not for"
-                f" {run.name!r}, seed {run.seed[:8]}…",
+                f"the request is for run {self.run!r} (seed {self.seed[:8]}…), not for"
+                f" {run.name!r} (seed {run.seed[:8]}…)",
+                code="wrong-run",
                 where=where,
-                hint="send the member your run file, to put in the place of its own; then it runs:"
-                " torchbft request run.toml",
+                hint="ask the member to replace their run file with yours and rerun torchbft"
+                " request",
             )
         identity = bytes.fromhex(self.member.identity)
         if not verify(identity, REQUEST_DOMAIN, self.body, bytes.fromhex(self.signature)):
             raise ConfigError(
-                f"the signature of {self.member.name!r} does not fit",
+                f"invalid signature from {self.member.name!r}",
+                code="bad-request-signature",
                 where=where,
-                hint="it was edited on the way; ask the member for it again",
+                hint="the request was modified after signing; ask the member to send it again",
             )
-        if self.member.power != 1:  # who signs a run file would hardly notice
+        if self.member.power != 1:  # easy to overlook when signing the run file
             raise ConfigError(
-                f"{self.member.name!r} asks for {self.member.power:,} votes, and a member has one",
+                f"{self.member.name!r} requests voting power {self.member.power:,}; it must be 1",
+                code="invalid-request-power",
                 where=where,
-                hint="ask it for a request with power = 1; to weigh votes, edit the run file before"
+                hint="ask for a request with power = 1; to weight votes, edit the run file before"
                 " it is signed",
             )
 
 
 def request(
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
-    name: Annotated[str, typer.Option(help="Which member, if the folder has several.")] = "",
+    run_file: RunFile = DEFAULT_RUN_FILE,
+    name: MemberName = "",
     new_key: Annotated[
-        bool, typer.Option("--new-key", help="With a new voting key: to return once voted out.")
+        bool,
+        typer.Option("--new-key", help="Generate a new voting key, to rejoin after being removed."),
     ] = False,
     out: Annotated[
-        Path | None, typer.Option(help="File to write; default NAME.request.toml.")
+        Path | None,
+        typer.Option(help="File to write, or - for stdout. Default: NAME.request.toml."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Write this member's signed request to be admitted to a run.
+    """Write this member's signed request to join a run.
 
-    Send the file to a member, who adds it with: torchbft admit. Once the run has begun, send it to
-    all members, who vote: torchbft vote run.toml admit FILE. It holds no secret. With --out - it
-    goes to stdout.
+    The file contains no secrets. Before the run starts, send it to one member, who adds it with
+    torchbft admit. During a run, send it to all members, who vote on it with torchbft members.
 
     Example: torchbft request run.toml --name clinic-c
     """
-    run = load_run(run_file)
-    made = signed_request(run, run_file, name, new_key=new_key)
-    text = tomli_w.dumps(msgspec.to_builtins(made))
+    run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    signed = _sign_request(run, directory, new_key=new_key)
     if str(out) == "-":
-        sys.stdout.write(text)
+        sys.stdout.write(to_toml(signed))
         return
-    path = out or run_file.parent / f"{made.member.name}.request.toml"
-    write_whole(path, text)
-    file, asked = run_file.name, path.name
+    path = out or run_file.parent / f"{signed.member.name}.request.toml"
+    write_atomic(path, to_toml(signed))
     print_status(
-        f"wrote {path} for {run.name!r}; a member takes it in: torchbft admit {file} {asked}"
+        f"wrote {path}, the request of {me} to join {run.name!r}\n"
+        f"before the run starts, one member runs: torchbft admit {run_file.name} {path.name}\n"
+        f"during the run, each member runs: torchbft members {run_file.name} admit {path.name}"
     )
-    print_status(f"once the run has begun, all members vote: torchbft vote {file} admit {asked}")
-    emit({"request": str(path), "member": made.member}, as_json=as_json, text=str(path))
+    print_result({"request": str(path), "member": signed.member}, as_json=as_json, text=str(path))
 
 
-def signed_request(
-    run: RunSpec, run_file: Path, name: str = "", *, new_key: bool = False
-) -> Request:
-    """The request of the member whose keys are beside the run file. ``new_key``: makes another
-    voting key for it; the first may be erased."""
-    folder = run_file.parent / "peers" / own_name(run_file, name)
-    new = create_rotated_key(folder).public.hex() if new_key else ""
-    (me, keys), path = own_keys(run_file, name), folder / "member.toml"
+def _sign_request(run: RunSpec, directory: Path, *, new_key: bool) -> JoinRequest:
+    # Generate the key first: a removed member may have no voting key left to load.
+    voting = create_rotated_key(directory).public.hex() if new_key else ""
+    identity, path = PeerKeys.load(directory).identity, directory / "member.toml"
     try:
         member = decode_toml(path.read_text(), Member)
     except (OSError, UnicodeDecodeError, DecodeError) as error:
         raise ConfigError(
-            f"cannot be read ({error})",
+            f"cannot read the file: {error}",
+            code="unreadable-file",
             where=str(path),
-            hint=f"write it again: torchbft init --name {me} --host HOST --port PORT",
+            hint=f"recreate it: torchbft init --name {directory.name} --host HOST --port PORT",
         ) from None
-    member = msgspec.structs.replace(member, voting=new or member.voting)
+    member = msgspec.structs.replace(member, voting=voting or member.voting)
     body = voted_body(run.run_id, member.name, bytes.fromhex(member.voting))
-    admission = keys.identity.sign(VOTED_DOMAIN, body).hex()
-    bare = Request(
+    admission = identity.sign(VOTED_DOMAIN, body).hex()
+    unsigned = JoinRequest(
         run=run.name, seed=run.seed, member=member, admission=admission, signature="0" * 128
     )
-    signature = keys.identity.sign(REQUEST_DOMAIN, bare.body).hex()
-    return msgspec.structs.replace(bare, signature=signature)
+    signature = identity.sign(REQUEST_DOMAIN, unsigned.body).hex()
+    return msgspec.structs.replace(unsigned, signature=signature)
 
 
-def parse_request(text: str, where: str) -> Request:
-    """A request from TOML text. Raises ConfigError naming what is wrong."""
+def parse_request(text: str, where: str) -> JoinRequest:
+    """Parse a request file. Raises ConfigError, which names ``where``, if it is malformed."""
     try:
-        return decode_toml(text, Request)
+        return decode_toml(text, JoinRequest)
     except DecodeError as error:
-        raise ConfigError(
-            f"is no request: {error}", where=where, hint="make one: torchbft request run.toml"
-        ) from None
+        what, hint = f"not a valid request: {error}", "create one with torchbft request run.toml"
+        raise ConfigError(what, code="invalid-request", where=where, hint=hint) from None

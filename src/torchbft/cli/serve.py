@@ -1,4 +1,4 @@
-"""``torchbft serve``: answer requests with a model that several peers compute."""
+"""``torchbft serve``: serve a model over HTTP, computed jointly by several peers."""
 
 from __future__ import annotations
 
@@ -8,90 +8,86 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.output import Json, emit
+from torchbft.cli.options import Json
+from torchbft.cli.output import print_result
+from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 
 
 def serve(
     model: Annotated[
-        Path, typer.Argument(help="Folder of a sentence encoder, or file of an agreed model.")
+        Path, typer.Argument(help="Directory of a sentence encoder, or a checkpoint of a run.")
     ],
-    peers: Annotated[int, typer.Option(help="How many compute together.", min=1, max=64)] = 4,
-    port: Annotated[int, typer.Option(help="For HTTP.", min=0, max=65535)] = 8000,
-    host: Annotated[str, typer.Option(help="Where HTTP is served.")] = "127.0.0.1",
+    peers: Annotated[int, typer.Option(help="Number of peers.", min=1, max=64)] = 4,
+    port: Annotated[int, typer.Option(help="HTTP port; 0 picks one.", min=0, max=65535)] = 8000,
+    host: Annotated[str, typer.Option(help="Address to serve HTTP on.")] = "127.0.0.1",
     redundancy: Annotated[
-        int, typer.Option(help="Let so many peers vote on each answer; 0: compute it in parts.")
+        int,
+        typer.Option(help="Peers that compute and vote on each answer; 0 means tensor-parallel."),
     ] = 0,
     task: Annotated[
-        str, typer.Option(help="What the agreed model was trained for, if it writes text: kjv.")
+        str, typer.Option(help="Text generation task that the checkpoint was trained on: kjv.")
     ] = "",
     rank: Annotated[
-        int, typer.Option(help="Be only this peer, with others on other machines.", min=-1)
+        int, typer.Option(help="Run only the peer of this rank; -1 runs all of them.", min=-1)
     ] = -1,
     meet: Annotated[
-        str, typer.Option(help="HOST:PORT of peer 0, where the peers of several machines meet.")
+        str, typer.Option(help="Rendezvous address, HOST:PORT on rank 0. Required with --rank.")
     ] = "",
     as_json: Json = False,
 ) -> None:
-    """Serve embeddings or texts over HTTP, right although fewer than a third of the peers lie.
+    """Serve a model over HTTP, computed jointly by several peers.
 
-    Without --rank all peers run on this machine. POST /v1/embeddings, or /v1/completions with
-    "stream" if you like, takes and gives what the OpenAI API does. Control-C ends it.
+    Answers are correct as long as fewer than a third of the peers are Byzantine. The endpoints
+    POST /v1/embeddings and POST /v1/completions (with optional streaming) follow the OpenAI API.
+    Without --rank, all peers run on this machine. Press Ctrl-C to stop.
 
     Example: torchbft serve ./all-MiniLM-L6-v2 --peers 4
     """
-    from torchbft.inference.serving import check_model_directory
-    from torchbft.net.ports import free_ports
-
-    if rank >= peers or (rank >= 0) != bool(meet):
-        raise ConfigError("--rank 0 to PEERS-1 and --meet HOST:PORT go together", where="serve")
-    if not task:
-        check_model_directory(model)
-    place = meet or f"127.0.0.1:{free_ports(1)[0]}"
-    others = [] if rank >= 0 else range(1, peers)
-    given = (model, peers, place, redundancy, task)
-    if not others:
-        run(max(rank, 0), *given, host, port, as_json=as_json)
-        return
     from torch.multiprocessing import get_context
 
-    start = get_context("spawn").Process
-    children = [start(target=follow, args=(other, *given), daemon=True) for other in others]
+    from torchbft.inference import serving
+    from torchbft.inference.http import InferenceServer
+
+    if rank >= peers or (rank >= 0) != bool(meet):
+        raise ConfigError(
+            f"--rank (0 to {peers - 1}) and --meet must be used together, got --rank {rank} and"
+            f" --meet {meet!r}",
+            code="invalid-rank",
+            hint="pass both to run one peer, or neither to run all peers on this machine",
+        )
+    if not task:
+        serving.check_model_directory(model)
+    group = (peers, meet or f"127.0.0.1:{free_ports(1)[0]}", redundancy)
+    if rank > 0:
+        serving.serve_rank(_load_model(model, task), rank, *group)
+        return
+    children = [
+        get_context("spawn").Process(target=_run_child, args=(model, task, r, *group), daemon=True)
+        for r in range(1, peers if rank < 0 else 1)
+    ]
     for child in children:
         child.start()
-    run(0, *given, host, port, as_json=as_json)
+    served = _load_model(model, task)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    server = InferenceServer(host, port, task or model.name, served.path)
+    url = f"http://{host}:{server.server_port}{served.path}"
+    text = f"serving {url} with {peers} peers"
+    print_result({"url": url, "peers": peers}, as_json=as_json, text=text)
+    serving.serve_rank(served, 0, *group, server)
     for child in children:
         child.join()
 
 
-def follow(rank: int, *given: Any) -> None:
-    """One of the peers that the front started. A terminal interrupts all of them."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the front says when it is over
-    run(rank, *given)
+def _load_model(model: Path, task: str) -> Any:
+    from torchbft.inference.serving import TextEncoder, TextGenerator
+
+    return TextGenerator.load(model, task) if task else TextEncoder.load(model)
 
 
-def run(
-    rank: int,
-    model: Path,
-    peers: int,
-    place: str,
-    redundancy: int,
-    task: str,
-    host: str = "",
-    port: int = 0,
-    *,
-    as_json: bool = False,
-) -> None:
-    """One peer, until the front stops."""
-    from torchbft.inference import serving
-    from torchbft.inference.http import InferenceServer
+def _run_child(model: Path, task: str, rank: int, peers: int, meet: str, redundancy: int) -> None:
+    # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    from torchbft.inference.serving import serve_rank
 
-    served = serving.TextGenerator.load(model, task) if task else serving.TextEncoder.load(model)
-    if rank:
-        serving.serve_rank(served, rank, peers, place, redundancy)
-        return
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    front = InferenceServer(host, port, task or model.name, served.path)
-    url = f"http://{host}:{front.server_port}{served.path}"
-    emit({"url": url, "peers": peers}, as_json=as_json, text=f"{url} is served by {peers} peers")
-    serving.serve_rank(served, rank, peers, place, redundancy, front)
+    serve_rank(_load_model(model, task), rank, peers, meet, redundancy)

@@ -1,98 +1,101 @@
-"""``torchbft sim``: seeded swarms in one process, under a virtual clock."""
+"""``torchbft sim``: run the protocol in the deterministic simulator."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from itertools import repeat
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
+from torchbft.cli.options import Jobs, Json, Peers
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
     from torchbft.sim.round.fuzz import RoundSimResult
 
 MAX_SEEDS = 1_000_000
-"""A night's work; more is a typing error."""
-MAX_SHOWN = 10
-"""Failures printed in full; the seeds of all are listed."""
+"""More than this is almost certainly a typo."""
+MAX_FAILURES_SHOWN = 10
+"""Failures printed to stderr. The JSON output lists all of them."""
 
 
 def sim(
-    seeds: Annotated[str, typer.Option(help="How many (200), or which (5 or 0-4).")] = "20",
-    peers: Annotated[int, typer.Option(help="Validators.", min=1, max=64)] = 7,
-    byzantine: Annotated[int, typer.Option(help="Adversaries among them.", min=0)] = 2,
-    jobs: Annotated[int, typer.Option(help="Processes; 0: one per core.", min=0)] = 0,
+    seeds: Annotated[
+        str, typer.Option(help="Number of seeds (200), or an inclusive range (0-4, 7-7).")
+    ] = "20",
+    peers: Peers = 7,
+    byzantine: Annotated[int, typer.Option(help="Number of Byzantine peers.", min=0)] = 2,
+    jobs: Jobs = 0,
     as_json: Json = False,
 ) -> None:
-    """Run whole rounds on simulated networks with crashes and liars.
+    """Simulate rounds with crashes, network faults and attackers.
 
-    Each seed draws a network, faults and liars; first nothing wrong may happen, then the network
-    heals and an honest core must sign further rounds. The same seed gives the same trace hash. A
-    single number is a count (seeds 0 to N-1); --seeds 7-7 runs seed 7 alone and shows what it drew.
-    Ends with 1 if any seed violates safety or liveness.
+    Each seed determines a network, a fault schedule and the attackers. Safety is checked
+    throughout. Then the network heals, and the honest peers must complete further rounds
+    (liveness). The same seed always gives the same trace hash. With a single seed, its scenario is
+    printed. Exits with 1 if any seed violates safety or liveness.
 
     Example: torchbft sim --seeds 200 --peers 7 --byzantine 2 --json
     """
     results = run_seeds(parse_seeds(seeds), peers, byzantine, jobs or os.cpu_count() or 1)
-    data = summary(results, peers, byzantine)
-    for failure in data["failures"][:MAX_SHOWN]:
-        print_status(f"seed {failure['seed']}: {'; '.join(failure['what'])}")
-        print_status(f"drawn: {failure['drawn']}")
-        print_status(f"hint: torchbft sim --seeds {failure['seed']}-{failure['seed']} --peers {peers}"
-            f" --byzantine {byzantine}")  # fmt: skip
+    data = summarize(results, peers, byzantine)
+    for failure in data["failures"][:MAX_FAILURES_SHOWN]:
+        seed = failure["seed"]
+        print_status(
+            f"seed {seed}: {'; '.join(failure['what'])}\nscenario: {failure['drawn']}\n"
+            f"reproduce: torchbft sim --seeds {seed}-{seed} --peers {peers} --byzantine {byzantine}"
+        )
     if len(results) == 1 and not data["failures"]:
-        print_status(f"drawn: {results[0].parameters.describe()}")
+        print_status(f"scenario: {results[0].parameters.describe()}")
     text = (
         f"{data['seeds']} seeds: {data['safety_violations']} safety violations,"
         f" {data['liveness_failures']} liveness failures; {data['rounds_signed']} rounds signed,"
-        f" {data['rounds_void']} void; trace {data['trace_hash'][:16]}…"
+        f" {data['rounds_void']} void; trace hash {data['trace_hash'][:16]}…"
     )
-    emit(data, as_json=as_json, text=text)
+    print_result(data, as_json=as_json, text=text)
     if data["failures"]:
-        raise stop(ExitCode.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 def parse_seeds(text: str) -> range:
-    """``200`` is seeds 0 to 199, ``3-9`` those from 3 to 9. Raises ConfigError."""
+    """Parse ``--seeds``. Raises ConfigError unless it selects 1 to ``MAX_SEEDS`` seeds.
+
+    Example:
+        >>> parse_seeds("200"), parse_seeds("3-9")
+        (range(0, 200), range(3, 10))
+    """
     first, dash, last = text.partition("-")
     try:
-        chosen = range(int(first), int(last) + 1) if dash else range(int(first))
+        seeds = range(int(first), int(last) + 1) if dash else range(int(first))
     except ValueError:
-        raise ConfigError(
-            f"{text!r} is no count and no range", where="--seeds", hint="say 200, or 0-4"
-        ) from None
-    if not 0 < len(chosen) <= MAX_SEEDS or chosen.start < 0:
-        raise ConfigError(f"{text!r} holds no seed, or too many", where="--seeds")
-    return chosen
+        seeds = range(0)
+    if not 0 < len(seeds) <= MAX_SEEDS:
+        what = f"must be a count or a range of 1 to {MAX_SEEDS:,} seeds, got {text!r}"
+        raise ConfigError(what, code="invalid-seeds", where="--seeds", hint="use 200, or 0-4")
+    return seeds
 
 
 def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[RoundSimResult]:
-    """All seeds, in order, over some processes."""
+    """Simulate each seed in up to ``jobs`` processes, and return the results in seed order."""
     from torchbft.sim.round.fuzz import run
 
     if jobs == 1 or len(seeds) == 1:
         return [run(seed, peers, byzantine) for seed in seeds]
     with ProcessPoolExecutor(max_workers=min(jobs, len(seeds))) as pool:
-        count = len(seeds)
-        return list(pool.map(run, seeds, [peers] * count, [byzantine] * count))
+        return list(pool.map(run, seeds, repeat(peers), repeat(byzantine)))
 
 
-def summary(results: Sequence[RoundSimResult], peers: int, byzantine: int) -> dict[str, Any]:
-    """Totals, and what failed under which seed."""
-    from torchbft.primitives.digests import sha256
-
+def summarize(results: Sequence[RoundSimResult], peers: int, byzantine: int) -> dict[str, Any]:
+    """Return the output of ``sim --json``: totals, and details of each failed seed."""
     failures = [
-        {
-            "seed": r.seed,
-            "what": [*r.safety_violations, *r.liveness_failures],
-            "drawn": r.parameters.describe(),
-        }
+        {"seed": r.seed, "what": violations, "drawn": r.parameters.describe()}
         for r in results
-        if r.safety_violations or r.liveness_failures
+        if (violations := [*r.safety_violations, *r.liveness_failures])
     ]
     return {
         "seeds": len(results),

@@ -1,4 +1,4 @@
-"""``torchbft status``."""
+"""``torchbft status``: show the progress of a run."""
 
 from __future__ import annotations
 
@@ -8,74 +8,69 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
+from torchbft.cli.options import Json, RunDirectory
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.run_view import PeerView, RunView, load_run_view
 
 
 def status(
     run_dir: RunDirectory = Path(),
-    watch: Annotated[bool, typer.Option("--watch", help="Follow the run until it ends.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until the run ends.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show where a run stands and whom it waits for.
+    """Show the progress of a run and which peers it is waiting for.
 
-    Phase, quorum and margin, loss per peer, and how each contribution ended. It reads the run
-    folder only, so it disturbs nobody. Ends with 3 if the run halted.
+    Prints the current phase, the quorum, each peer's loss and the outcome of each update. It only
+    reads the run directory, so it is safe to use during a run. Exits with 3 if the run halted.
 
     Example: torchbft status ./run --watch
     """
     from rich.console import Console
 
-    from torchbft.report.run_view import load_run_view
-    from torchbft.report.terminal import LiveView, picture
+    from torchbft.report.terminal import LiveView, render_status
 
     view = load_run_view(run_dir)
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
-    if watch and not as_json:
+    if as_json:
+        print_result(status_data(view, time.time()), as_json=True)
+    elif watch:
         live = LiveView(run_dir)
-        live.run(lambda: live.view.end is not None)
-        view = live.view
-    elif as_json:
-        emit(status_data(view, time.time()), as_json=True)
+        view = live.run(lambda: live.view.end is not None)
     else:
         console = Console()
-        console.print(
-            picture(
-                view, now=time.time(), width=console.width, ascii_only=console.options.ascii_only
-            )
-        )
+        width, ascii_only = console.width, console.options.ascii_only
+        console.print(render_status(view, now=time.time(), width=width, ascii_only=ascii_only))
     if view.end and view.end.status == "halted":
-        raise stop(ExitCode.HALTED)
+        raise typer.Exit(ExitCode.HALTED)
 
 
-def status_data(view: Any, now: float) -> dict[str, Any]:
-    """A run's state as plain data. ``view`` is a ``RunView``."""
-    from torchbft.report.consensus_stats import ordering
-    from torchbft.report.terminal import phase_of, seen, total_rounds
-
-    phase, waiting, until = phase_of(view)
-    ended = view.agreed(view.last_round)
+def status_data(view: RunView, now: float) -> dict[str, Any]:
+    """Return the output of ``status --json`` at Unix time ``now``."""
+    phase, waiting_for, deadline = view.current_phase()
+    last_round = view.agreed(view.last_round)
     return {
         "phase": phase,
-        "waiting_for": waiting,
-        "seconds_left": None if until is None else max(0.0, until - now),
+        "waiting_for": waiting_for,
+        "seconds_left": None if deadline is None else max(0.0, deadline - now),
         "rounds": view.rounds_used(),
-        "rounds_void": sum(one.void for one in view.rounds()),
-        "total_rounds": total_rounds(view),
-        "members": view.members_of(ended),
+        "rounds_void": view.void_rounds,
+        "total_rounds": view.total_rounds,
+        "members": view.members_of(last_round),
         "votes": view.votes,
-        "seen": seen(view, now),
-        "last_round": ended,
-        "ordering": ordering(view),
+        "seen": view.active_peers(now),
+        "last_round": last_round,
+        "ordering": consensus_stats(view),
         "accusations": view.accusations(),
         "end": view.end,
         "run_file_problem": view.spec_problem,
-        "peers": {name: _peer(peer) for name, peer in view.peers.items()},
+        "peers": {name: _peer_data(peer) for name, peer in view.peers.items()},
     }
 
 
-def _peer(peer: Any) -> dict[str, Any]:
-    latest = peer.evaluations[max(peer.evaluations)] if peer.evaluations else None
+def _peer_data(peer: PeerView) -> dict[str, Any]:
+    latest = peer.last_evaluation
     roots = [ended.root for _, ended in sorted(peer.rounds.items()) if ended.root]
     return {
         "rounds": len(peer.rounds),

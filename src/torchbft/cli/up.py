@@ -1,62 +1,67 @@
-"""``torchbft up``: a swarm of honest peers on this machine."""
+"""``torchbft up``: train with several honest peers on this machine."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from torchbft.cli.demo import judge, raise_for
-from torchbft.cli.local import SwarmPlan, create_local_run, fresh_folder, run_swarm
+from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
-    A_TASK,
     DEFAULT_CODEC,
     DEFAULT_RULE,
     CodecName,
     InnerSteps,
-    LocalLedger,
+    Json,
+    LedgerName,
     Peers,
     Rounds,
     RuleName,
     Seed,
-    engine_here,
+    TaskName,
+    installed_engine,
 )
-from torchbft.cli.output import Json, emit, print_status
+from torchbft.cli.outcome import assess_run, outcome_exit_code
+from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.errors import ConfigError
 
-UP_SECONDS = 7 * 86_400.0
-"""A local swarm runs until it is done; a week bounds what is forgotten in a corner."""
+TIME_LIMIT_SECONDS = 7 * 86_400.0
+"""One week, so that a forgotten run stops eventually."""
 
 
 def up(
-    task: Annotated[str, typer.Option(help=A_TASK)] = "digits",
+    task: TaskName = "digits",
     peers: Peers = 4,
     rounds: Rounds = 40,
     inner_steps: InnerSteps = 20,
     seed: Seed = 0,
     rule: RuleName = DEFAULT_RULE,
     codec: CodecName = DEFAULT_CODEC,
-    ledger: LocalLedger = "embedded",
+    ledger: LedgerName = "embedded",
     voters: Annotated[
-        int, typer.Option(help="How many of the peers vote; all contribute. 0: all vote.", min=0)
+        int, typer.Option(help="Number of peers that are also validators; 0 means all.", min=0)
     ] = 0,
-    out: Annotated[Path | None, typer.Option(help="Folder of the run.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(help="Run directory. Default: a new one in runs/.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
-    """Train a task with peers in processes of their own on this machine, all of them honest.
+    """Train a task with several honest peers on this machine.
 
-    Peers that die are started again and resume. Control-C stops all of them cleanly.
+    Each peer runs in its own processes. A peer that crashes is restarted and resumes. Press Ctrl-C
+    to stop all peers cleanly.
 
     Example: torchbft up --task task.py:Digits --peers 4 --out runs/mine
     """
     from torchbft.verify.run import verify
 
-    kind = engine_here(ledger)
+    engine = installed_engine(ledger)
     if voters > peers:
-        raise ConfigError(f"{voters} of {peers} peers cannot vote", hint="--voters 4 --peers 5")
+        what, hint = f"must be at most --peers ({peers}), got {voters}", "omit it to let all vote"
+        raise ConfigError(what, code="too-many-voters", where="--voters", hint=hint)
     plan = SwarmPlan(
-        out=fresh_folder(out, "up"),
+        out=out or new_run_directory("up"),
         task=task,
         peers=peers,
         seed=seed,
@@ -64,35 +69,27 @@ def up(
         inner_steps=inner_steps,
         rule=rule,
         codec=codec,
-        kind=kind,
+        kind=engine,
         voters=voters,
     )
     local = create_local_run(plan)
-    status, _ = run_swarm(local, local.names, seconds=UP_SECONDS)
-    facts: dict[str, Any] = {
-        "peers": peers,
-        "folder": str(plan.out),
-        "rounds": rounds,
-        "seed": seed,
-        "engine": ledger,
-    }
-    result = judge(local, facts, (), status, None, verify(plan.out))
-    accuracy = result["accuracy"]
-    equal = "yes" if result["honest_roots_equal"] else "NO"
-    text = (
-        f"{status}: {result['rounds_counted']} rounds"
-        + (f", the same model at all peers: {equal}" if status == "finished" else "")
-        + (f", accuracy {accuracy:.1f} %" if accuracy is not None else "")
-        + f"\nnext: torchbft report {plan.out}"
-    )
-    emit(result, as_json=as_json, text=text)
+    status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)
+    settings = {"peers": peers, "folder": str(plan.out), "rounds": rounds, "seed": seed}
+    result = assess_run(local, settings | {"engine": ledger}, (), status, None, verify(plan.out))
+    text = f"{status}: {result['rounds_counted']} rounds"
+    if status == "finished":
+        text += f", same model on all peers: {'yes' if result['honest_roots_equal'] else 'NO'}"
+    if result["accuracy"] is not None:
+        text += f", accuracy {result['accuracy']:.1f} %"
+    print_result(result, as_json=as_json, text=f"{text}\nnext: torchbft report {plan.out}")
     if status == "halted":
-        say_last_words(plan.out)
-    raise_for(result)
+        _print_trainer_log_tail(plan.out)
+    raise typer.Exit(outcome_exit_code(result))
 
 
-def say_last_words(out: Path) -> None:
-    """The last line of a trainer of a halted swarm: most often an error of its task."""
-    logs = {log: log.read_text(errors="replace") for log in out.glob("peers/*/trainer.log")}
-    for log in sorted(log for log, written in logs.items() if written.strip())[:1]:
-        print_status(f"{log} ends with: {logs[log].strip().splitlines()[-1]}")
+def _print_trainer_log_tail(run_dir: Path) -> None:
+    """Print the last line of the first non-empty trainer log, which is usually the task's error."""
+    for log in sorted(run_dir.glob("peers/*/trainer.log")):
+        if lines := log.read_text(errors="replace").strip().splitlines():
+            print_status(f"{log} ends with: {lines[-1]}")
+            return

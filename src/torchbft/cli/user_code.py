@@ -1,4 +1,4 @@
-"""What the file of a user's task or rule raises is told with its line, not as our defect."""
+"""Report exceptions from a user's task or rule file with their line number, not as our bugs."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from torchbft.cli.output import DEBUG_VARIABLE
 from torchbft.primitives.errors import ConfigError, TorchbftError
-
-DEBUG_VARIABLE = "TORCHBFT_DEBUG"
-"""Set, every failure that is not foreseen shows its traceback."""
 
 
 @contextmanager
 def user_code_errors(spec: str) -> Iterator[None]:
-    """While code of ``spec`` runs (file.py:Class; errors of what torchbft ships are ours).
+    """Convert exceptions raised in the block into a ConfigError that points into the user's file.
 
-    Raises ConfigError in the place of what that code raises.
+    Args:
+        spec: The task or rule that the block runs. Only ``file.py:Class`` is user code;
+            exceptions from built-in tasks and rules propagate unchanged.
     """
     try:
         yield
@@ -27,13 +27,15 @@ def user_code_errors(spec: str) -> Iterator[None]:
     except Exception as error:
         if ".py:" not in spec or os.environ.get(DEBUG_VARIABLE):
             raise
-        file = str(Path(spec.rpartition(":")[0]).resolve())
+        path, _, class_name = spec.rpartition(":")
+        file = str(Path(path).resolve())
         frames = traceback.extract_tb(error.__traceback__)
         line = next((frame.lineno for frame in reversed(frames) if frame.filename == file), None)
         if isinstance(error, SyntaxError):
             line = error.lineno
         raise ConfigError(
             f"{type(error).__name__}: {getattr(error, 'msg', error)}",
+            code="user-code",
             where=f"{file}:{line}" if line else file,
-            hint=f"mend {spec.rpartition(':')[2]}; {DEBUG_VARIABLE}=1 shows where it was called",
+            hint=f"fix {class_name}; set {DEBUG_VARIABLE}=1 to get the full traceback",
         ) from error

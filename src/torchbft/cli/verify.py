@@ -1,62 +1,64 @@
-"""``torchbft verify``."""
+"""``torchbft verify``: check a run directory offline."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from torchbft.cli.output import ExitCode, Json, RunDirectory, emit, print_status, stop
+import typer
+
+from torchbft.cli.options import Json, RunDirectory
+from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.verify.findings import Verdict
+from torchbft.verify.run_directory import check_holds_run
 
 
-def verify(
-    run_dir: RunDirectory = Path(),
-    as_json: Json = False,
-) -> None:
-    """Prove a run's log offline, without trusting any peer.
+def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
+    """Verify a run offline, without trusting any peer.
 
-    Signatures of the run file, every byte of every log, the chain of blocks and their
-    certificates, every statement; then the rounds are read and aggregated again, and each root
-    must be the one that a quorum signed. Ends with 1 and the place if anything is off. Rounds
-    that cannot be aggregated again because the members at hand were away are listed, and so are
-    rounds pruned under the disk budget, which the signed roots cover. Anybody can make up a whole
-    run: compare the id that is printed with the one that you have from a member.
+    Checks the run file's signatures, every log record, the chain of blocks and their quorum
+    certificates. Then it repeats the aggregation of each round and compares the resulting model
+    root with the one that a quorum signed. Exits with 1 and prints the location of any problem.
+
+    Rounds that cannot be replayed are listed: those that the members in DIR missed, and those
+    pruned under the disk budget. Their signed roots are still checked. Anyone can fabricate a
+    consistent run, so compare the printed run id with one that you got from a member.
 
     Example: torchbft verify ./run --json
     """
-    from torchbft.verify.run import verify as prove
-    from torchbft.verify.run_directory import check_holds_run
+    from torchbft.verify.run import verify as verify_run
 
     check_holds_run(run_dir)
-    verdict = prove(run_dir)
-    say_problems(verdict)
+    verdict = verify_run(run_dir)
+    print_problems(verdict)
     if verdict.left_out:
         print_status(f"note: {verdict.left_out}")
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
-    text = f"verified: run {verdict.run_id}: {counts}" if verdict.ok else told(verdict)
     if not verdict.ok and counts:
-        print_status(f"what did hold: {counts}")
-    data: dict[str, object] = {"ledger_verified": verdict.ok, "checked": verdict.checked}
-    data["run_id"] = verdict.run_id
-    data["head"] = verdict.head if verdict.ok else ""
-    data |= {"problems": verdict.problems, "not_replayed": verdict.not_replayed}
-    data["pruned"] = verdict.pruned
-    emit(data, as_json=as_json, text=text)
+        print_status(f"checks that passed: {counts}")
+    data = {
+        "ledger_verified": verdict.ok,
+        "checked": verdict.checked,
+        "run_id": verdict.run_id,
+        "head": verdict.head if verdict.ok else "",
+        "problems": verdict.problems,
+        "not_replayed": verdict.not_replayed,
+        "pruned": verdict.pruned,
+    }
+    text = f"verified: run {verdict.run_id}: {counts}" if verdict.ok else describe_failure(verdict)
+    print_result(data, as_json=as_json, text=text)
     if not verdict.ok:
-        raise stop(ExitCode.CHECK_FAILED)
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def say_problems(verdict: Verdict) -> None:
-    """Each problem with its place, for people."""
+def print_problems(verdict: Verdict) -> None:
+    """Print each problem and its location to stderr."""
     for problem in verdict.problems:
         print_status(f"problem: {problem.where}: {problem.what}")
 
 
-def told(verdict: Verdict) -> str:
-    """A verdict that is not yes, in one line."""
-    count = len(verdict.problems)
-    if not count:
-        return "NOT verified: there was nothing to check"
-    return (
-        f"NOT verified: {count} problem{'s' if count > 1 else ''}, first in"
-        f" {verdict.problems[0].where}"
-    )
+def describe_failure(verdict: Verdict) -> str:
+    """Return a one-line summary of a failed verification."""
+    if not verdict.problems:
+        return "NOT verified: no blocks to check"
+    count, first = len(verdict.problems), verdict.problems[0].where
+    return f"NOT verified: {count} problem{'s' if count > 1 else ''}, first in {first}"

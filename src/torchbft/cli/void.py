@@ -1,48 +1,47 @@
-"""``torchbft void``: vote to give up a round that comes to no common root."""
+"""``torchbft void``: vote to discard a round whose result the members disagree on."""
 
 from __future__ import annotations
 
 import time
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from torchbft.cli.init import own_name
-from torchbft.cli.leave import running_node
-from torchbft.cli.output import ExitCode, Json, emit, print_status, stop
-from torchbft.node import admin as wish
+from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.node import admin
 
-TAKEN_SECONDS = 5.0
-"""A node looks at once; one that is busy starting does not look at all."""
+PICKUP_SECONDS = 5.0
+"""Time for the node to read the request. A running node does so at once, a starting one never."""
 
 
 def void(
-    run_file: Annotated[Path, typer.Argument(metavar="RUN.TOML")] = Path("run.toml"),
+    run_file: RunFile = DEFAULT_RUN_FILE,
     reason: Annotated[
-        str, typer.Option(help="Written into the vote and the others' traces.")
+        str,
+        typer.Option(help="Reason to record in the vote and in the traces.", show_default=False),
     ] = "its operator prefers so",
-    name: Annotated[str, typer.Option(help="Which member, if there are keys of several.")] = "",
+    name: MemberName = "",
     as_json: Json = False,
 ) -> None:
-    """Vote to void the round whose root is due, where members computed different ones.
+    """Vote to discard a round whose result members disagree on.
 
-    A run halts when no n - f members get the same root in time. Until then n - f such votes drop
-    the round instead: the model stays as it was before it, and the run goes on. One member's vote
-    alone changes nothing.
+    A run halts if n - f members do not sign the same model root in time. If n - f members vote
+    to void the round before then, the model is rolled back to the previous round and the run
+    continues. A single vote changes nothing.
 
-    Example: torchbft void run.toml --reason "two library versions among us"
+    Example: torchbft void run.toml --reason "different library versions"
     """
-    me = own_name(run_file, name)
-    folder = run_file.parent / "peers" / me
-    wish.request_void(folder, running_node(me, folder), reason)
-    until = time.monotonic() + TAKEN_SECONDS
-    while wish.has_void_request(folder) and time.monotonic() < until:
+    me, directory = find_member(run_file, name)
+    admin.request_void(directory, running_node_pid(directory), reason)
+    deadline = time.monotonic() + PICKUP_SECONDS
+    while admin.has_void_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)
-    asked = not wish.has_void_request(folder)
-    wish.cancel_void_request(folder)
-    text = "asked" if asked else "the node did not look: it may still be starting; ask again"
-    emit({"name": me, "asked": asked}, as_json=as_json, text=text)
-    if not asked:
-        raise stop(ExitCode.CHECK_FAILED)
-    print_status("only a round whose root is due can be voided; the node's log says what it did")
+    delivered = not admin.has_void_request(directory)
+    admin.cancel_void_request(directory)
+    text = "vote requested" if delivered else "no response: the node may be starting; try again"
+    print_result({"name": me, "asked": delivered}, as_json=as_json, text=text)
+    if not delivered:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+    print_status("note: only a round that awaits its signed root can be voided; see node.log")

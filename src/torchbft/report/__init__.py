@@ -1,1 +1,1 @@
-"""Reads traces and ledgers: terminal, HTML report, offline verifier."""
+"""Present the traces of a run directory as a live terminal view or an HTML report."""

@@ -1,8 +1,8 @@
-"""Line and stacked-bar charts as inline SVG, by hand: no network, no library, dark mode by CSS.
+"""Line charts and stacked bar charts as inline SVG, styled by ``report.css``.
 
-Colours are classes ``c0`` to ``c7`` (Okabe and Ito's colour-blind safe set in report.css), and
-each series also has its own dash or its own place in the stack and a label, so that colour never
-carries meaning alone. Each chart's numbers stand in a table beside it.
+The classes ``c0`` to ``c7`` select colours from the Okabe-Ito colour-blind safe palette. Each
+series also has a label, and its own dash pattern or position in the stack, so colour never carries
+meaning alone. All labels are HTML-escaped.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from html import escape
 WIDTH, HEIGHT = 720, 300
 LEFT, RIGHT, TOP, BOTTOM = 66, 14, 12, 44
 MAX_BARS = 120
-"""More rounds than this are drawn as averages of neighbours; a bar stays at least 4 px wide."""
+"""Longer runs are drawn as averages of adjacent rounds, so that a bar stays at least 4 px wide."""
 MAX_POINTS = 400
 TICKS = 5
-DRAWABLE = 1e30
-"""Values beyond are as good as infinite, and no scale in float64 overflows up to here."""
+MAX_PLOTTED = 1e30
+"""Larger magnitudes are treated as infinite. Up to this value, no scale overflows in float64."""
 
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A named line, or one layer of a stack: ``points`` are (x, y)."""
+    """A named line, or one layer of a stacked bar chart, with its (x, y) points."""
 
     name: str
     points: Sequence[tuple[float, float]]
@@ -32,7 +32,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """Maps values in [low, high] to pixels in [start, end]."""
+    """Maps values in [low, high] linearly to pixels in [start, end]."""
 
     low: float
     high: float
@@ -40,14 +40,19 @@ class Scale:
     end: float
 
     def __call__(self, value: float) -> float:
-        span = self.high - self.low or 1.0  # huge values may differ by less than their rounding
+        span = self.high - self.low or 1.0  # huge values can round to the same float
         return self.start + (value - self.low) / span * (self.end - self.start)
 
 
 def nice_ticks(low: float, high: float, count: int = TICKS) -> list[float]:
-    """Round numbers that span [low, high]; the first is ≤ low and the last ≥ high."""
-    if high - low <= 1e-9 * max(abs(low), abs(high), 1.0 / DRAWABLE):
-        high = low + (abs(low) if abs(low) > 1.0 / DRAWABLE else 1.0)
+    """Return about ``count`` evenly spaced round numbers that cover [low, high].
+
+    Example:
+        >>> nice_ticks(3, 97)
+        [0.0, 20.0, 40.0, 60.0, 80.0, 100.0]
+    """
+    if high - low <= 1e-9 * max(abs(low), abs(high), 1.0 / MAX_PLOTTED):
+        high = low + (abs(low) if abs(low) > 1.0 / MAX_PLOTTED else 1.0)
     raw = (high - low) / count
     magnitude = 10.0 ** math.floor(math.log10(raw))
     step = magnitude * next(m for m in (1, 2, 2.5, 5, 10) if m * magnitude >= raw * 0.999)
@@ -56,7 +61,7 @@ def nice_ticks(low: float, high: float, count: int = TICKS) -> list[float]:
 
 
 def line_chart(series: Sequence[Series], *, title: str, y_label: str) -> str:
-    """Lines over rounds. Values that are not finite are left out."""
+    """Return the HTML of a line chart over rounds, with a legend. NaN and Inf are skipped."""
     drawn = [Series(s.name, _finite(s.points)) for s in series]
     drawn = [s for s in drawn if s.points]
     if not drawn:
@@ -67,23 +72,26 @@ def line_chart(series: Sequence[Series], *, title: str, y_label: str) -> str:
     x, y = _scales(min(xs), max(xs), y_ticks)
     body = [_axes(x, y, y_ticks, y_label)]
     for index, each in enumerate(drawn):
-        path = " ".join(f"{x(a):.1f},{y(b):.1f}" for a, b in _thinned(each.points))
+        path = " ".join(f"{x(a):.1f},{y(b):.1f}" for a, b in _downsample(each.points))
         body.append(
             f'<polyline class="line c{index % 8} dash{index % 4}" points="{path}">'
             f"<title>{escape(each.name)}</title></polyline>"
         )
         a, b = each.points[-1]
         body.append(f'<circle class="dot c{index % 8}" cx="{x(a):.1f}" cy="{y(b):.1f}" r="3"/>')
-    return _figure(title, "".join(body)) + _key([s.name for s in drawn], "line")
+    return _figure(title, "".join(body)) + _legend([s.name for s in drawn], "line")
 
 
 def stacked_bars(series: Sequence[Series], *, title: str, y_label: str) -> str:
-    """One bar a round, layers from the bottom up; all series share the same x values."""
-    series = [Series(s.name, [(x, _bounded(y)) for x, y in s.points]) for s in series]
+    """Return the HTML of a chart with one bar per round, with a legend.
+
+    The series are stacked from the bottom up and must all have the same x values.
+    """
+    series = [Series(s.name, [(x, _bar_height(y)) for x, y in s.points]) for s in series]
     series = [s for s in series if any(value for _, value in s.points)]
     if not series:
         return _empty(title)
-    binned = [_binned(s.points) for s in series]
+    binned = [_average_bins(s.points) for s in series]
     xs = [x for x, _ in binned[0]]
     totals = [sum(layer[i][1] for layer in binned) for i in range(len(xs))]
     y_ticks = nice_ticks(0.0, max(totals))
@@ -99,25 +107,25 @@ def stacked_bars(series: Sequence[Series], *, title: str, y_label: str) -> str:
                     f'<rect class="bar c{index % 8}" x="{x(at) - width / 2:.1f}" y="{top:.1f}"'
                     f' width="{width:.1f}" height="{bottom - top:.1f}"/>'
                 )
-    return _figure(title, "".join(body)) + _key([s.name for s in series], "bar")
+    return _figure(title, "".join(body)) + _legend([s.name for s in series], "bar")
 
 
 def _finite(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
-    return [(x, y) for x, y in points if abs(y) <= DRAWABLE]
+    return [(x, y) for x, y in points if abs(y) <= MAX_PLOTTED]
 
 
-def _bounded(value: float) -> float:
-    """A bar's value: at least 0; what is not finite has no bar."""
-    return min(max(value, 0.0), DRAWABLE) if math.isfinite(value) else 0.0
+def _bar_height(value: float) -> float:
+    """Clamp a value to the plottable range. NaN and Inf get no bar."""
+    return min(max(value, 0.0), MAX_PLOTTED) if math.isfinite(value) else 0.0
 
 
-def _thinned(points: Sequence[tuple[float, float]]) -> Sequence[tuple[float, float]]:
+def _downsample(points: Sequence[tuple[float, float]]) -> Sequence[tuple[float, float]]:
     stride = max(1, math.ceil(len(points) / MAX_POINTS))
     kept = list(points[::stride])
     return kept if kept[-1] == points[-1] else [*kept, points[-1]]
 
 
-def _binned(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+def _average_bins(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
     stride = max(1, math.ceil(len(points) / MAX_BARS))
     groups = [points[i : i + stride] for i in range(0, len(points), stride)]
     return [(sum(x for x, _ in g) / len(g), sum(y for _, y in g) / len(g)) for g in groups]
@@ -137,11 +145,11 @@ def _axes(x: Scale, y: Scale, y_ticks: list[float], y_label: str) -> str:
         parts.append(f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{at:.1f}"'
                      f' y2="{at:.1f}"/><text class="tick" x="{LEFT - 7}" y="{at + 5:.1f}"'
                      f' text-anchor="end">{tick:.4g}</text>')  # fmt: skip
-    whole = [t for t in nice_ticks(x.low, x.high, 8) if t == int(t) and x.low <= t <= x.high]
+    integers = [t for t in nice_ticks(x.low, x.high, 8) if t == int(t) and x.low <= t <= x.high]
     parts += [
         f'<text class="tick" x="{x(tick):.1f}" y="{HEIGHT - BOTTOM + 18}"'
         f' text-anchor="middle">{int(tick)}</text>'
-        for tick in whole
+        for tick in integers
     ]
     parts.append(f'<text class="tick" x="{(LEFT + WIDTH - RIGHT) / 2}" y="{HEIGHT - 4}"'
                  f' text-anchor="middle">round</text>')  # fmt: skip
@@ -157,7 +165,7 @@ def _figure(title: str, body: str) -> str:
     )
 
 
-def _key(names: Sequence[str], kind: str) -> str:
+def _legend(names: Sequence[str], kind: str) -> str:
     items = "".join(
         f'<li><svg class="swatch" viewBox="0 0 22 10" aria-hidden="true">{_swatch(kind, i)}</svg>'
         f"{escape(name)}</li>"

@@ -1,61 +1,58 @@
-"""How the ordering engine did, the same for both: blocks, their time, and leaders that failed."""
+"""Block statistics of a run, in the same form for the embedded engine and CometBFT."""
 
 from __future__ import annotations
 
 import statistics
 from dataclasses import dataclass
 
-from torchbft.report.run_view import RunView
+from torchbft.report.run_view import RunView, median
 
 
 @dataclass(frozen=True, slots=True)
-class Ordering:
-    """Medians over peers first, so that no trace counts more than another, then over the run.
+class ConsensusStats:
+    """Medians over peers and then over the run, or None where nothing was measured.
 
-    None where nothing was measured."""
+    Attributes:
+        engine: ``embedded`` or ``cometbft``.
+        blocks: Number of blocks that contain transactions.
+        blocks_per_round: Blocks in a round that counted.
+        seconds_per_block: Time from a peer having a transaction until its block is finalized.
+        seconds_per_round: Consensus overhead of a round that counted, including payload transfer
+            and aggregation.
+        proposer_failures: Views whose leader did not get a block finalized in time.
+        evidence: Faults with evidence that a third party can verify.
+    """
 
     engine: str
     blocks: int
-    """That hold transactions."""
     blocks_per_round: float | None
     seconds_per_block: float | None
-    """From the moment a peer had something to order to the block's finalization."""
     seconds_per_round: float | None
-    """Agreement on a round that counted: blocks, payloads, aggregation, signed root."""
     proposer_failures: int
-    """Attempts at a block whose leader did not get it finalized in time."""
     evidence: int
-    """Faults with evidence that anyone can check."""
 
 
-def ordering(view: RunView) -> Ordering:
-    """What the peers' traces say of the engine."""
-    costs = view.measured()
-    times = _block_times(view)
-    known = [cost.consensus for cost in costs if cost.consensus is not None]
-    return Ordering(
-        engine=view.spec.ledger.kind if view.spec else view.started.engine if view.started else "",
-        blocks=len(times),
-        blocks_per_round=_median([cost.blocks for cost in costs]),
-        seconds_per_block=_median(times),
-        seconds_per_round=_median(known),
-        proposer_failures=proposer_failures(view),
-        evidence=sum(item.named for item in view.accusations()),
-    )
-
-
-def _block_times(view: RunView) -> list[float]:
-    """Of each block that holds transactions, in order of height."""
-    told: dict[int, list[float]] = {}
+def consensus_stats(view: RunView) -> ConsensusStats:
+    """Compute the statistics from the peers' traces."""
+    costs = view.measured_costs()
+    block_times: dict[int, list[float]] = {}
     for peer in view.peers.values():
         for height, block in peer.blocks.items():
             if block.txs:
-                told.setdefault(height, []).append(block.seconds)
-    return [statistics.median(told[height]) for height in sorted(told)]
+                block_times.setdefault(height, []).append(block.seconds)
+    return ConsensusStats(
+        engine=view.spec.ledger.kind if view.spec else view.started.engine if view.started else "",
+        blocks=len(block_times),
+        blocks_per_round=median(cost.blocks for cost in costs),
+        seconds_per_block=median(map(median, block_times.values())),
+        seconds_per_round=median(cost.consensus for cost in costs),
+        proposer_failures=_proposer_failures(view),
+        evidence=sum(accusation.named for accusation in view.accusations()),
+    )
 
 
-def proposer_failures(view: RunView) -> int:
-    """Leaders that failed, over all heights, by what most peers say of each."""
+def _proposer_failures(view: RunView) -> int:
+    """Sum over all heights the median number of failed leaders that the peers recorded."""
     heights = {height for peer in view.peers.values() for height in peer.views}
     return sum(
         statistics.median_low(
@@ -63,7 +60,3 @@ def proposer_failures(view: RunView) -> int:
         )
         for h in heights
     )
-
-
-def _median(values: list[float]) -> float | None:
-    return float(statistics.median(values)) if values else None

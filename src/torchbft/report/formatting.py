@@ -1,147 +1,107 @@
-"""How each outcome, kind of proof and figure is shown: one glyph, colour and sentence for all."""
+"""Labels, glyphs and number formats shared by the terminal view and the HTML report."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from torchbft.primitives.evidence import ContributionOutcome
-from torchbft.report.run_view import VOID, Accusation, MatrixCell
+from torchbft.primitives.evidence import ContributionOutcome as Outcome
+from torchbft.report.run_view import VOID, Accusation, Matrix, MatrixCell
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """``style`` is a class name in the page and, through ``TERMINAL``, a colour in a terminal."""
+class CellStyle:
+    """How an outcome is shown in the peer × round matrix.
+
+    Attributes:
+        glyph: One character.
+        ascii_glyph: Its replacement for terminals without Unicode.
+        tone: Selects the CSS class in the report and the colour in a terminal.
+        label: A short name.
+        meaning: The explanation in the legend.
+    """
 
     glyph: str
-    plain: str
-    """ASCII, for terminals without Unicode."""
+    ascii_glyph: str
+    tone: str
     label: str
     meaning: str
-    style: str
 
 
-ACCEPTED = Look("●", "o", "accepted", "counted in the agreed model", "ok")
-DOWN_WEIGHTED = Look(
+DOWN_WEIGHTED = CellStyle(
     "◐",
     "d",
-    "down-weighted",
-    "accepted, at less than half an equal share; that accuses nobody: the rule weighs whatever lies"
-    " apart from the others so, also honest peers with unusual data",
     "low",
+    "down-weighted",
+    "accepted with less than half of an equal weight; this is not an accusation, since honest peers"
+    " with unusual data are down-weighted too",
 )
-UNKNOWN = Look("?", "?", "unknown", "an outcome that this version does not know", "bad")
-VOIDED = Look("∅", "v", "void round", "too few contributions: the model stayed as it was", "idle")
-NOTHING = Look(" ", " ", "not a contributor", "nothing was expected", "none")
-
-_REFUSED = {
-    ContributionOutcome.ABSENT: Look("·", ".", "absent", "no commitment in the window", "idle"),
-    ContributionOutcome.ABSTAINED: Look(
-        "A", "A", "abstained", "had no update and said so: no fault", "idle"
-    ),
-    ContributionOutcome.LATE: Look(
-        "L", "L", "late", "its item came after the window closed", "idle"
-    ),
-    ContributionOutcome.UNOPENED: Look(
-        "U", "U", "unopened", "committed, then did not open", "warn"
-    ),
-    ContributionOutcome.MISSING: Look(
-        "W", "W", "missing", "opened, but too few hold its payload", "warn"
-    ),
-    ContributionOutcome.MALFORMED: Look(
-        "M", "M", "malformed", "f+1 attest that it does not decode", "bad"
-    ),
-    ContributionOutcome.EQUIVOCATED: Look(
-        "E", "E", "equivocated", "signed two different statements", "bad"
-    ),
-    ContributionOutcome.REJECTED_BY_RULE: Look(
-        "R", "R", "rejected by rule", "the rule gave it weight 0", "low"
-    ),
+_STYLES: dict[str, CellStyle] = {
+    Outcome.ACCEPTED: CellStyle("●", "o", "ok", "accepted", "included in the aggregate"),
+    Outcome.ABSENT: CellStyle("·", ".", "idle", "absent", "did not commit to an update in time"),
+    Outcome.ABSTAINED: CellStyle("A", "A", "idle", "abstained", "had no update; not a fault"),
+    Outcome.LATE: CellStyle("L", "L", "idle", "late", "arrived after the window closed"),
+    Outcome.UNOPENED: CellStyle("U", "U", "warn", "unrevealed", "committed but did not reveal"),
+    Outcome.MISSING: CellStyle("W", "W", "warn", "missing", "too few validators got the update"),
+    Outcome.MALFORMED: CellStyle("M", "M", "bad", "malformed", "f+1 validators cannot decode it"),
+    Outcome.EQUIVOCATED: CellStyle("E", "E", "bad", "equivocated", "signed conflicting messages"),
+    Outcome.REJECTED_BY_RULE: CellStyle("R", "R", "low", "rejected by rule", "given weight 0"),
+    VOID: CellStyle("∅", "v", "idle", "void round", "too few updates; the model was not changed"),
 }
-_BY_WORD = {str(outcome): shown for outcome, shown in _REFUSED.items()}
-LEGEND = (ACCEPTED, DOWN_WEIGHTED, *_REFUSED.values(), VOIDED)
-
-PHASES = {
-    "train": "the inner steps",
-    "wait": "for the slowest member to train",
-    "encode": "state handed to the trainer, update encoded and stored",
-    "commit": "a block fixes the hidden digests",
-    "reveal": "a block takes the openings; updates go to everybody",
-    "decide": "a block takes the attestations and fixes which updates count",
-    "fetch": "updates that have not come are fetched",
-    "aggregate": "the rule, and the step of the agreed model",
-    "root": "a quorum signs the digest of the new model",
-}
-"""What happens in each phase of a round."""
-
-TERMINAL = {
-    "ok": "green",
-    "low": "yellow",
-    "idle": "dim",
-    "warn": "magenta",
-    "bad": "bold red",
-    "none": "dim",
-}
-
-PROOF = {
-    "transferable": "two signed statements, or a signed opening that does not fit the signed "
-    "commitment: anyone can check it offline, so it cannot be a mere difference of opinion",
-    "f+1 signed observations": "more than f validators signed that they saw it, so at least one "
-    "honest peer did; a value that decodes is never refused this way, however odd it is",
-    "rule": "nothing is proven: the aggregation rule compared it with the others and gave it less "
-    "weight; rules accuse nobody",
-    "": "nothing is proven: something of it did not come in time, which also happens to honest "
-    "peers; it costs the round's credit and nothing else",
-}
-"""What sets a refused contribution apart from one that is merely different, by kind of proof."""
+_UNKNOWN = CellStyle("?", "?", "bad", "unknown", "an outcome that this version does not know")
+_EMPTY = CellStyle(" ", " ", "none", "not a contributor", "no update was expected")
+LEGEND = (_STYLES[Outcome.ACCEPTED], DOWN_WEIGHTED, *list(_STYLES.values())[1:])
 
 
-def look(cell: MatrixCell | None) -> Look:
-    """How to show a cell of the matrix."""
+def cell_style(cell: MatrixCell | None) -> CellStyle:
+    """Return the style of a matrix cell. None stands for a peer that was not a contributor."""
     if cell is None:
-        return NOTHING
-    if cell.accepted:
-        return DOWN_WEIGHTED if cell.down_weighted else ACCEPTED
-    return VOIDED if cell.outcome == VOID else _BY_WORD.get(cell.outcome, UNKNOWN)
+        return _EMPTY
+    return DOWN_WEIGHTED if cell.down_weighted else _STYLES.get(cell.outcome, _UNKNOWN)
 
 
-def sentence(cell: MatrixCell) -> str:
-    """A cell in words: outcome, reason, proof and weight."""
-    parts = [look(cell).label]
-    if cell.reason:
-        parts.append(cell.reason)
-    if cell.evidence:
-        parts.append(f"proof: {cell.evidence}")
-    if cell.relative is not None:
-        parts.append(f"weight {cell.relative:.2f} of an equal share")
-    return "; ".join(parts)
+def legend(matrix: Matrix) -> list[CellStyle]:
+    """Return the styles that occur in a matrix, in legend order."""
+    used = {cell_style(cell) for row in matrix.values() for cell in row.values()}
+    return [style for style in LEGEND if style in used]
+
+
+def describe_cell(cell: MatrixCell) -> str:
+    """Return a cell's outcome, reason, evidence and weight as one line."""
+    parts = [cell_style(cell).label, cell.reason, cell.evidence and f"evidence: {cell.evidence}"]
+    if cell.relative_weight is not None:
+        parts.append(f"relative weight {cell.relative_weight:.2f}")
+    return "; ".join(filter(None, parts))
+
+
+def accusation_label(accusation: Accusation) -> str:
+    """Return ``proven faulty``, ``suspected`` or ``absent``."""
+    return "proven faulty" if accusation.named else "absent" if accusation.absent else "suspected"
 
 
 def printable(text: str) -> str:
-    """What a peer wrote, without control characters that would steer a terminal."""
+    """Replace control characters, so that text from a peer cannot manipulate a terminal."""
     return "".join(char if char.isprintable() else "\ufffd" for char in text)
 
 
-def span(rounds: tuple[int, ...]) -> str:
-    """``(0, 1, 2, 5)`` as ``0–2, 5``."""
-    runs: list[list[int]] = []
+def format_rounds(rounds: Iterable[int]) -> str:
+    """Format round numbers, collapsing consecutive ones into ranges.
+
+    Example:
+        >>> format_rounds([0, 1, 2, 5])
+        '0–2, 5'
+    """
+    ranges: list[list[int]] = []
     for number in sorted(rounds):
-        if runs and number == runs[-1][1] + 1:
-            runs[-1][1] = number
+        if ranges and number == ranges[-1][1] + 1:
+            ranges[-1][1] = number
         else:
-            runs.append([number, number])
-    return ", ".join(str(a) if a == b else f"{a}–{b}" for a, b in runs)
+            ranges.append([number, number])
+    return ", ".join(str(first) if first == last else f"{first}–{last}" for first, last in ranges)
 
 
-def accusation(item: Accusation) -> tuple[str, str]:
-    """The word for an accusation, and what it is about."""
-    if item.absent:
-        return "absent", f"{item.peer}: never connected (round {span(item.rounds)})"
-    words = f"{item.peer}: {item.fault} in round {span(item.rounds)}: {item.reason}"
-    return ("named" if item.named else "suspected"), words
-
-
-def seconds(value: float | None) -> str:
-    """A duration with a unit that fits it."""
+def format_seconds(value: float | None) -> str:
+    """Format a duration with a suitable unit."""
     if value is None:
         return "not measured"
     if value < 1e-3:
@@ -153,15 +113,15 @@ def seconds(value: float | None) -> str:
     return f"{int(value // 60)} min {int(value % 60):02d} s"
 
 
-def size(value: float) -> str:
-    """Bytes with a binary unit."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.3g} {unit}"
+def format_bytes(value: float) -> str:
+    """Format a byte count with a binary unit."""
+    for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
+        if value < 1024 or unit == "TiB":
+            break
         value /= 1024
-    return f"{value:.3g} TiB"
+    return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.3g} {unit}"
 
 
-def percent(share: float) -> str:
-    """0 to 1 as a percentage with one digit."""
-    return f"{100 * share:.1f} %"
+def format_percent(fraction: float) -> str:
+    """Format a fraction between 0 and 1 as a percentage."""
+    return f"{100 * fraction:.1f} %"

@@ -1,5 +1,5 @@
 "use strict";
-// Shows a matrix cell's reason under the table, for the pointer and for the arrow keys.
+// Show the details of the hovered or focused matrix cell, and move the focus with the arrow keys.
 (function () {
   const table = document.querySelector(".matrix");
   const tip = document.getElementById("tip");

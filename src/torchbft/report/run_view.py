@@ -1,8 +1,8 @@
-"""One pass over the traces of a run folder into one ``RunView``, which every report reads.
+"""Read the traces in a run directory into a ``RunView``, the data model of all reports.
 
-Traces prove nothing: a liar writes what it likes into its own. So whatever peers agree on (which
-contributions counted, and why) is read by plurality over the traces, and times and bytes are
-reported as medians over peers, never from one peer alone. Proof is the verifier's matter.
+Traces are not signed, and a Byzantine peer can write anything into its own. Facts that honest peers
+agree on, such as which updates were accepted, are therefore taken by plurality over all traces.
+Times and byte counts are medians over peers. For proof, use ``torchbft.verify``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,7 +27,6 @@ from torchbft.primitives.telemetry import (
     BlockFinalized,
     Certified,
     Evaluated,
-    Exclusion,
     Notice,
     PhaseTimed,
     RoundEnded,
@@ -39,75 +38,92 @@ from torchbft.primitives.telemetry import (
 from torchbft.verify.run_directory import check_files, check_holds_run
 
 PHASES = ("train", "wait", "encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
-"""In the order of a round. ``wait`` is for the slowest member to finish training, as in any
-synchronous training; what comes after it is what agreement adds."""
-AGREEMENT = PHASES[2:]
+"""The phases of a round, in order. ``wait`` is the time until the slowest member has trained."""
+OVERHEAD_PHASES = PHASES[2:]
+"""The phases that count as consensus overhead."""
 VOID = "void"
-"""Outcome of a contribution that nothing was wrong with, in a round that did not count."""
-DOWN_WEIGHTED = 0.5
-"""Share of an equal weight (1/m) below which an accepted contribution is called down-weighted."""
+"""Outcome of a valid update in a round that did not count."""
+DOWN_WEIGHT_THRESHOLD = 0.5
+"""An accepted update is down-weighted if it got less than this fraction of an equal weight."""
+STALE_SECONDS = 30.0
+"""A peer that has written nothing for this long is no longer counted as active."""
 MAX_READ_BYTES = 256 * 1024 * 1024
-"""Of one trace in one refresh; 200 rounds write about 1 MiB."""
+"""Limit per trace and refresh. 200 rounds take about 1 MiB."""
 
 _T = TypeVar("_T")
 _DECODER = msgspec.json.Decoder(TraceRecord)
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """What a running node says of itself in ``status.json``; rewritten whole at each change."""
+    """A node's ``status.json``, which it replaces on every change.
+
+    Attributes:
+        at: Unix time of the write.
+        until: Unix time at which the current wait times out.
+        votes: Vote counts of membership changes that have not taken effect yet.
+        quorum: Votes that a membership change currently needs.
+    """
 
     at: float = 0.0
-    """UNIX time of the write."""
     peer: str = ""
     phase: str = ""
     round: int = 0
     height: int = 0
     waiting_for: tuple[str, ...] = ()
     until: float | None = None
-    """UNIX time at which the present wait ends by itself."""
     pid: int = 0
     connected: tuple[str, ...] = ()
     votes: tuple[VoteCount, ...] = ()
-    """For changes of the members that are not in force yet."""
     quorum: int = 0
-    """Votes that such a change needs now."""
 
 
 @dataclass(frozen=True, slots=True)
 class MatrixCell:
-    """How one contribution ended: a cell of the peer × round matrix."""
+    """The outcome of one peer's update in one round.
+
+    Attributes:
+        weight: The update's weight in the aggregate, or None if no trace recorded it.
+        equal_share: The weight that a plain mean would give it: 1 / accepted updates.
+    """
 
     outcome: str
     reason: str = ""
     evidence: str = ""
     weight: float | None = None
-    """Share in the aggregate; None where nobody recorded it."""
     equal_share: float = 0.0
-    """1/m of this round, what a plain mean would give."""
 
     @property
     def accepted(self) -> bool:
+        """Whether the update was passed to the aggregation rule."""
         return self.outcome == ContributionOutcome.ACCEPTED
 
     @property
-    def relative(self) -> float | None:
-        """Weight over the equal share: 1 is a full voice, 0 none."""
+    def relative_weight(self) -> float | None:
+        """The weight divided by the equal share, or None if it is unknown."""
         if self.weight is None or not self.equal_share:
             return None
         return self.weight / self.equal_share
 
     @property
     def down_weighted(self) -> bool:
-        return self.accepted and self.relative is not None and self.relative < DOWN_WEIGHTED
+        """Whether the update was accepted with a weight below ``DOWN_WEIGHT_THRESHOLD``."""
+        weight = self.relative_weight
+        return self.accepted and weight is not None and weight < DOWN_WEIGHT_THRESHOLD
 
 
 Matrix = dict[str, dict[int, MatrixCell]]
-"""``matrix[peer][round]``."""
+"""Outcomes, indexed as ``matrix[peer][round]``."""
 
 
 @dataclass(slots=True)
 class PeerView:
-    """All that one peer's trace says."""
+    """The content of one peer's trace and status file.
+
+    Attributes:
+        last_at: Unix time of the newest record.
+        phases: Seconds per phase, by round.
+        views: Number of failed leaders, by height. Heights without any are omitted.
+    """
 
     name: str
     started: RunStarted | None = None
@@ -118,15 +134,18 @@ class PeerView:
     evaluations: dict[int, Evaluated] = field(default_factory=dict)
     blocks: dict[int, BlockFinalized] = field(default_factory=dict)
     views: dict[int, int] = field(default_factory=dict)
-    """Leaders that failed at a height; heights where none did are left out."""
     accusations: list[Accused] = field(default_factory=list)
     notices: list[Notice] = field(default_factory=list)
     status: PeerStatus | None = None
 
+    @property
+    def last_evaluation(self) -> Evaluated | None:
+        """The evaluation of the latest evaluated round, if any."""
+        return self.evaluations[max(self.evaluations)] if self.evaluations else None
+
     def add(self, record: TraceRecord) -> None:
-        """Take in one record; a later one on the same subject replaces an earlier one. What no run
-        can be like is left out."""
-        if not _possible(record):
+        """Add a record, replacing any earlier one on the same subject. Ignore an impossible one."""
+        if not _is_possible(record):
             return
         self.last_at = max(self.last_at, record.at)
         match record:
@@ -153,57 +172,70 @@ class PeerView:
                 self.notices.append(record)
 
 
-def _possible(record: TraceRecord) -> bool:
-    """Whether the sets that a record tells of can be: a liar writes what it likes."""
-    sets: list[tuple[int, int]] = []
-    if isinstance(record, RunStarted):
-        sets = [(record.contributors, record.f), (record.validators, -1)]
-    elif isinstance(record, RoundEnded) and record.contributors:
-        sets = [(record.contributors, record.f)]
+def _is_possible(record: TraceRecord) -> bool:
+    """Return whether the record's n and f form a valid fault model. A Byzantine one's may not."""
     try:
-        return all(FaultModel(*each) for each in sets)
+        if isinstance(record, RunStarted):
+            FaultModel(record.contributors, record.f)
+            FaultModel(record.validators)
+        elif isinstance(record, RoundEnded) and record.contributors:
+            FaultModel(record.contributors, record.f)
     except PreconditionError:
         return False
+    return True
 
 
 @dataclass(frozen=True, slots=True)
 class RoundCost:
-    """One round's times (seconds) and bytes per peer: medians over the peers that recorded it."""
+    """Time (seconds) and traffic (bytes) of one round, as medians over the peers.
+
+    Attributes:
+        train: Training time, or None if no peer trained.
+        wait: Time spent waiting for the slowest member to finish training.
+        consensus: Consensus overhead, or None if no peer was up for the whole round.
+        steps: Inner steps per round.
+        payload: Size of one update.
+        phases: Time per phase.
+    """
 
     round: int
     void: bool
     train: float | None
-    """None where nobody trained."""
     wait: float
     consensus: float | None
-    """None where no peer lived through the whole round, so nothing was measured."""
     steps: int
-    """Inner steps that the round took; the divisor of every figure per step."""
     blocks: float
     sent_control: float
     sent_payload: float
     payload: float
-    """Size of one contribution."""
     phases: dict[str, float]
 
     @property
     def share(self) -> float:
-        """Consensus as a share of training, waiting and consensus, 0 to 1."""
-        whole = (self.train or 0.0) + self.wait + (self.consensus or 0.0)
-        return (self.consensus or 0.0) / whole if whole else 0.0
+        """Consensus overhead as a fraction of the round's time."""
+        total = (self.train or 0.0) + self.wait + (self.consensus or 0.0)
+        return (self.consensus or 0.0) / total if total else 0.0
 
     @property
     def seconds_per_step(self) -> float:
+        """Consensus overhead per inner step."""
         return (self.consensus or 0.0) / self.steps
 
     @property
     def bytes_per_step(self) -> float:
+        """Bytes that one peer sent, per inner step."""
         return (self.sent_control + self.sent_payload) / self.steps
 
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """A peer accused of a fault: how often, in which rounds, by how many other peers' traces."""
+    """All accusations of one fault against one peer.
+
+    Attributes:
+        named: The fault is proven: at least f+1 traces report verifiable evidence of it.
+        accusers: The peers whose traces report the fault.
+        absent: The peer never connected and never contributed, so it is merely offline.
+    """
 
     peer: str
     fault: str
@@ -212,46 +244,53 @@ class Accusation:
     accusers: tuple[str, ...]
     reason: str
     absent: bool = False
-    """It contributed to no round and nobody was ever connected to it: it is away, no more."""
 
 
 @dataclass(slots=True)
 class RunView:
-    """A run as its traces show it."""
+    """A run as recorded in its traces.
+
+    Attributes:
+        spec: The run file, if it could be read.
+        demo: The content of ``demo.json``, if the run is a demo.
+        spec_problem: Why the run file cannot be trusted, or an empty string.
+    """
 
     run_dir: Path
     peers: dict[str, PeerView]
     spec: RunSpec | None = None
     demo: dict[str, Any] = field(default_factory=dict)
     spec_problem: str = ""
-    """Why the run file is not to be trusted: it cannot be read, or is not what was signed."""
     _agreed: dict[int, tuple[tuple[int, ...], RoundEnded]] = field(default_factory=dict)
 
     @property
     def started(self) -> RunStarted | None:
-        """The description of the run that most peers recorded."""
+        """The start record that most peers wrote."""
         records = [peer.started for peer in self.peers.values() if peer.started]
         return _plurality(records, lambda r: (r.run_id, r.members)) if records else None
 
     @property
-    def members(self) -> tuple[str, ...]:
-        """Who ever was a member, in order of peer id."""
-        later = {name for ended in self.rounds() for name in ended.members}
-        return tuple(sorted(later.union(self._first_members)))
+    def name(self) -> str:
+        """The run's name."""
+        source = self.spec or self.started
+        return source.name if source else "run"
 
     @property
-    def _first_members(self) -> tuple[str, ...]:
-        """The run file's, else what the traces say."""
+    def members(self) -> tuple[str, ...]:
+        """The sorted names of all past and present members."""
+        later = {name for ended in self.rounds() for name in ended.members}
+        return tuple(sorted(later.union(self.members_of(None))))
+
+    def members_of(self, ended: RoundEnded | None) -> tuple[str, ...]:
+        """Return the members of a round, or the initial members if they were not recorded."""
+        if ended and ended.members:
+            return ended.members
         if self.spec:
             return tuple(member.name for member in self.spec.members)
         return self.started.members if self.started else tuple(sorted(self.peers))
 
-    def members_of(self, ended: RoundEnded | None) -> tuple[str, ...]:
-        """Who had a seat in a round; the first members where no trace tells."""
-        return (ended.members if ended else ()) or self._first_members
-
     def faults_of(self, ended: RoundEnded | None) -> FaultModel | None:
-        """Contributors and f of a round; those of the run's start where no trace tells."""
+        """Return the contributors' fault model in a round, or the initial one if not recorded."""
         if ended and ended.contributors:
             return FaultModel(ended.contributors, ended.f)
         if self.spec:
@@ -261,13 +300,42 @@ class RunView:
 
     @property
     def votes(self) -> tuple[VoteCount, ...]:
-        """For changes of the members, as the peer that is furthest on the ledger has them."""
-        known = [peer.status for peer in self.peers.values() if peer.status]
-        return max(known, key=lambda status: status.height).votes if known else ()
+        """Pending membership votes, according to the peer with the greatest block height."""
+        statuses = [peer.status for peer in self.peers.values() if peer.status]
+        return max(statuses, key=lambda status: status.height).votes if statuses else ()
+
+    def current_phase(self) -> tuple[str, tuple[str, ...], float | None]:
+        """Return the phase that most peers are in, whom they wait for, and until what Unix time."""
+        if self.end:
+            return self.end.status, (), None
+        statuses = [p.status for p in self.peers.values() if p.status and p.status.phase]
+        if not statuses:
+            return ("running" if self.last_round >= 0 else "starting"), (), None
+        phase = _plurality(statuses, lambda status: status.phase).phase
+        in_phase = [status for status in statuses if status.phase == phase]
+        waiting_for = {name for status in in_phase for name in status.waiting_for}
+        deadlines = [status.until for status in in_phase if status.until is not None]
+        return phase, tuple(sorted(waiting_for)), max(deadlines, default=None)
+
+    def active_peers(self, now: float) -> int:
+        """Return how many peers wrote anything in the ``STALE_SECONDS`` before ``now``."""
+        latest = [max(p.last_at, p.status.at if p.status else 0.0) for p in self.peers.values()]
+        return sum(now - at < STALE_SECONDS for at in latest)
 
     @property
     def last_round(self) -> int:
+        """The number of the latest recorded round, or -1."""
         return max((r for peer in self.peers.values() for r in peer.rounds), default=-1)
+
+    @property
+    def total_rounds(self) -> int:
+        """``training.rounds`` of the run file, or 0 without one."""
+        return self.spec.training.rounds if self.spec else 0
+
+    @property
+    def void_rounds(self) -> int:
+        """The number of recorded rounds that did not count."""
+        return sum(ended.void for ended in self.rounds())
 
     def rounds_used(self, last: int | None = None) -> int:
         """Return how much of ``training.rounds`` is used up, after round ``last`` if given.
@@ -279,27 +347,31 @@ class RunView:
             return last + 1
         recorded = {n for peer in self.peers.values() for n, r in peer.rounds.items() if r.void}
         void = sum(n <= last and bool((ended := self.agreed(n)) and ended.void) for n in recorded)
-        return min(last + 1 - void, self.spec.training.rounds)
+        return min(last + 1 - void, self.total_rounds)
+
+    def round_records(self, number: int) -> list[RoundEnded]:
+        """Return each peer's record of a round."""
+        return [peer.rounds[number] for peer in self.peers.values() if number in peer.rounds]
 
     def agreed(self, number: int) -> RoundEnded | None:
-        """A round as most traces tell it."""
-        told = [peer.rounds[number] for peer in self.peers.values() if number in peer.rounds]
-        if not told:
+        """Return the record of a round that most traces agree on, or None if there is none."""
+        records = self.round_records(number)
+        if not records:
             return None
-        these = tuple(map(id, told))  # a live view asks for old rounds again and again
-        if self._agreed.get(number, ((), None))[0] != these:
-            # A peer may hear the signed root before it has aggregated: its record has no weights.
-            told.sort(key=lambda r: not r.weights)
-            self._agreed[number] = these, _plurality(told, _agreed_part)
+        key = tuple(map(id, records))  # cached, since the live view asks again on every refresh
+        if self._agreed.get(number, ((), None))[0] != key:
+            # A peer that learns the signed root before it has aggregated records no weights.
+            records.sort(key=lambda r: not r.weights)
+            self._agreed[number] = key, _plurality(records, _consensus_fields)
         return self._agreed[number][1]
 
     def rounds(self) -> list[RoundEnded]:
-        """All recorded rounds in order, each as most traces tell it."""
+        """Return the ``agreed`` record of every round, in order."""
         numbers = sorted({r for peer in self.peers.values() for r in peer.rounds})
         return [ended for number in numbers if (ended := self.agreed(number))]
 
     def matrix(self) -> Matrix:
-        """``matrix[peer][round]``: how each member's contribution ended, with the reason."""
+        """Return the outcome of every member's update in every round."""
         cells: Matrix = {name: {} for name in self.members}
         for ended in self.rounds():
             for name, cell in round_cells(ended, self.members_of(ended)).items():
@@ -307,146 +379,122 @@ class RunView:
         return cells
 
     def costs(self) -> list[RoundCost]:
-        """Times and bytes of each round, medians over peers."""
+        """Return the time and traffic of every round."""
         return [cost for ended in self.rounds() if (cost := self.cost(ended.round))]
 
-    def measured(self) -> list[RoundCost]:
-        """Those of rounds that counted and whose agreement was measured: what averages are of."""
+    def measured_costs(self) -> list[RoundCost]:
+        """Return the costs that enter averages: those of counted, fully measured rounds."""
         return [cost for cost in self.costs() if not cost.void and cost.consensus is not None]
 
     def cost(self, number: int) -> RoundCost | None:
-        """Times and bytes of one round; None if nobody recorded it."""
+        """Return the time and traffic of one round, or None if no peer recorded it."""
         ended = self.agreed(number)
         if ended is None:
             return None
-        told = [peer.rounds[number] for peer in self.peers.values() if number in peer.rounds]
-        times = [p.phases[ended.round] for p in self.peers.values() if ended.round in p.phases]
+        records = self.round_records(number)
+        times = [peer.phases[number] for peer in self.peers.values() if number in peer.phases]
         names = [name for name in PHASES if any(name in each for each in times)]
+        phases = {name: median(each.get(name, 0.0) for each in times) or 0.0 for name in names}
+        settings = self.spec.training if self.spec else self.started
         return RoundCost(
-            round=ended.round,
+            round=number,
             void=ended.void,
-            train=_measured(r.train_seconds for r in told),
-            wait=_median(each.get("wait", 0.0) for each in times),
-            consensus=_measured(r.consensus_seconds for r in told),
-            steps=self.steps_per_round,
-            blocks=_median(r.blocks for r in told),
-            sent_control=_median(r.sent_control for r in told),
-            sent_payload=_median(r.sent_payload for r in told),
-            payload=_median(r.payload_bytes for r in told),
-            phases={name: _median(each.get(name, 0.0) for each in times) for name in names},
+            train=median(r.train_seconds for r in records),
+            wait=phases.get("wait", 0.0),
+            consensus=median(r.consensus_seconds for r in records),
+            steps=max(1, settings.inner_steps) if settings else 1,
+            blocks=median(r.blocks for r in records) or 0.0,
+            sent_control=median(r.sent_control for r in records) or 0.0,
+            sent_payload=median(r.sent_payload for r in records) or 0.0,
+            payload=median(r.payload_bytes for r in records) or 0.0,
+            phases=phases,
         )
 
-    @property
-    def steps_per_round(self) -> int:
-        """Inner optimizer steps of a round (H)."""
-        if self.spec:
-            return self.spec.training.inner_steps
-        return max(1, self.started.inner_steps) if self.started else 1
-
     def accusations(self) -> list[Accusation]:
-        """Accusations grouped by peer and fault; the accused peer's own trace is not heard."""
+        """Return accusations grouped by peer and fault, ignoring the accused peer's own trace."""
         groups: dict[tuple[str, str], list[tuple[str, Accused]]] = {}
-        for observer, peer in self.peers.items():
-            for accused in peer.accusations:
-                if accused.peer != observer:
-                    key = (accused.peer, accused.fault)
-                    groups.setdefault(key, []).append((observer, accused))
-        enough = min(self.one_honest, len(self.peers))
-        found = [_grouped(key, told, enough) for key, told in sorted(groups.items())]
-        return [replace(item, absent=self._never_there(item)) for item in found]
+        for accuser, peer in self.peers.items():
+            for record in peer.accusations:
+                if record.peer != accuser:
+                    groups.setdefault((record.peer, record.fault), []).append((accuser, record))
+        result = []
+        for (name, fault), reports in sorted(groups.items()):
+            named = len({accuser for accuser, r in reports if r.named}) >= self._traces_needed
+            reason = _plurality(reports, lambda report: report[1].reason)[1].reason
+            rounds = tuple(sorted({record.round for _, record in reports}))
+            accusers = tuple(sorted({accuser for accuser, _ in reports}))
+            absent = not named and reason == NOT_CONNECTED and self._never_contributed(name)
+            result.append(Accusation(name, fault, named, rounds, accusers, reason, absent))
+        return result
 
-    def _never_there(self, item: Accusation) -> bool:
-        if item.named or item.reason != NOT_CONNECTED:
-            return False
-        rounds = self.rounds()
-        cells = [round_cells(one, self.members_of(one)).get(item.peer) for one in rounds]
+    def _never_contributed(self, name: str) -> bool:
+        cells = [round_cells(ended, self.members_of(ended)).get(name) for ended in self.rounds()]
         return {cell.outcome for cell in cells if cell} <= {ContributionOutcome.ABSENT, VOID}
 
     @property
-    def one_honest(self) -> int:
-        """f + 1: so many traces hold at least one honest peer's."""
-        return max(1, (self.started.f if self.started else 0) + 1)
+    def _traces_needed(self) -> int:
+        """f+1 traces, so that one is honest, or all of them if the directory has fewer."""
+        return min(max(1, (self.started.f if self.started else 0) + 1), len(self.peers))
 
     @property
     def end(self) -> RunEnded | None:
-        """How the run ended, as most peers that ended tell it. It goes on without who was voted
-        out, unless nobody else's record is here, and without at most f that left or halted."""
+        """How the run ended according to most peers that ended, or None while it continues.
+
+        The run continues if at most f peers left or halted. Peers that were voted out are
+        ignored, unless the directory has no other traces.
+        """
         ends = [peer.ended for peer in self.peers.values() if peer.ended]
         if len(ends) < len(self.peers) or any(end.reason != VOTED_OUT for end in ends):
             ends = [end for end in ends if end.reason != VOTED_OUT]
-        few = len(ends) < min(self.one_honest, len(self.peers))
-        if few and all(end.status != "finished" for end in ends):
+        if len(ends) < self._traces_needed and all(end.status != "finished" for end in ends):
             return None
         return _plurality(ends, lambda end: (end.status, end.root)) if ends else None
 
 
-def _agreed_part(ended: RoundEnded) -> object:
-    """What of a round's record is the same at all honest peers."""
+def _consensus_fields(ended: RoundEnded) -> object:
+    """Return the fields of a round record that are equal on all honest peers."""
     return ended.void, ended.accepted, ended.root, ended.members, ended.contributors, ended.f
 
 
-def _grouped(key: tuple[str, str], told: list[tuple[str, Accused]], enough: int) -> Accusation:
-    """``named`` needs ``enough`` traces that say so: a liar's own trace names nobody."""
-    return Accusation(
-        peer=key[0],
-        fault=key[1],
-        named=len({observer for observer, accused in told if accused.named}) >= enough,
-        rounds=tuple(sorted({accused.round for _, accused in told})),
-        accusers=tuple(sorted({observer for observer, _ in told})),
-        reason=Counter(accused.reason for _, accused in told).most_common(1)[0][0],
-    )
-
-
 def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCell]:
-    """How each member's contribution to one round ended; in a void one nobody's counts."""
+    """Return the outcome of each member's update in one round."""
     share = 1.0 / len(ended.accepted) if ended.accepted else 0.0
+    weight_of = ended.weights.get
     cells = {name: MatrixCell(VOID, ended.reason) for name in members} if ended.void else {}
-    cells |= {
-        name: MatrixCell(ContributionOutcome.ACCEPTED, "", "", ended.weights.get(name), share)
-        for name in ended.accepted
-    }
-    for refusal in ended.refusals:
-        cells[refusal.peer] = _refused(refusal, ended, share)
+    for name in ended.accepted:
+        cells[name] = MatrixCell(ContributionOutcome.ACCEPTED, "", "", weight_of(name), share)
+    for r in ended.refusals:
+        cells[r.peer] = MatrixCell(r.outcome, r.reason, r.evidence, weight_of(r.peer), share)
     return cells
 
 
-def _refused(refusal: Exclusion, ended: RoundEnded, share: float) -> MatrixCell:
-    weight = ended.weights.get(refusal.peer)
-    return MatrixCell(refusal.outcome, refusal.reason, refusal.evidence, weight, share)
-
-
-def _median(values: Iterable[float]) -> float:
-    known = list(values)
-    return float(statistics.median(known)) if known else 0.0
-
-
-def _measured(values: Iterable[float | None]) -> float | None:
-    """The median of those that were measured, if any."""
+def median(values: Iterable[float | None]) -> float | None:
+    """Return the median of the values that are not None, or None if there are none."""
     known = [value for value in values if value is not None]
-    return _median(known) if known else None
+    return float(statistics.median(known)) if known else None
 
 
-def _plurality(records: list[_T], subject: Callable[[_T], object]) -> _T:
-    """The first record of the most frequent subject; at least one record is needed."""
-    most = Counter(subject(record) for record in records).most_common(1)[0][0]
-    return next(record for record in records if subject(record) == most)
+def _plurality(records: list[_T], key: Callable[[_T], object]) -> _T:
+    """Return the first record with the most common key. ``records`` must not be empty."""
+    most_common = Counter(map(key, records)).most_common(1)[0][0]
+    return next(record for record in records if key(record) == most_common)
 
 
 class RunFollower:
-    """Reads a run folder again and again, taking in only what was appended since."""
+    """Keeps ``view`` up to date with a run directory, reading only newly appended records."""
 
     def __init__(self, run_dir: Path) -> None:
         self.view = RunView(run_dir, {})
         self._offsets: dict[Path, int] = {}
 
     def refresh(self) -> RunView:
-        """The run as it stands now."""
+        """Read what has changed and return the updated view."""
         self._read_demo()
-        for folder in sorted((self.view.run_dir / "peers").glob("*/")):
-            peer = self.view.peers.setdefault(folder.name, PeerView(folder.name))
-            for record in self._appended(folder / "trace.jsonl"):
+        for directory in sorted((self.view.run_dir / "peers").glob("*/")):
+            peer = self.view.peers.setdefault(directory.name, PeerView(directory.name))
+            for record in self._new_records(directory / "trace.jsonl"):
                 peer.add(record)
-            peer.status = read_status(folder / "status.json") or peer.status
+            peer.status = read_status(directory / "status.json") or peer.status
         self._read_spec()
         return self.view
 
@@ -463,28 +511,27 @@ class RunFollower:
             return
         if view.started and view.started.run_id != view.spec.run_id.hex():
             view.spec_problem = (
-                f"the run file's id is {view.spec.run_id.hex()[:16]}…, but the peers here took part"
-                f" in {view.started.run_id[:16]}…: it was changed after they had started"
+                f"the run file has id {view.spec.run_id.hex()[:16]}…, but the traces are from run"
+                f" {view.started.run_id[:16]}…; it was changed after the peers started"
             )
 
     def _read_demo(self) -> None:
-        path = self.view.run_dir / "demo.json"
         try:
-            found = msgspec.json.decode(path.read_bytes())
+            content = msgspec.json.decode((self.view.run_dir / "demo.json").read_bytes())
         except (OSError, msgspec.DecodeError):
             return
-        self.view.demo = found if isinstance(found, dict) else {}
+        self.view.demo = content if isinstance(content, dict) else {}
 
-    def _appended(self, path: Path) -> Iterable[TraceRecord]:
+    def _new_records(self, path: Path) -> Iterable[TraceRecord]:
         try:
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))
                 data = file.read(MAX_READ_BYTES)
         except OSError:
             return
-        whole = data[: data.rfind(b"\n") + 1]  # a torn last line is read when it is whole
-        self._offsets[path] = self._offsets.get(path, 0) + len(whole)
-        for line in whole.splitlines():
+        complete = data[: data.rfind(b"\n") + 1]  # a partial last line is read once it is complete
+        self._offsets[path] = self._offsets.get(path, 0) + len(complete)
+        for line in complete.splitlines():
             try:
                 yield _DECODER.decode(line)
             except msgspec.DecodeError:
@@ -492,7 +539,7 @@ class RunFollower:
 
 
 def read_status(path: Path) -> PeerStatus | None:
-    """A node's own word on what it does, or None where there is none."""
+    """Read a node's ``status.json``. Return None if it is missing or malformed."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=PeerStatus)
     except (OSError, msgspec.DecodeError):
@@ -500,7 +547,11 @@ def read_status(path: Path) -> PeerStatus | None:
 
 
 def load_run_view(run_dir: Path) -> RunView:
-    """All traces of a run folder. Raises ConfigError if there is no run in it."""
+    """Read all traces in a run directory.
+
+    Raises:
+        ConfigError: The directory contains no run, or has a pipe or device in place of a file.
+    """
     check_files(run_dir)
     check_holds_run(run_dir)
     return RunFollower(run_dir).refresh()

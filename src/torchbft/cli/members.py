@@ -1,0 +1,201 @@
+"""``torchbft members`` (alias ``torchbft vote``): vote for a membership change during a run."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
+from torchbft.cli.options import Json, MemberName, RunFile
+from torchbft.cli.output import print_result, print_status
+from torchbft.cli.request import MAX_REQUEST_BYTES, parse_request
+from torchbft.node import admin
+from torchbft.node.launch import PeerKeys
+from torchbft.primitives import wire
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, RunSpec, load_run, voted_body
+from torchbft.primitives.toml import decode_toml
+from torchbft.protocols.round.changes import (
+    Admit,
+    Change,
+    Remove,
+    Rotate,
+    describe_change,
+    is_certified,
+)
+from torchbft.report.run_view import read_status
+from torchbft.storage import keystore
+from torchbft.storage.lock import lock_holder
+
+
+class MembershipAction(StrEnum):
+    """The kinds of membership change."""
+
+    ADMIT = "admit"
+    REMOVE = "remove"
+    ROTATE = "rotate"
+
+
+class KeyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """``NAME.key.toml``: a member's next public voting key, certified by its identity key."""
+
+    run: str
+    run_id: Hex32
+    name: wire.Name
+    voting: Hex32
+    certificate: Hex64
+
+
+def members(
+    run_file: RunFile,
+    action: Annotated[
+        MembershipAction,
+        typer.Argument(metavar="admit|remove|rotate", help="The change to vote for."),
+    ],
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="TARGET",
+            help="For admit, a request file. For remove, a member's name. For rotate, another"
+            " member's key file, or your own name to generate a new key.",
+        ),
+    ],
+    withdraw: Annotated[
+        bool, typer.Option("--withdraw", help="Withdraw the vote, unless the change has passed.")
+    ] = False,
+    name: MemberName = "",
+    as_json: Json = False,
+) -> None:
+    """Vote to add or remove a member, or to rotate a voting key.
+
+    This changes the membership during a run, without modifying the run file. Once a quorum has
+    voted for a change, it takes effect at the end of the round. This member's node repeats the vote
+    every round until then; if the node is not running, it votes when it starts. Rotating your own
+    key generates a new key and writes NAME.key.toml for the other members to vote on.
+
+    Example: torchbft members run.toml admit clinic-e.request.toml
+    """
+    run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    identity = PeerKeys.load(directory).identity
+    change: Change
+    if action is MembershipAction.REMOVE:
+        change = _removal(target)
+    elif action is MembershipAction.ADMIT:
+        change = _admission(run, target)
+    elif target == me:
+        change = _own_rotation(run, directory, identity, run_file.parent / f"{me}.key.toml")
+    else:
+        change = _rotation(run, target)
+    withdrawn = withdraw and keystore.remove_proposal(directory, change)
+    if withdraw:
+        text = "vote withdrawn" if withdrawn else "no such vote to withdraw"
+    else:
+        keystore.save_proposal(directory, change)
+        text = f"voted for: {describe_change(change)}"
+    pid = lock_holder(directory)
+    if pid is None:
+        print_status(f"the node of {me} is not running; it will vote when it starts")
+    else:
+        with suppress(ProcessLookupError):
+            os.kill(pid, admin.ADMIN_SIGNAL)
+    # Earlier changes may have moved the quorum, so prefer the node's view over the run file.
+    status = read_status(directory / "status.json")
+    needed = (status.quorum if status else 0) or run.validator_faults.quorum
+    print_status(f"{needed} votes are needed; torchbft status shows which are missing")
+    data = {
+        "name": me,
+        "change": describe_change(change),
+        "withdrawn": withdrawn,
+        "needed": needed,
+        "node": pid is not None,
+    }
+    print_result(data, as_json=as_json, text=text)
+
+
+def _removal(name: str) -> Remove:
+    try:
+        return Remove(msgspec.convert(name, wire.Name))
+    except msgspec.ValidationError:
+        raise ConfigError(f"{name!r} is not a valid member name", code="invalid-name") from None
+
+
+def _admission(run: RunSpec, path: str) -> Admit:
+    request = parse_request(read_untrusted(Path(path), MAX_REQUEST_BYTES), path)
+    request.check(run, path)
+    member = request.member
+    if run.ledger.kind == "cometbft" and not member.ledger_id:
+        raise ConfigError(
+            f"{member.name!r} has no ledger_id, which CometBFT requires",
+            code="missing-ledger-id",
+            where=path,
+            hint="ask the member to run torchbft init and torchbft request again",
+        )
+    change = Admit(
+        member.name,
+        bytes.fromhex(member.identity),
+        bytes.fromhex(member.voting),
+        bytes.fromhex(request.admission),
+        member.host,
+        member.port,
+        member.power,
+        member.contributor,
+        member.validator,
+        member.ledger_id,
+        member.ledger_port,
+    )
+    try:
+        wire.decode(wire.encode(change), Admit)  # the ledger's limits are stricter than the file's
+    except DecodeError as error:
+        what = f"the ledger would reject this request: {error}"
+        raise ConfigError(what, code="invalid-request", where=path) from None
+    if not is_certified(run.run_id, change.identity, change):
+        raise ConfigError(
+            f"{member.name!r} created this request from a different version of the run file",
+            code="stale-request",
+            where=path,
+            hint="send the member the signed run file and ask for a new request",
+        )
+    return change
+
+
+def _own_rotation(run: RunSpec, directory: Path, identity: SigningKey, out: Path) -> Rotate:
+    """Return this member's pending rotation, or generate a key and write its file to ``out``."""
+    me = directory.name
+    for change in keystore.load_proposals(directory):
+        if isinstance(change, Rotate) and change.name == me:
+            return change
+    public = keystore.create_rotated_key(directory).public
+    certificate = identity.sign(VOTED_DOMAIN, voted_body(run.run_id, me, public))
+    key_file = KeyFile(
+        run=run.name,
+        run_id=run.run_id.hex(),
+        name=me,
+        voting=public.hex(),
+        certificate=certificate.hex(),
+    )
+    write_atomic(out, to_toml(key_file))
+    print_status(f"wrote {out}; other members run: torchbft members run.toml rotate {out.name}")
+    return Rotate(me, public, certificate)
+
+
+def _rotation(run: RunSpec, path: str) -> Rotate:
+    try:
+        key = decode_toml(read_untrusted(Path(path), MAX_REQUEST_BYTES), KeyFile)
+    except DecodeError as error:
+        raise ConfigError(
+            f"not a valid key file: {error}",
+            code="invalid-rotation-file",
+            where=path,
+            hint="the member creates one with: torchbft members run.toml rotate NAME",
+        ) from None
+    if key.run_id != run.run_id.hex():
+        what = f"the key file is for a different run ({key.run!r})"
+        raise ConfigError(what, code="wrong-run", where=path)
+    return Rotate(key.name, bytes.fromhex(key.voting), bytes.fromhex(key.certificate))

@@ -1,0 +1,138 @@
+"""Assess a local run from the honest peers' traces and the offline verifier's verdict."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from torchbft.cli.local import LocalRun, read_peer_phase
+from torchbft.cli.output import ExitCode
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.ids import PeerId
+from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
+from torchbft.verify.findings import Verdict
+
+PERCENT = 100.0
+"""Accuracies are reported in percent, and their differences in percentage points."""
+FORK_MARKER = "both certified"
+"""Appears in the verifier's message when two blocks at one height both have a certificate."""
+
+
+@dataclass(frozen=True)
+class References:
+    """Held-out accuracy (percent) and loss of three baselines that use a plain mean.
+
+    ``reference_*`` has all peers honest, ``honest_only_*`` leaves out the Byzantine peers, and
+    ``undefended_*`` includes their attack. The last is None for attacks on the protocol.
+    """
+
+    reference_accuracy: float
+    honest_only_accuracy: float
+    undefended_accuracy: float | None
+    reference_loss: float | None = None
+    honest_only_loss: float | None = None
+    undefended_loss: float | None = None
+
+
+def assess_run(
+    local: LocalRun,
+    settings: Mapping[str, Any],
+    attackers: Sequence[PeerId],
+    status: str,
+    references: References | None,
+    verdict: Verdict,
+) -> dict[str, Any]:
+    """Return the ``--json`` output of ``demo`` and ``up``.
+
+    Args:
+        local: The run, after its peers have stopped.
+        settings: Keys that are copied into the result.
+        attackers: The Byzantine peers, whose own results are ignored.
+        status: How the run ended, as returned by ``run_swarm``.
+        references: Baselines to compare with, if they were trained.
+        verdict: The offline verifier's verdict on the whole run directory.
+    """
+    view = load_run_view(local.plan.out)
+    honest = local.without(attackers)
+    finished = [name for name in honest if read_peer_phase(local, name) == "finished"]
+    roots = {end.root if (end := view.peers[name].ended) else "" for name in finished}
+    accuracy = final_accuracy(view, finished)
+    gap = references.reference_accuracy - accuracy if references and accuracy is not None else None
+    sizes = [ended.payload_bytes for name in finished for ended in view.peers[name].rounds.values()]
+    return {
+        **settings,
+        "status": status,
+        "honest_finished": len(finished),
+        "honest_roots_equal": len(finished) == len(honest) and len(roots) == 1 and roots != {""},
+        "root": next(iter(roots)) if len(roots) == 1 else "",
+        "ledger_verified": verdict.ok,
+        "problems": [asdict(problem) for problem in verdict.problems[:5]],
+        "finalized_wrong": has_safety_violation(verdict, view, honest),
+        "rounds_counted": sum(not r.void for r in verdict.rounds),
+        "rounds_void": sum(r.void for r in verdict.rounds),
+        "accuracy": accuracy,
+        **(asdict(references) if references else {}),
+        "gap": gap,
+        "payload_bytes": max(sizes, default=0),
+        **flagged_peers(view, verdict, honest),
+        "convicted": list(verdict.convicted),
+        "report": str(local.plan.out / "report.html"),
+        "halted_because": halt_reason(view, honest),
+    }
+
+
+def outcome_exit_code(result: Mapping[str, Any]) -> ExitCode:
+    """Return the exit code for a result of ``assess_run``. A fork takes precedence over a halt."""
+    if result["finalized_wrong"]:
+        return ExitCode.CHECK_FAILED
+    if result["status"] != "finished" or result["rounds_counted"] == 0:
+        return ExitCode.HALTED
+    is_sound = result["honest_roots_equal"] and result["ledger_verified"]
+    return ExitCode.OK if is_sound else ExitCode.CHECK_FAILED
+
+
+def final_accuracy(view: RunView, peers: Sequence[PeerId]) -> float | None:
+    """Return the median of the last accuracy that each of ``peers`` measured, in percent."""
+    latest = [view.peers[name].last_evaluation for name in peers]
+    accuracies = [each.accuracy for each in latest if each and each.accuracy is not None]
+    return PERCENT * statistics.median_high(accuracies) if accuracies else None
+
+
+def has_safety_violation(verdict: Verdict, view: RunView, honest: Sequence[PeerId]) -> bool:
+    """Return whether the ledger forked, or honest peers hold different signed roots for a round."""
+    roots: dict[int, set[str]] = {}
+    for name in view.peers.keys() & set(honest):
+        for number, ended in view.peers[name].rounds.items():
+            if ended.root:
+                roots.setdefault(number, set()).add(ended.root)
+    forked = any(FORK_MARKER in problem.what for problem in verdict.problems)
+    return forked or any(len(distinct) > 1 for distinct in roots.values())
+
+
+def flagged_peers(
+    view: RunView, verdict: Verdict, honest: Sequence[PeerId]
+) -> dict[str, list[str]]:
+    """Return the peers that are proven faulty (``named``), suspected and down-weighted.
+
+    An accusation counts only if at least f+1 honest peers recorded it.
+    """
+    threshold = min(FaultModel(len(view.members)).one_honest, len(honest))
+    confirmed = [a for a in view.accusations() if len({*a.accusers} & {*honest}) >= threshold]
+    proven = {a.peer for a in confirmed if a.named} | set(verdict.convicted)
+    down_weighted = []
+    for name, row in sorted(view.matrix().items()):
+        weights = [
+            cell.relative_weight for cell in row.values() if cell.relative_weight is not None
+        ]
+        if weights and sum(weights) / len(weights) < DOWN_WEIGHT_THRESHOLD:
+            down_weighted.append(name)
+    suspected = {a.peer for a in confirmed} - proven
+    return {"named": sorted(proven), "suspected": sorted(suspected), "down_weighted": down_weighted}
+
+
+def halt_reason(view: RunView, honest: Sequence[PeerId]) -> str:
+    """Return the reason given by the first honest peer that halted, or an empty string."""
+    ends = (view.peers[name].ended for name in honest if name in view.peers)
+    return next((end.reason for end in ends if end and end.status == "halted"), "")
