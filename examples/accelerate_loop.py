@@ -1,4 +1,4 @@
-"""An Accelerate loop with gradient accumulation as a member of a run.
+"""Join a run from a Hugging Face Accelerate loop with gradient accumulation.
 
 python examples/accelerate_loop.py                             # alone, in this process
 accelerate launch examples/accelerate_loop.py run.toml [NAME]  # a member of the run in run.toml
@@ -40,7 +40,7 @@ steps = training.rounds * training.inner_steps
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps)
 model, optimizer = accelerator.prepare(model, optimizer)
 
-# All processes of one launch are one member.
+# All processes of one launch act as a single member.
 group = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
 swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name, process_group=group)
 

@@ -1,7 +1,7 @@
-"""Plain data-parallel training with torch alone; the backend's name is all that changes.
+"""Standard DistributedDataParallel training. To use torchbft, change only the backend name.
 
 torchrun --nproc_per_node 4 examples/ddp.py gloo
-torchrun --nproc_per_node 4 examples/ddp.py torchbft      # one of the four may lie
+torchrun --nproc_per_node 4 examples/ddp.py torchbft      # tolerates one Byzantine rank
 """
 
 import sys
@@ -21,7 +21,8 @@ torch.manual_seed(0)
 images, labels = (torch.tensor(values) for values in load_digits(return_X_y=True))
 images = images.float() / 16
 layers = torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10)
-model = DistributedDataParallel(torch.nn.Sequential(*layers), init_sync=False)  # equal by the seed
+# The shared seed gives every rank the same weights, so none has to trust a broadcast.
+model = DistributedDataParallel(torch.nn.Sequential(*layers), init_sync=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 
 shuffled = torch.randperm(len(images), generator=torch.Generator().manual_seed(1))

@@ -1,7 +1,7 @@
-"""A plain training loop, and the three lines that make it a peer of a run.
+"""Turn an ordinary PyTorch training loop into a member of a run by changing three lines.
 
 python examples/digits_plain_loop.py                  # alone, in this process
-python examples/digits_plain_loop.py run.toml [NAME]  # a peer of the run in run.toml
+python examples/digits_plain_loop.py run.toml [NAME]  # as a member of the run in run.toml
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name)
 
 @swarm.on_round
 def evaluate(round: int) -> tuple[float, float]:
-    """Runs with the agreed model loaded: evaluate and save here."""
+    """Evaluate the agreed model, which is loaded whenever this hook runs."""
     model.eval()
     with torch.no_grad():
         x, y = test_set.tensors

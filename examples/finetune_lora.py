@@ -4,7 +4,7 @@ python examples/finetune_lora.py                                   # alone, in t
 python examples/finetune_lora.py run.toml [NAME] --text mine.txt   # as a member of a run
 
 Needs ``pip install '.[lora]'``. Each member trains on its own text, so create the run with
-``torchbft init --private``; docs/finetuning.md has the commands.
+``torchbft init --private``; docs/guides/finetuning.md has the commands.
 """
 
 from __future__ import annotations
@@ -47,12 +47,14 @@ optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad]
 
 
 def loss_of(batch: torch.Tensor) -> torch.Tensor:
+    """Return the next-token loss on a batch of token windows."""
     batch = batch.to(device)
     return model(input_ids=batch, labels=batch, use_cache=False).loss
 
 
 @torch.no_grad()
 def held_out_loss() -> float:
+    """Return the loss on the windows that are not trained on."""
     model.eval()
     loss = loss_of(held_out).item()
     model.train()
@@ -72,7 +74,7 @@ swarm = torchbft.join(run, model, optimizer, private=True, link=link, name=args.
 
 @swarm.on_round
 def evaluate(round: int) -> float:
-    """Runs after each round, with the agreed adapter loaded."""
+    """Evaluate the agreed adapter, which is loaded after each round."""
     loss = held_out_loss()
     print(f"round {round + 1}: held-out loss {loss:.4f}")
     return loss

@@ -1,12 +1,11 @@
-"""The whole idea in one file: seven peers, two liars, one model, in the order of a round.
+"""The training protocol in one file: seven peers, two of them Byzantine, train one model.
 
-    python examples/one_round.py            # 12 rounds of digits, about ten seconds
+    python examples/one_round.py            # 12 rounds on the digits dataset, about ten seconds
 
-Everything runs in this process, so that nothing hides the order of things. What is real: keys and
-signatures, commitments, payload bytes and their bounded decoder, the aggregation rule, the outer
-step, the agreed state and its root. What is left out: the ledger's three-hop agreement (here a
-record that nobody can rewrite), time-outs, networks and restarts; see src/torchbft/protocols and
-src/torchbft/node for those.
+All peers run in this process, so the steps of a round can be read from top to bottom. Signatures,
+commitments, payload encoding, robust aggregation, the outer step and the model root are the real
+ones. BFT consensus is replaced by an append-only dictionary, and there are no timeouts, networks or
+restarts; see src/torchbft/protocols and src/torchbft/node for those.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ PEERS = [PeerId(f"peer-{index}") for index in range(7)]
 INNER_STEPS, BATCH = 20, 32
 CODEC = get_codec("int8")
 RULE = robust.get("norm_scaling+min_covariance")
-# One type turns the size of a set into its fault bound and its quorum: n=7 gives f=2, quorum 5.
+# n = 7 peers tolerate f = 2 Byzantine ones, and a quorum is n - f = 5.
 FAULTS = FaultModel(len(PEERS))
 
 
 @dataclass(frozen=True)
-class Opening:
-    """What a commitment hides until all commitments are final."""
+class Reveal:
+    """The values that a commitment hides until all commitments are final."""
 
     round: int
     peer: PeerId
@@ -52,39 +51,36 @@ class Opening:
     length: int
 
     def digest(self) -> bytes:
-        """The commitment: binds the payload, its author and the round; the salt hides it."""
-        return sha256(
-            "example/commitment",
-            wire.encode((self.round, self.peer, self.length)),
-            self.salt,
-            self.root,
-        )
+        """Return the commitment: it binds payload, author and round, and the salt hides them."""
+        header = wire.encode((self.round, self.peer, self.length))
+        return sha256("example/commitment", header, self.salt, self.root)
 
 
 @dataclass
 class Ledger:
-    """An ordered, signed record that all peers read alike. In torchbft a BFT protocol writes it;
-    here an author's first valid statement of a kind and round counts, and a second one convicts."""
+    """A stand-in for BFT consensus: a log of signed statements that all peers read identically."""
 
     keys: dict[PeerId, bytes]
     statements: dict[tuple[str, int, PeerId], bytes] = field(default_factory=dict)
-    named: dict[PeerId, str] = field(default_factory=dict)
+    faulty: dict[PeerId, str] = field(default_factory=dict)
 
     def write(self, kind: str, round: int, peer: PeerId, body: bytes, signature: bytes) -> None:
+        """Keep an author's first statement per kind and round. A different one is equivocation."""
         signed = wire.encode((kind, round, peer, body))
         if not verify(self.keys[peer], "example", signed, signature):
-            return  # a forger writes in nobody's name but its own
+            return  # invalid signature
         first = self.statements.setdefault((kind, round, peer), body)
         if first != body:
-            self.named.setdefault(peer, f"signed two different {kind}s in round {round}")
+            self.faulty.setdefault(peer, f"signed two different {kind}s in round {round}")
 
     def read(self, kind: str, round: int) -> dict[PeerId, bytes]:
+        """Return the statements of one kind in a round, by author."""
         return {p: body for (k, r, p), body in self.statements.items() if (k, r) == (kind, round)}
 
 
 @dataclass
 class Peer:
-    """One member: its key, its copy of the agreed state, and what it has received."""
+    """A member with its key, its copy of the agreed state, and the payloads it has received."""
 
     name: PeerId
     key: SigningKey
@@ -94,6 +90,7 @@ class Peer:
     payloads: dict[bytes, bytes] = field(default_factory=dict)
 
     def sign(self, ledger: Ledger, kind: str, round: int, body: bytes) -> None:
+        """Sign a statement and write it to the ledger."""
         signature = self.key.sign("example", wire.encode((kind, round, self.name, body)))
         ledger.write(kind, round, self.name, body, signature)
 
@@ -101,8 +98,8 @@ class Peer:
 # ---------------------------------------------------------------------------- 1. train
 
 
-def assigned(round: int, beacon: bytes, samples: int) -> dict[PeerId, list[int]]:
-    """Disjoint slices of a permutation that nobody could choose: the beacon was fixed before."""
+def assign_samples(round: int, beacon: bytes, samples: int) -> dict[PeerId, list[int]]:
+    """Give each peer a slice of a permutation, seeded by a beacon that no peer could choose."""
     seed = sha256("example/slices", beacon, round.to_bytes(8, "big"))
     generator = torch.Generator().manual_seed(int.from_bytes(seed[:8], "big") >> 1)
     each = INNER_STEPS * BATCH
@@ -113,9 +110,9 @@ def assigned(round: int, beacon: bytes, samples: int) -> dict[PeerId, list[int]]
 
 
 def train(peer: Peer, task: Task, positions: Sequence[int]) -> Update:
-    """H inner steps from the agreed state. The update is the pseudo-gradient start − end."""
+    """Take H inner steps from the agreed state, and return the pseudo-gradient start − end."""
     peer.state.load_into(peer.model)
-    optimizer = task.build_optimizer(peer.model)  # a fresh one: nothing but the state is agreed
+    optimizer = task.build_optimizer(peer.model)  # optimizer state is not agreed, so start anew
     x, y = task.train_set.tensors  # type: ignore[attr-defined]
     for step in range(INNER_STEPS):
         rows = torch.tensor(positions[step * BATCH : (step + 1) * BATCH])
@@ -125,9 +122,8 @@ def train(peer: Peer, task: Task, positions: Sequence[int]) -> Update:
     return difference(peer.state, peer.model)
 
 
-def lie(update: Update, honest: Sequence[Update]) -> Update:
-    """The first liar's contribution: −4 times the mean of the honest ones. It looks like any
-    other payload, so nothing can prove it; only the rule stands between it and the model."""
+def poison(update: Update, honest: Sequence[Update]) -> Update:
+    """Return −4 times the honest mean. This is a valid payload, so only the rule can stop it."""
     mean_D = torch.stack([other.parameters_D for other in honest]).mean(dim=0)
     return Update(mean_D * -4, update.float_buffers_B, update.int_buffers_I)
 
@@ -136,7 +132,7 @@ def lie(update: Update, honest: Sequence[Update]) -> Update:
 
 
 def compress(peer: Peer, update: Update) -> bytes:
-    """Bytes on the wire; what int8 could not say joins the next update (error feedback)."""
+    """Encode an update as int8. The rounding error is added to the next one (error feedback)."""
     payload, pending = CODEC.encode(update, peer.residual)
     peer.residual = pending.settled(accepted=True)
     return payload
@@ -145,42 +141,38 @@ def compress(peer: Peer, update: Update) -> bytes:
 # ---------------------------------------------------------------------------- 3. commit
 
 
-def commit(peer: Peer, ledger: Ledger, round: int, payload: bytes) -> Opening:
-    """A salted digest fixes the contribution before any other one can be seen or copied."""
-    opening = Opening(
-        round, peer.name, secrets.token_bytes(32), payload_root(payload), len(payload)
-    )
-    peer.sign(ledger, "commitment", round, opening.digest())
-    return opening
+def commit(peer: Peer, ledger: Ledger, round: int, payload: bytes) -> Reveal:
+    """Commit to the update with a salted digest, before any other update can be seen or copied."""
+    secret = Reveal(round, peer.name, secrets.token_bytes(32), payload_root(payload), len(payload))
+    peer.sign(ledger, "commitment", round, secret.digest())
+    return secret
 
 
 # ---------------------------------------------------------------------------- 4. reveal
 
 
-def reveal(
-    peer: Peer, ledger: Ledger, opening: Opening, payload: bytes, all: Sequence[Peer]
-) -> None:
-    """Only once all commitments are final: the opening to the ledger, the payload to the peers."""
-    body = wire.encode((opening.salt, opening.root, opening.length))
-    peer.sign(ledger, "opening", opening.round, body)
-    for receiver in all:
-        receiver.payloads[opening.root] = payload
+def reveal(peer: Peer, ledger: Ledger, secret: Reveal, payload: bytes, peers: list[Peer]) -> None:
+    """Once all commitments are final, reveal on the ledger and send the payload to all peers."""
+    body = wire.encode((secret.salt, secret.root, secret.length))
+    peer.sign(ledger, "reveal", secret.round, body)
+    for receiver in peers:
+        receiver.payloads[secret.root] = payload
 
 
-def opened(ledger: Ledger, round: int) -> dict[PeerId, bytes]:
-    """Payload roots by author, where the opening is the one that was committed to."""
+def valid_reveals(ledger: Ledger, round: int) -> dict[PeerId, bytes]:
+    """Return the payload root of each author whose reveal matches its commitment."""
     commitments, roots = ledger.read("commitment", round), {}
-    for name, body in ledger.read("opening", round).items():
+    for name, body in ledger.read("reveal", round).items():
         salt, root, length = wire.decode(body, tuple[bytes, bytes, int])
-        if Opening(round, name, salt, root, length).digest() == commitments.get(name):
+        if Reveal(round, name, salt, root, length).digest() == commitments.get(name):
             roots[name] = root
         else:
-            ledger.named.setdefault(name, f"opened in round {round} what it had not committed to")
+            ledger.faulty.setdefault(name, f"reveal did not match commitment in round {round}")
     return roots
 
 
 def attest(peer: Peer, ledger: Ledger, round: int, roots: dict[PeerId, bytes]) -> None:
-    """ "I hold these payloads, and they decode": a bounded decoder that never crashes looks."""
+    """Sign the list of authors whose payloads this peer has received and can decode."""
     held = []
     for name, root in sorted(roots.items()):
         payload = peer.payloads.get(root)
@@ -197,13 +189,15 @@ def attest(peer: Peer, ledger: Ledger, round: int, roots: dict[PeerId, bytes]) -
 
 
 def decide(ledger: Ledger, round: int) -> list[PeerId]:
-    """The accepted set: openings that more than f attestations call held, so that at least one
-    honest peer can serve them. It follows from the ledger alone; every peer computes the same."""
+    """Accept each update that more than f peers attest to, so an honest peer can serve it.
+
+    The result depends only on the ledger, so every peer computes the same set.
+    """
     votes: dict[PeerId, int] = {}
     for body in ledger.read("attestation", round).values():
         for name in wire.decode(body, list[PeerId]):
             votes[name] = votes.get(name, 0) + 1
-    return sorted(n for n, count in votes.items() if count > FAULTS.f and n not in ledger.named)
+    return sorted(n for n, count in votes.items() if count > FAULTS.f and n not in ledger.faulty)
 
 
 # ---------------------------------------------------------------------------- 6. and 7. apply
@@ -212,7 +206,7 @@ def decide(ledger: Ledger, round: int) -> list[PeerId]:
 def apply(
     peer: Peer, accepted: Sequence[PeerId], roots: dict[PeerId, bytes]
 ) -> dict[PeerId, float]:
-    """Robust aggregation and the outer step, the same bits on every CPU. Returns the weights."""
+    """Aggregate and take the outer step, bitwise identically on every CPU. Return the weights."""
     updates = [(n, CODEC.decode(peer.payloads[roots[n]], peer.state.layout)) for n in accepted]
     state = peer.state
     ledger_fields = LedgerFields(
@@ -231,35 +225,37 @@ def apply(
 
 
 def signed_root(peers: Sequence[Peer], ledger: Ledger, round: int) -> bytes:
-    """A quorum of equal signatures makes the root *signed*; the next round starts from it."""
+    """Sign the new model's root. With a quorum of equal roots, the next round can start from it."""
     for peer in peers:
         peer.sign(ledger, "root", round, peer.state.root())
     roots = list(ledger.read("root", round).values())
     winner = max(roots, key=roots.count)
     if roots.count(winner) < FAULTS.quorum:
-        raise SystemExit("no quorum of equal roots: halt, and print who signed what")
+        raise SystemExit("halted: no quorum signed the same root")
     return winner
 
 
 # ---------------------------------------------------------------------------- the round
 
 
-def play_round(round: int, peers: list[Peer], ledger: Ledger, task: Task, beacon: bytes) -> None:
-    liar, cheat = peers[5], peers[6]
-    slices = assigned(round, beacon, len(task.train_set))
+def run_round(round: int, peers: list[Peer], ledger: Ledger, task: Task, beacon: bytes) -> None:
+    """Run one round, in which peer 5 poisons its update and peer 6 copies another peer's."""
+    poisoner, copier = peers[5], peers[6]
+    slices = assign_samples(round, beacon, len(task.train_set))
     updates = {peer.name: train(peer, task, slices[peer.name]) for peer in peers}
-    updates[liar.name] = lie(updates[liar.name], [updates[peer.name] for peer in peers[:5]])
+    honest = [updates[peer.name] for peer in peers[:5]]
+    updates[poisoner.name] = poison(updates[poisoner.name], honest)
     payloads = {peer.name: compress(peer, updates[peer.name]) for peer in peers}
-    openings = {peer.name: commit(peer, ledger, round, payloads[peer.name]) for peer in peers}
+    reveals = {peer.name: commit(peer, ledger, round, payloads[peer.name]) for peer in peers}
 
-    # The second liar waits for the others' payloads and opens a copy of the first one's.
-    payloads[cheat.name] = copied = payloads[peers[0].name]
-    salt = openings[cheat.name].salt
-    openings[cheat.name] = Opening(round, cheat.name, salt, payload_root(copied), len(copied))
+    # The copier waits for the others' payloads, then reveals peer 0's as its own.
+    payloads[copier.name] = copied = payloads[peers[0].name]
+    salt = reveals[copier.name].salt
+    reveals[copier.name] = Reveal(round, copier.name, salt, payload_root(copied), len(copied))
 
     for peer in peers:
-        reveal(peer, ledger, openings[peer.name], payloads[peer.name], peers)
-    roots = opened(ledger, round)
+        reveal(peer, ledger, reveals[peer.name], payloads[peer.name], peers)
+    roots = valid_reveals(ledger, round)
     for peer in peers:
         attest(peer, ledger, round, roots)
     accepted = decide(ledger, round)
@@ -273,6 +269,7 @@ def play_round(round: int, peers: list[Peer], ledger: Ledger, task: Task, beacon
 
 
 def main() -> None:
+    """Train for some rounds, and print the model root and the faulty peers."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -289,11 +286,11 @@ def main() -> None:
     ]
     ledger = Ledger({peer.name: peer.key.public for peer in peers})
     for round in range(rounds):
-        play_round(round, peers, ledger, task, beacon=b"fixed in an earlier round")
+        run_round(round, peers, ledger, task, beacon=b"fixed in an earlier round")
     agreed = {peer.state.root().hex() for peer in peers}
     print(f"{len(agreed)} model on {len(peers)} peers: {agreed.pop()[:16]}")
-    for name, reason in ledger.named.items():
-        print(f"named: {name}, which {reason}")
+    for name, reason in ledger.faulty.items():
+        print(f"proven faulty: {name}: {reason}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A small GPT computed by several peers, one of whom returns wrong numbers.
+"""Tensor-parallel inference of a small GPT on four peers, one of which returns wrong results.
 
 python examples/tensor_parallel.py                              # four peers in this process
 torchrun --nproc_per_node 4 examples/tensor_parallel.py         # four processes, over sockets
@@ -13,11 +13,11 @@ import torchbft
 from torchbft.attacks.parts import one_element
 from torchbft.pytorch.tasks.kjv import GPT, HEADS
 
-PEERS, LIAR = 4, 2
+PEERS, ATTACKER = 4, 2
 
 
-def lie(what, tensor):
-    """The liar's partial sums have one wrong element; all else that it says is honest."""
+def corrupt(what, tensor):
+    """Change one element of the attacker's partial sums. Its other messages are correct."""
     return one_element(tensor) if what == "partial" else tensor
 
 
@@ -27,16 +27,16 @@ model, text = GPT(vocabulary=60).eval(), torch.randint(60, (8, 32))
 
 if "RANK" in os.environ:
     dist.init_process_group("torchbft")
-    lies = {LIAR: lie} if dist.get_rank() == LIAR else None
+    lies = {ATTACKER: corrupt} if dist.get_rank() == ATTACKER else None
     parallel = torchbft.parallelize(model, heads=HEADS, lies=lies)
 else:
-    parallel = torchbft.parallelize(model, PEERS, heads=HEADS, lies={LIAR: lie})
+    parallel = torchbft.parallelize(model, PEERS, heads=HEADS, lies={ATTACKER: corrupt})
 
 with torch.no_grad():
     error = float((parallel(text) - model(text)).abs().max())
 if int(os.environ.get("RANK", 0)) == 0:
-    print(f"largest difference to one honest process: {error:.1e}")
-    for rank, why in parallel.excluded.items():
-        print(f"rank {rank} {why}")
+    print(f"largest difference from one honest process: {error:.1e}")
+    for rank, reason in parallel.excluded.items():
+        print(f"rank {rank} {reason}")
 if dist.is_initialized():
     dist.destroy_process_group()

@@ -1,12 +1,12 @@
-"""A CNN on Fashion-MNIST as a replayable task, alone or as a peer of a run.
+"""Train a CNN on Fashion-MNIST through the ``Task`` API, alone or as a member of a run.
 
     python examples/train_cnn.py --rounds 5               # alone, in this process
-    python examples/train_cnn.py run.toml --name clinic-c # a peer of the run in run.toml
+    python examples/train_cnn.py run.toml --name clinic-c # as a member of the run in run.toml
 
-Its data is the Debian package dataset-fashion-mnist.
+Needs the Debian package dataset-fashion-mnist.
 
-The task is the one that torchbft ships (src/torchbft/pytorch/tasks/fashion_mnist.py); your own is
-a class like it in a file of yours, whose sha256 the run file names.
+This uses the built-in task in src/torchbft/pytorch/tasks/fashion_mnist.py. For your own model,
+write a similar class in a file of your own; the run file pins that file's SHA-256.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ from torchbft.pytorch.train import train_with
 
 
 def main(arguments: Sequence[str] | None = None, task_name: str = "fashion_mnist") -> int:
-    """Train; returns the exit code."""
-    parser = argparse.ArgumentParser(description="Train a task that torchbft ships.")
-    parser.add_argument("run", nargs="?", help="run file; without one this process trains alone")
-    parser.add_argument("--name", help="which member this is")
-    parser.add_argument("--rounds", type=int, default=10, help="when training alone")
-    parser.add_argument("--inner-steps", type=int, default=20, help="when training alone")
-    chosen = parser.parse_args(arguments)
+    """Train, and return the exit code."""
+    parser = argparse.ArgumentParser(description="Train a CNN on Fashion-MNIST.")
+    parser.add_argument("run", nargs="?", help="run file; without one, train alone")
+    parser.add_argument("--name", help="this member's name")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds, when training alone")
+    parser.add_argument("--inner-steps", type=int, default=20, help="steps per round, when alone")
+    args = parser.parse_args(arguments)
     try:
         task = get_task(task_name)
-        if chosen.run:
-            over = torchbft.train(task, chosen.run, name=chosen.name)
+        if args.run:
+            over = torchbft.train(task, args.run, name=args.name)
         else:
-            over = alone(task, chosen.rounds, chosen.inner_steps)
+            over = train_alone(task, args.rounds, args.inner_steps)
     except TorchbftError as error:
-        print(f"error: {error}\nhint: {error.hint}", file=sys.stderr)
+        print(f"error: {error} [{error.code}]\nhint: {error.hint}", file=sys.stderr)
         return 1
     print(f"{over.status} after round {over.state.round}: root {over.state.root().hex()[:16]}")
     return 0
 
 
-def alone(task: torchbft.Task, rounds: int, inner_steps: int) -> torchbft.RunOver:
-    """A swarm of one: the rounds of a real run without a network."""
+def train_alone(task: torchbft.Task, rounds: int, inner_steps: int) -> torchbft.RunOver:
+    """Run the rounds with a single peer in this process, without a network."""
     training = {"rounds": rounds, "inner_steps": inner_steps}
     run = local_run(training=training, data={"samples": len(task.train_set)})
     print(f"{start_state(task, run).layout.parameter_count} parameters")

@@ -1,10 +1,10 @@
-"""Seven workers answer for one model, two of them lie, and a vote gives the right answers.
+"""Redundant inference: a vote among seven workers is correct although two of them are Byzantine.
 
     python examples/vote_inference.py
-    torchrun --nproc_per_node 4 examples/vote_inference.py    # four processes, one lies
+    torchrun --nproc_per_node 4 examples/vote_inference.py    # four processes, one Byzantine
 
-Honest workers compute in different precisions, so their answers differ in the last bits; the liars
-agree on a wrong one. Three workers are asked first, and more only where those differ.
+Honest workers use different precisions, so their outputs differ in the last bits. The attackers
+collude on the same wrong output. A vote first asks three workers, and more only if they disagree.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from torch import Tensor, nn
 import torchbft
 from torchbft.pytorch.tasks.digits import Digits
 
-WORKERS, LIARS, REQUESTS = 7, 2, 100
+WORKERS, ATTACKERS, REQUESTS = 7, 2, 100
 Worker = Callable[[Tensor], Tensor]
 
 
-def trained(task: Digits) -> nn.Module:
-    """A classifier of handwritten digits."""
+def train_classifier(task: Digits) -> nn.Module:
+    """Train a classifier of handwritten digits."""
     torch.manual_seed(0)
     model = task.build_model()
     optimizer, rng = task.build_optimizer(model), torch.Generator()
@@ -39,66 +39,69 @@ def trained(task: Digits) -> nn.Module:
     return model.eval()
 
 
-def honest(model: nn.Module, dtype: torch.dtype) -> Worker:
-    """Logits of an image, computed in this precision."""
-    own = copy.deepcopy(model).to(dtype)
+def honest_worker(model: nn.Module, dtype: torch.dtype) -> Worker:
+    """Return a worker that computes an image's logits in the given precision."""
+    replica = copy.deepcopy(model).to(dtype)
 
     @torch.no_grad()
     def answer(image: Tensor) -> Tensor:
-        logits: Tensor = own(image.to(dtype))
+        logits: Tensor = replica(image.to(dtype))
         return logits.float()
 
     return answer
 
 
-def lying(model: nn.Module) -> Worker:
-    """The class after the right one: all liars say the same."""
-    truth = honest(model, torch.float32)
+def byzantine_worker(model: nn.Module) -> Worker:
+    """Return a worker that shifts the logits by one class, as all attackers do."""
+    truth = honest_worker(model, torch.float32)
     return lambda image: truth(image).roll(1)
 
 
-def among_ranks(task: Digits, model: nn.Module) -> None:
-    """All ranks get the same answers; those who are drawn commit to theirs before any is seen."""
+def run_distributed(task: Digits, model: nn.Module) -> None:
+    """Vote across processes. The selected ranks commit to their outputs before any is revealed."""
     dist.init_process_group("torchbft")
-    worker = lying(model) if dist.get_rank() == 2 else honest(model, torch.float32)
+    is_attacker = dist.get_rank() == 2
+    worker = byzantine_worker(model) if is_attacker else honest_worker(model, torch.float32)
     images, labels = (tensor[:10] for tensor in task.test_set.tensors)
     votes = [
         torchbft.vote_among_ranks(partial(worker, x), x.numpy().tobytes(), distance="relative_l2")
         for x in images
     ]
-    right = sum(vote.answer.argmax() == label for vote, label in zip(votes, labels, strict=True))
+    correct = sum(vote.answer.argmax() == label for vote, label in zip(votes, labels, strict=True))
     flagged = {worker for vote in votes for worker in vote.outliers}
     if dist.get_rank() == 0:
-        print(f"four ranks: {right} of 10 right, answered something else: {', '.join(flagged)}")
+        print(f"four ranks: {correct} of 10 correct, outliers: {', '.join(flagged)}")
     dist.destroy_process_group()
 
 
 def main() -> None:
-    """Ask for a hundred images, with a vote and without."""
+    """Classify a hundred images, with and without a vote."""
     torch.set_num_threads(1)
     task = Digits()
-    model = trained(task)
+    model = train_classifier(task)
     if "RANK" in os.environ:
-        among_ranks(task, model)
+        run_distributed(task, model)
         return
     precisions = [torch.float32, torch.float64]
-    workers = [lying(model)] * LIARS
-    workers += [honest(model, precisions[i % 2]) for i in range(WORKERS - LIARS)]
+    workers = [byzantine_worker(model)] * ATTACKERS
+    workers += [honest_worker(model, precisions[i % 2]) for i in range(WORKERS - ATTACKERS)]
     images, labels = (tensor[:REQUESTS] for tensor in task.test_set.tensors)
     pick = random.Random(0)
-    alone = [pick.choice(workers)(image) for image in images]
-    for name, k in (("a vote", 2 * LIARS + 1), ("a cheaper vote", 3)):
-        votes = [torchbft.vote(workers, x, distance="relative_l2", f=LIARS, k=k) for x in images]
-        right = sum(
+    single = [pick.choice(workers)(image) for image in images]
+    for name, k in (("full vote", 2 * ATTACKERS + 1), ("cheaper vote", 3)):
+        votes = [
+            torchbft.vote(workers, x, distance="relative_l2", f=ATTACKERS, k=k) for x in images
+        ]
+        correct = sum(
             vote.answer.argmax() == label for vote, label in zip(votes, labels, strict=True)
         )
         asked = sum(len(vote.asked) for vote in votes) / REQUESTS
         risk = max(vote.risk for vote in votes)
-        print(f"{name}: {right} of {REQUESTS} right, {asked:.1f} workers asked, risk {risk:.1%}")
+        print(f"{name}: {correct} of {REQUESTS} correct, {asked:.1f} workers, risk {risk:.1%}")
         flagged = Counter(worker for vote in votes for worker in vote.outliers)
-        print("  answered something else:", ", ".join(sorted(flagged)))
-    right = sum(logits.argmax() == label for logits, label in zip(alone, labels, strict=True))
-    print(f"one worker at random: {right} of {REQUESTS} right")
+        print("  outliers:", ", ".join(sorted(flagged)))
+    correct = sum(logits.argmax() == label for logits, label in zip(single, labels, strict=True))
+    print(f"one random worker: {correct} of {REQUESTS} correct")
 
 
 if __name__ == "__main__":
