@@ -1,0 +1,253 @@
+"""Generate the API, CLI, run file and error references from the code.
+
+``make docs`` runs this script, and a test fails if a committed page is out of date.
+"""
+
+import ast
+import importlib
+import inspect
+import itertools
+import json
+import re
+import textwrap
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import typer.main
+from msgspec import inspect as schema
+
+import torchbft
+from torchbft.cli.main import build
+from torchbft.primitives import runspec
+
+PAGES = Path(__file__).resolve().parents[1] / "reference"
+SOURCE = Path(torchbft.__file__).parent
+NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+
+API = {
+    "Training": {
+        "torchbft": "join Swarm RunOver Task train",
+        "torchbft.pytorch.solo": "local_run SoloNode",
+    },
+    "Framework callbacks": {
+        "torchbft.integrations.huggingface": "SwarmCallback",
+        "torchbft.integrations.lightning": "SwarmCallback",
+    },
+    "Aggregation": {
+        "torchbft.robust": "get aggregate aggregate_sparse pre_aggregate stream describe"
+        " rules_that_fit Rule SpanRule CoordinateRule Compose Rows",
+        "torchbft.tensors.compression": "get_codec",
+    },
+    "Collective calls": {
+        "torchbft": "all_reduce",
+        "torchbft.distributed.process_group": "GroupOptions Result",
+    },
+    "Inference": {"torchbft": "parallelize vote vote_among_ranks"},
+    "Stored runs": {
+        "torchbft.primitives.runspec": "load_run",
+        "torchbft.tensors.state": "AgreedState",
+        "torchbft.verify.run": "verify",
+    },
+    "Errors": {
+        "torchbft.primitives.errors": "TorchbftError ConfigError MisuseError PreconditionError"
+        " DecodeError StorageError HaltError UserCodeError"
+    },
+}
+
+
+def markdown(text: str) -> str:
+    """Convert docstring text to one line that is safe in a Markdown table."""
+    pieces = " ".join(text.replace("``", "`").split()).split("`")
+    pieces[::2] = [re.sub(r"([|*\[])", r"\\\1", p).replace("<", "&lt;") for p in pieces[::2]]
+    return "`".join(pieces)
+
+
+def table(header: list[str], rows: list[list[str]]) -> str:
+    """Format a Markdown table."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *rows])
+
+
+def docstring_blocks(value: object) -> Iterator[str]:
+    """Convert a Google-style docstring to Markdown blocks."""
+    for section in re.split(r"\n\n(?=\S)", inspect.getdoc(value) or ""):
+        title, _, body = section.partition("\n")
+        if not (title.endswith(":") and body.lstrip("\n").startswith("    ")):
+            yield section.replace("``", "`")
+            continue
+        body = textwrap.dedent(body).strip()
+        if title in ("Args:", "Attributes:", "Raises:"):
+            entries = (entry.partition(": ") for entry in re.split(r"\n(?=\S)", body))
+            yield f"*{title}*"
+            yield "\n".join(f"- `{name}`: {markdown(text)}" for name, _, text in entries)
+        elif title in ("Returns:", "Yields:", "Note:"):
+            yield f"*{title}* {markdown(body)}"
+        else:
+            yield f"*{title.rstrip(':')}:*\n\n```{'pycon' if '>>>' in body else ''}\n{body}\n```"
+
+
+def signature(name: str, function: Callable[..., Any]) -> str:
+    """Format a call signature without annotations."""
+    parameters = [
+        parameter.replace(annotation=parameter.empty)
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.name != "self"
+    ]
+    text = re.sub(r"<[^>]*>", "...", f"{name}{inspect.Signature(parameters)}")
+    return f"```text\n{textwrap.fill(text, 90, subsequent_indent='    ')}\n```"
+
+
+def api_entry(module: str, name: str) -> Iterator[str]:
+    """Document one function or class, with the class's public members."""
+    value = getattr(importlib.import_module(module), name)
+    yield f"### `{module}.{name}`"
+    if not inspect.isclass(value) or "__init__" in vars(value):
+        yield signature(name, value)
+    yield from docstring_blocks(value)
+    for member in vars(value) if inspect.isclass(value) else ():
+        inner = getattr(value, member, None)
+        if member.startswith("_") or not (inspect.isroutine(inner) or isinstance(inner, property)):
+            continue
+        yield f"#### `{name}.{member}`"
+        if callable(inner):
+            yield signature(member, inner)
+        yield from docstring_blocks(inner)
+
+
+def python_api() -> Iterator[str]:
+    """Generate ``python-api.md``."""
+    yield "# Python API"
+    yield "The individual aggregation rules are in the [rules reference](rules.md)."
+    for title, modules in API.items():
+        yield f"## {title}"
+        for module, names in modules.items():
+            for name in names.split():
+                yield from api_entry(module, name)
+
+
+def cli() -> Iterator[str]:
+    """Generate ``cli.md``."""
+    program: Any = typer.main.get_command(build())
+    yield "# Command line"
+    yield "[Troubleshooting](../guides/troubleshooting.md#exit-codes) lists the exit codes."
+    for name, command in program.commands.items():
+        yield f"## `torchbft {name}`"
+        yield from map(markdown, (command.help or "").split("\n\n"))
+        rows = []
+        for option in command.params:
+            flags = [flag for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
+            label = ", ".join(f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()])
+            unset = option.default is None or option.default is False or option.default == ""
+            default = "required" if option.required else "" if unset else f"`{option.default}`"
+            rows.append([label, default, markdown(option.help or "")])
+        yield table(["Argument", "Default", "Meaning"], rows)
+
+
+def field_docstrings(cls: type) -> dict[str, str]:
+    """Return the docstring that follows each field of a class."""
+    body = ast.parse(inspect.getsource(cls)).body[0].body
+    return {
+        field.target.id: after.value.value
+        for field, after in itertools.pairwise(body)
+        if isinstance(field, ast.AnnAssign) and isinstance(after, ast.Expr)
+    }
+
+
+def allowed_values(kind: schema.Type) -> str:
+    """Describe a field's type and bounds."""
+    if isinstance(kind, schema.LiteralType):
+        return ", ".join(f'`"{value}"`' for value in kind.values)
+    bounds = [
+        f"{sign} {f'2^{limit.bit_length() - 1}' if limit >= 2**32 else limit}"
+        for key, sign in {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}.items()
+        if (limit := getattr(kind, key, None)) is not None
+    ]
+    names = {"IntType": "integer", "FloatType": "number", "StrType": "string", "BoolType": "boolean"}
+    return ", ".join([names[type(kind).__name__], *bounds])
+
+
+def run_file_table(heading: str, struct: schema.StructType) -> Iterator[str]:
+    """Document one TOML table, followed by the tables nested in it."""
+    docs, rows, nested = field_docstrings(struct.cls), [], []
+    for field in struct.fields:
+        if isinstance(field.type, schema.StructType):
+            nested += run_file_table(f"`[{field.name}]`", field.type)
+        elif isinstance(field.type, schema.VarTupleType):
+            nested += run_file_table(f"`[[{field.name}]]`", field.type.item_type)
+        else:
+            default = "required" if field.required else f"`{json.dumps(field.default)}`"
+            meaning = markdown(docs[field.name])
+            rows.append([f"`{field.name}`", allowed_values(field.type), default, meaning])
+    yield f"## {heading}"
+    if struct.cls is not runspec.RunSpec:
+        yield markdown(struct.cls.__doc__)
+    yield table(["Key", "Values", "Default", "Meaning"], rows)
+    yield from nested
+
+
+def run_file() -> Iterator[str]:
+    """Generate ``run-file.md``."""
+    yield "# The run file"
+    yield (
+        "`torchbft init` writes `run.toml`. Every value is part of the run id, so an edit starts a"
+        " new run,\nwhich the members must sign again with `torchbft admit`. Unknown keys are"
+        " rejected. The defaults\nbelow apply when a key is absent."
+    )
+    yield from run_file_table("Top level", msgspec.inspect.type_info(runspec.RunSpec))
+
+
+def message_template(node: ast.expr) -> str:
+    """Return the literal text of a message expression, with an ellipsis for each value."""
+    if isinstance(node, ast.Constant):
+        return str(node.value)
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(message_template, node.values))
+    if isinstance(node, ast.BinOp):
+        return message_template(node.left) + message_template(node.right)
+    return "…"
+
+
+def error_codes() -> dict[str, list[str]]:
+    """Return the message templates of every error code in the source."""
+    found = defaultdict(list)
+    for path in sorted(SOURCE.rglob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Call):
+                for keyword in node.keywords:
+                    code = getattr(keyword.value, "value", None)
+                    if keyword.arg == "code" and isinstance(code, str):
+                        found[code].append(message_template(node.args[0]) if node.args else "…")
+            elif isinstance(node, ast.ClassDef):
+                for statement in node.body:
+                    if code := re.fullmatch(r"code = '(.+)'", ast.unparse(statement)):
+                        found[code[1]].append(ast.get_docstring(node).partition("\n")[0])
+    return found
+
+
+def errors() -> Iterator[str]:
+    """Generate ``errors.md``."""
+    yield "# Error codes"
+    yield (
+        "Every `TorchbftError` has a `code`, which the command line prints in brackets. Codes are"
+        " stable\nbetween releases, whereas messages may change. Several messages can share a code."
+    )
+    rows = [
+        [f"`{code}`", markdown(next((text for text in texts if len(text) > 12), texts[0]))]
+        for code, texts in sorted(error_codes().items())
+    ]
+    yield table(["Code", "Example message"], rows)
+
+
+GENERATORS = {"python-api": python_api, "cli": cli, "run-file": run_file, "errors": errors}
+
+
+def render(page: str) -> str:
+    """Return the text of a generated page."""
+    return "\n\n".join([NOTICE, *filter(None, GENERATORS[page]())]) + "\n"
+
+
+if __name__ == "__main__":
+    for page in GENERATORS:
+        (PAGES / f"{page}.md").write_text(render(page), encoding="utf-8")
