@@ -138,7 +138,9 @@ def cli() -> Iterator[str]:
         rows = []
         for option in command.params:
             flags = [flag for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
-            label = ", ".join(f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()])
+            label = ", ".join(
+                f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()]
+            )
             unset = option.default is None or option.default is False or option.default == ""
             default = "required" if option.required else "" if unset else f"`{option.default}`"
             rows.append([label, default, markdown(option.help or "")])
@@ -164,7 +166,12 @@ def allowed_values(kind: schema.Type) -> str:
         for key, sign in {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}.items()
         if (limit := getattr(kind, key, None)) is not None
     ]
-    names = {"IntType": "integer", "FloatType": "number", "StrType": "string", "BoolType": "boolean"}
+    names = {
+        "IntType": "integer",
+        "FloatType": "number",
+        "StrType": "string",
+        "BoolType": "boolean",
+    }
     return ", ".join([names[type(kind).__name__], *bounds])
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import typer.main
 
+from torchbft import _aliases
 from torchbft.cli.main import build
 
 RELEASES = sorted((Path(__file__).parent / "data").glob("surface-*.json"))
@@ -74,3 +75,16 @@ def test_released_commands_keep_their_options(release):
             command = command.commands[word]
         offered = {flag for p in command.params for flag in (*p.opts, *p.secondary_opts)}
         assert set(options) <= offered, line
+
+
+@pytest.mark.parametrize(("old", "new"), _aliases.MOVED_MODULES.items())
+def test_a_released_module_path_yields_the_current_module(old, new):
+    module = importlib.import_module(old)
+    assert module is importlib.import_module(new)
+    assert module.__name__ == module.__spec__.name == new
+
+
+def test_a_star_import_includes_released_names():
+    names = {}
+    exec("from torchbft.attacks import *", names)
+    assert names["Leaves"] is names["EvidenceKind"]

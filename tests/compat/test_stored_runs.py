@@ -106,6 +106,7 @@ def resume(directory, *arguments):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("swarms")
 def test_interrupted_run_resumes_and_finishes(stored_run):
@@ -113,11 +114,10 @@ def test_interrupted_run_resumes_and_finishes(stored_run):
     resume(stored_run("embedded-stopped"), *join)
 
 
+@pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("swarms")
-@pytest.mark.parametrize(
-    "name", ["frozen-int8-stopped", pytest.param("cometbft-stopped", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("name", LOOP_RUNS)
 def test_interrupted_plain_loop_resumes_and_its_frozen_layer_stays(stored_run, name):
     directory = stored_run(name)
     if load_run(directory / "run.toml").ledger.kind == "cometbft":

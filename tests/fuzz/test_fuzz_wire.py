@@ -1,10 +1,11 @@
-"""The decoder is total: a value or DecodeError, whatever the bytes; one encoding per value."""
+"""Any bytes decode to a value or raise DecodeError, and each value has one encoding."""
 
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from checks import raises
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
 
@@ -27,7 +28,7 @@ GOOD = Sample("peer-1", bytes(32), (Inner(3, b"x"), Inner(2**62, b"")), True)
 def test_round_trip_and_bound() -> None:
     data = wire.encode(GOOD)
     assert wire.decode(data, Sample) == GOOD
-    with pytest.raises(DecodeError, match="at most 10"):
+    with raises(DecodeError, "oversized"):
         wire.decode(data, Sample, limit=10)
 
 
@@ -54,28 +55,28 @@ def test_a_changed_byte_is_another_value_or_an_error(place: int, byte: int) -> N
 
 
 @pytest.mark.parametrize("extra", [b"\0", b"\xc0"])
-def test_trailing_bytes_are_refused(extra: bytes) -> None:
+def test_trailing_bytes_are_rejected(extra: bytes) -> None:
     with pytest.raises(DecodeError):
         wire.decode(wire.encode(GOOD) + extra, Sample)
 
 
-def test_a_longer_encoding_of_the_same_value_is_refused() -> None:
+def test_a_longer_encoding_of_the_same_value_is_rejected() -> None:
     raw = msgspec.msgpack.encode(["sample", "a", bytes(32), [], True])
     assert wire.decode(raw, Sample).name == "a"
     widened = raw.replace(b"\xa1a", b"\xd9\x01a")  # str 8 where fixstr is canonical
     assert widened != raw
-    with pytest.raises(DecodeError, match="canonical"):
+    with raises(DecodeError, "not-canonical"):
         wire.decode(widened, Sample)
 
 
 @pytest.mark.parametrize("number", [-1, 2**62 + 1, 2**64 - 1, 1.0, "1", None])
-def test_hostile_numbers_are_refused(number: object) -> None:
+def test_hostile_numbers_are_rejected(number: object) -> None:
     raw = msgspec.msgpack.encode(["sample", "a", bytes(32), [[number, b""]], True])
     with pytest.raises(DecodeError):
         wire.decode(raw, Sample)
 
 
-def test_deep_nesting_is_refused() -> None:
+def test_deep_nesting_is_rejected() -> None:
     with pytest.raises(DecodeError):
         wire.decode(b"\x91" * 4000, Sample)
 
