@@ -23,7 +23,7 @@ from torchbft.node.ipc import (
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import encode
 
-BODIES = [encode(TrainerHello(bytes(32))), encode(SubmitUpdate(0, bytes(32), bytes(32), 0.5))]
+BODIES = [encode(TrainerHello(bytes(32))), encode(SubmitUpdate(0, bytes(32), 0.5))]
 WORDS = st.integers(0, 2**32 - 1)
 LIMIT = 20.0
 

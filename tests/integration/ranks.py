@@ -1,4 +1,4 @@
-"""Ranks as ``torchrun`` starts them, but forked from one process that has imported torch."""
+"""Start ranks as ``torchrun`` does, but faster, by forking a process that has imported torch."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from typing import IO, Any
 from torchbft.net.ports import free_ports
 
 SECONDS = 600.0
-"""Bound of one job on a busy machine; on an idle one it takes a few."""
-MOST = 1 << 16
-"""Bytes that describe a job."""
+"""Timeout of one job, for a busy machine. An idle one needs a few seconds."""
+MAX_JOB_BYTES = 1 << 16
+"""Size limit of a job's description."""
 
 
 class Ranks:
-    """Runs one job after the other. ``close`` ends the process that they are forked from."""
+    """Runs one job at a time. ``close`` ends the process that the ranks are forked from."""
 
     def __init__(self) -> None:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -39,41 +39,43 @@ class Ranks:
 
     @contextmanager
     def started(self, *commands: list[object]) -> Iterator[IO[str]]:
-        """One rank for each command (a script and its arguments). Gives what they say; their input
-        ends with the context, and every rank has to end well then."""
+        """Start one rank per command (a script and its arguments), and yield their joint output.
+
+        On exit their standard input is closed, and every rank must then exit with status 0.
+        """
         (port,) = free_ports(1)
         common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1"}
         common["WORLD_SIZE"] = str(len(commands))
         job = {"common": common, "commands": [list(map(str, command)) for command in commands]}
         with ExitStack() as stack:
-            (asked, ask), (told, tell) = os.pipe(), os.pipe()
-            socket.send_fds(self._socket, [json.dumps(job).encode()], [asked, tell])
-            os.close(asked)
-            os.close(tell)
-            output = stack.enter_context(open(told))
-            with open(ask, "w"):
+            (stdin_read, stdin_write), (stdout_read, stdout_write) = os.pipe(), os.pipe()
+            socket.send_fds(self._socket, [json.dumps(job).encode()], [stdin_read, stdout_write])
+            os.close(stdin_read)
+            os.close(stdout_write)
+            output = stack.enter_context(open(stdout_read))
+            with open(stdin_write, "w"):
                 yield output
             output.read()
-        statuses = json.loads(self._socket.recv(MOST))
+        statuses = json.loads(self._socket.recv(MAX_JOB_BYTES))
         assert statuses == [0] * len(commands)
 
     def printed(self, ranks: int, *command: object, last: Path | None = None) -> str:
-        """What the ranks of one script say; ``last`` wraps the script of the last one."""
+        """Run a script on all ranks and return the output. ``last`` wraps the last rank's."""
         wrapped = [last, *command] if last else [*command]
         with self.started(*[[*command]] * (ranks - 1), wrapped) as output:
             return output.read()
 
 
-def _become(rank: int, job: dict[str, Any], files: list[int]) -> None:
-    for place, file in enumerate([*files, files[-1]]):
-        os.dup2(file, place)
+def _run_rank(rank: int, job: dict[str, Any], files: list[int]) -> None:
+    for descriptor, file in enumerate([*files, files[-1]]):
+        os.dup2(file, descriptor)
     os.environ |= {**job["common"], "RANK": str(rank), "LOCAL_RANK": str(rank)}
     sys.argv = job["commands"][rank]
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 
-def _watched(processes: list[int]) -> list[int]:
-    """How each ended; as soon as one fails the others are killed."""
+def _wait_for_all(processes: list[int]) -> list[int]:
+    """Return the exit statuses. As soon as one process fails, the others are killed."""
     statuses: dict[int, int] = {}
     while len(statuses) < len(processes):
         process, status = os.wait()
@@ -94,7 +96,7 @@ def main() -> None:
     torch.set_num_threads(1)
     jobs = socket.socket(fileno=int(sys.argv[1]))
     while True:
-        data, files, _, _ = socket.recv_fds(jobs, MOST, 2)
+        data, files, _, _ = socket.recv_fds(jobs, MAX_JOB_BYTES, 2)
         if not data:
             return
         job, processes = json.loads(data), []
@@ -102,11 +104,11 @@ def main() -> None:
             process = os.fork()
             if process == 0:
                 jobs.close()
-                return _become(rank, job, files)
+                return _run_rank(rank, job, files)
             processes.append(process)
         for file in files:
             os.close(file)
-        jobs.send(json.dumps(_watched(processes)).encode())
+        jobs.send(json.dumps(_wait_for_all(processes)).encode())
 
 
 if __name__ == "__main__":

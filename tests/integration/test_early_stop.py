@@ -24,7 +24,7 @@ SECONDS = 300.0
 PATIENT = Timing(commit_floor=60.0, open_floor=60.0, attest_floor=60.0)
 """No member may miss a round because the machine is busy."""
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 
 def train(out: Path, engine: str) -> list[dict]:
@@ -49,9 +49,7 @@ def train(out: Path, engine: str) -> list[dict]:
     return [json.loads(stdout) for stdout, _ in printed]
 
 
-@pytest.mark.parametrize(
-    "engine", ["embedded", pytest.param("cometbft", marks=[needs_cometbft, pytest.mark.slow])]
-)
+@pytest.mark.parametrize("engine", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
 def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: str) -> None:
     out = tmp_path / "run"
     results = train(out, engine)

@@ -74,6 +74,7 @@ def test_bad_input_is_rejected_before_a_node_is_spawned(run_file: Path, nodes: N
     assert nodes == []
 
 
+@pytest.mark.slow
 def test_a_busy_port_or_directory_fails_only_that_join(run_file: Path, nodes: Nodes) -> None:
     with socket.create_server(("127.0.0.1", load_run(run_file).members[0].port)):
         assert_rejected(run_file)
@@ -87,6 +88,7 @@ def test_a_busy_port_or_directory_fails_only_that_join(run_file: Path, nodes: No
     assert swarm.over.status == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("owner", "method"), [(ProcessLink, "start"), (LocalRound, "resume")])
 def test_an_interrupted_join_stops_its_node(
     run_file: Path, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, owner: type, method: str

@@ -112,7 +112,7 @@ class Trainee:
         if isinstance(message, OpenRound):
             self.opened.append(message.round)
             payload = self.payload(self.name, message.round)
-            self.endpoint.send(SubmitUpdate(message.round, bytes(32), bytes(32), 0.0), payload)
+            self.endpoint.send(SubmitUpdate(message.round, bytes(32), 0.0), payload)
         elif isinstance(message, CloseRound):
             self.closed.append(message)
         elif isinstance(message, EndRun):

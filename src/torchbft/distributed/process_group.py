@@ -1,17 +1,16 @@
-"""torchbft as a backend of ``torch.distributed``: collectives among ranks of which f < n/3 lie.
+"""A ``torch.distributed`` backend that tolerates f < n/3 Byzantine ranks.
 
-``dist.init_process_group("torchbft")``, and ``DistributedDataParallel`` and other code that calls
-all_reduce, reduce_scatter, all_gather, broadcast and barrier on CPU tensors run on it. Each rank
-gets a key for this group alone; addresses and keys are exchanged through the group's store, so who
-serves the store (rank 0) could give itself more seats: see ``GroupOptions.publics``.
+After ``dist.init_process_group("torchbft")``, all_reduce, reduce_scatter, all_gather, broadcast and
+barrier work on CPU tensors, and so does ``DistributedDataParallel``. By default, sums and means of
+floats are robust aggregates: close to the honest mean, but not exact. For all other operations the
+ranks only agree on the inputs. A rank that is excluded from a call gets the same result as the
+others, and counts again in the next call unless it was banned.
 
-Sums and means of floats are robust aggregates unless asked otherwise: near the honest mean, and not
-the exact sum. All else is agreed upon as it is. A rank whose word did not count keeps its place:
-it gets the same result, and the next call counts it again unless it was banned.
+Each rank generates a session key, and publishes it with its address in the group's store. Any rank
+can write to the store, and so impersonate others, unless ``GroupOptions.publics`` is set.
 
-``DistributedDataParallel`` broadcasts the parameters of rank 0 once, and its buffers before each
-step. All get the same, but a lying rank 0 chooses what: with ``broadcast_buffers=False`` each rank
-keeps its own running statistics instead.
+DDP broadcasts rank 0's parameters once, and its buffers before each step. All ranks receive the
+same values, but a Byzantine rank 0 chooses them. See ``docs/guides/ddp-backend.md``.
 """
 
 from __future__ import annotations
@@ -26,8 +25,9 @@ import time
 import warnings
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future as ThreadFuture
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 import torch
@@ -57,26 +57,28 @@ from torchbft.tensors.workspace import pooled_cat
 
 NAME = "torchbft"
 RULE = "arc+nnm+trimmed_mean"
-"""Not the default of runs, which gives all values the same length: of a loss the size matters."""
+"""Default rule. The default of training runs rescales its inputs, which would distort a loss."""
 CHECKS = 0.1
-"""A reducer's lie is found with this probability; caught once, it is out for good."""
+"""Default probability that an incorrect slice is detected in the robust mode."""
 
 TIMEOUT_SECONDS = 30.0
-"""Of each window of a call, unless ``init_process_group`` was given a time-out; large tensors get a
-second more for each 10 MB."""
+"""Default timeout of each phase of a call. Large tensors get one more second per 10 MB."""
 
-TOO_SLOW = "if nobody lies, a step took too long: give init_process_group a greater timeout"
+TOO_SLOW = "if all ranks are honest, one was too slow: increase init_process_group's timeout"
 
 LAST_CALL_SECONDS = 5.0
-"""For the barrier with which a rank leaves, so that nobody still needs it."""
+"""How long a departing rank waits in its final barrier, in case others still need it."""
 
 CALLS_AT_ONCE = 32
-"""From the oldest one under way; further ones wait. The ledger takes the items of twice as many
-ahead, and forgets a call after four times as many."""
+"""Calls in flight, counted from the oldest unfinished one. Later calls wait.
+
+The ledger accepts items for twice as many calls ahead, and forgets a call after four times as many.
+"""
 
 ANNOUNCEMENT_BYTES = 1024
 Mode = Literal["commitment", "robust", "strict"]
 _T = TypeVar("_T")
+_BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())
 _OPS = {
     dist.ReduceOp.SUM: "sum",
     dist.ReduceOp.AVG: "mean",
@@ -87,15 +89,28 @@ _OPS = {
 
 @dataclass(frozen=True)
 class GroupOptions:
-    """``pg_options`` of ``init_process_group``.
+    """Options of the backend. Pass them as ``pg_options`` to ``init_process_group``.
 
-    mode, rule, checks: how floats are summed and averaged; see ``docs/guarantees.md``. "robust"
-    moves less than the default, but a rank that reduced its slice wrongly is found with the
-    probability ``checks`` alone.
-    encrypt: tensors travel encrypted; False only authenticates their sender.
-    host: where the others reach this rank; by default the address that leads to ``MASTER_ADDR``.
-    key, publics: this rank's identity, and the 32-byte public key of each rank in order. Without
-    them any rank could speak for others: all can write to the store that hands the keys round.
+    All ranks must use the same ``mode``, ``rule``, ``checks``, ``encrypt`` and ``publics``.
+
+    Attributes:
+        mode: How floats are summed and averaged. ``"strict"`` computes a robust aggregate, with f+1
+            ranks reducing each slice. ``"robust"`` has one rank reduce each slice, which sends
+            less, but detects an incorrect slice only with probability ``checks``. ``"commitment"``
+            computes the exact sum, including incorrect values.
+        rule: The aggregation rule of the strict and robust modes.
+        checks: In the robust mode, the probability that an incorrect slice is detected.
+        encrypt: Encrypt tensors in transit. If False, only their sender is authenticated.
+        host: The address at which the other ranks reach this one; by default that of the interface
+            that routes to ``MASTER_ADDR``.
+        key: This rank's long-term identity key. Required if ``publics`` is set.
+        publics: Every rank's 32-byte public key, in rank order. Without them, any rank could
+            impersonate others while the group forms. With them, ``init_process_group`` raises
+            ``HaltError`` if one tries.
+
+    Example:
+        >>> options = GroupOptions(mode="robust", rule="median", checks=0.3)
+        >>> dist.init_process_group("torchbft", pg_options=options)  # doctest: +SKIP
     """
 
     mode: Mode = "strict"
@@ -109,9 +124,12 @@ class GroupOptions:
 
 @dataclass(frozen=True)
 class Result:
-    """What an all-reduce came to: the ranks that count, who does not and why, and the risk.
+    """Which ranks contributed to a reduction.
 
-    ``risk``: the probability that one lie of a rank that reduced a slice stayed unnoticed.
+    Attributes:
+        ranks: The ranks whose tensors are in the result.
+        excluded: The reason for each other rank.
+        risk: The probability that an incorrectly reduced slice would have gone undetected.
     """
 
     ranks: tuple[int, ...]
@@ -119,29 +137,27 @@ class Result:
     risk: float
 
     def __str__(self) -> str:
-        told = [f"rank {rank} does not count: {why}" for rank, why in sorted(self.excluded.items())]
+        notes = [_exclusion_note(*excluded) for excluded in sorted(self.excluded.items())]
         if self.risk:
-            told.append(f"a reducer's lie would have stayed unnoticed in {self.risk:.0%} of cases")
-        return "; ".join(told) or f"all {len(self.ranks)} ranks count"
+            notes.append(f"an incorrect slice would go undetected in {self.risk:.0%} of cases")
+        return "; ".join(notes) or f"all {len(self.ranks)} ranks count"
 
 
 class Announcement(Wire, frozen=True):
-    """What a rank puts into the store: where it listens, and the key that it made for the group."""
+    """A rank's entry in the store: its address and its public session key."""
 
     host: str
     port: int
     public: Bytes32
     signature: Bytes64 = bytes(64)
-    """By the rank's identity, if the group's options name identities."""
+    """By the rank's identity key, if ``GroupOptions.publics`` is set."""
 
 
-@dataclass
-class _Thread:
-    """An event loop of its own, so that votes do not wait for the caller's computing."""
+class _LoopThread:
+    """An event loop in its own thread, so that consensus continues while the caller computes."""
 
-    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.new_event_loop)
-
-    def __post_init__(self) -> None:
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="torchbft", daemon=True).start()
 
     def run(self, work: Coroutine[Any, Any, _T]) -> ThreadFuture[_T]:
@@ -149,21 +165,20 @@ class _Thread:
 
 
 class _Work(dist.Work):
-    """A call under way, and what follows from it. torch's own work that wraps a future says that a
-    failed one succeeded."""
+    """A call in flight. torch's own future-backed ``Work`` reports a failed call as a success."""
 
-    def __init__(self, asked: ThreadFuture[CallResult], future: Future[Any]) -> None:
+    def __init__(self, pending: ThreadFuture[CallResult], future: Future[Any]) -> None:
         super().__init__()
-        self._asked, self._future = asked, future
+        self._pending, self._future = pending, future
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        """Raises what the call failed with, or TimeoutError."""
-        self._asked.result(timeout.total_seconds() or None)
+        """Wait for the call. Raises the call's error, or TimeoutError."""
+        self._pending.result(timeout.total_seconds() or None)
         self._future.wait()
         return True
 
     def is_completed(self) -> bool:
-        """Whether ``wait`` returns at once."""
+        """Return whether ``wait`` would return immediately."""
         return self._future.done()
 
     def get_future(self) -> Future[Any]:
@@ -171,7 +186,22 @@ class _Work(dist.Work):
 
 
 class ProcessGroupBFT(dist.ProcessGroup):
-    """A process group whose ranks do not trust each other."""
+    """A process group whose ranks do not trust each other.
+
+    ``init_process_group("torchbft")`` creates it. The constructor blocks until every rank has
+    announced itself in the store.
+
+    Args:
+        store: The store through which the ranks exchange addresses and keys.
+        rank: This process's rank.
+        size: The number of ranks.
+        pace: The timeouts.
+        options: The backend's options.
+
+    Attributes:
+        options: The backend's options.
+        outliers: The ranks that were outvoted in ``vote_among_ranks``; equal at all honest ranks.
+    """
 
     def __init__(
         self, store: Store, rank: int, size: int, pace: CollectiveTimeouts, options: GroupOptions
@@ -180,55 +210,50 @@ class ProcessGroupBFT(dist.ProcessGroup):
         self.options, self._rank, self._size, self._calls = options, rank, size, 0
         self._timeout = pace.timeout
         self._lock = threading.Lock()
-        self._thread = _Thread()
+        self._thread = _LoopThread()
         self._names = [PeerId(f"rank-{number:03d}") for number in range(size)]
-        self._under_way: set[int] = set()
-        self._turns = asyncio.Condition()
-        self._told: set[str] = set()
+        self._in_flight: set[int] = set()
+        self._call_finished = asyncio.Condition()
+        self._warned: set[str] = set()
         self.outliers: set[PeerId] = set()
-        """Of the group's votes; the same at all honest ranks."""
         self._node = self._thread.run(self._join(store, pace)).result()
         self._open = True
         atexit.register(self.shutdown)
 
     async def _join(self, store: Store, pace: CollectiveTimeouts) -> CollectiveHost:
-        """Listen, tell the others where, and meet them."""
+        """Start listening, exchange announcements, and connect to the other ranks."""
         key, me = SigningKey.generate(), self._names[self._rank]
         own = Contact("", 0, key.public)
         endpoint = Endpoint(me, key, {me: own}, run_id=bytes(32), meter=Meter())
         host = self.options.host or _own_address()
         port = await endpoint.listen(host)
-        told = _signed(Announcement(host, port, key.public), self._rank, self.options)
-        heard = await asyncio.to_thread(_exchange, store, self._rank, self._size, encode(told))
-        contacts = {
-            name: _contact(data, rank, self.options)
-            for rank, (name, data) in enumerate(zip(self._names, heard, strict=True))
-        }
+        entry = _sign_announcement(Announcement(host, port, key.public), self._rank, self.options)
+        contacts = await asyncio.to_thread(self._rendezvous, store, entry)
         publics = {name: contact.public for name, contact in contacts.items()}
         group = Group(sha256("backend/group/2", *publics.values()), publics)
         endpoint.run_id = group.id
         endpoint.update_roster(contacts)
-        return CollectiveHost(
-            group,
-            me,
-            key,
-            secrets.token_bytes(32),
-            endpoint,
-            pace=pace,
-            encrypt=self.options.encrypt,
-        )
+        secret, encrypt = secrets.token_bytes(32), self.options.encrypt
+        return CollectiveHost(group, me, key, secret, endpoint, pace=pace, encrypt=encrypt)
+
+    def _rendezvous(self, store: Store, entry: Announcement) -> dict[PeerId, Contact]:
+        """Publish this rank's announcement, and wait for those of all ranks."""
+        store.set(f"rank/{self._rank}", encode(entry).hex())
+        entries = [bytes.fromhex(store.get(f"rank/{r}").decode()) for r in range(self._size)]
+        return {
+            self._names[rank]: _verify_announcement(data, rank, self.options)
+            for rank, data in enumerate(entries)
+        }
 
     @property
     def members(self) -> Group:
-        """The names and keys of the ranks, in order: what evidence is checked with."""
+        """The ranks' names and session keys in rank order, for verifying evidence."""
         return self._node.group
 
     def traffic(self) -> int:
-        """Bytes that this rank has sent and received over its sockets, encryption included."""
+        """Return the bytes that this rank has sent and received, including encryption overhead."""
         totals = [self._node.meter.total(plane) for plane in Plane]
         return sum(total.sent + total.received for total in totals)
-
-    # -- calls
 
     def call(
         self,
@@ -239,135 +264,168 @@ class ProcessGroupBFT(dist.ProcessGroup):
         *,
         warn: bool = True,
     ) -> ThreadFuture[CallResult]:
-        """Make the group's next call. The tensor may be changed once that is over, and in the
-        commitment mode, in which others fetch it later, at once. ``into``: a contiguous tensor for
-        the result of a reduction, which may be the same. ``warn``: say in a warning who does not
-        count. Raises PreconditionError."""
+        """Start the group's next collective call.
+
+        Args:
+            spec: The operation. All ranks must pass the same one.
+            tensor: This rank's input, if it has one. Do not modify it until the call is done,
+                except in the commitment mode, which copies it.
+            logical_part: In the replicated mode, the term that ``tensor`` is.
+            into: A contiguous tensor to receive a reduction's result. May be ``tensor``.
+            warn: Warn of each excluded rank, once per reason.
+
+        Returns:
+            A future of the outcome. It fails with ``HaltError`` if the call has no result.
+
+        Raises:
+            PreconditionError: The operation, dtype and mode do not fit together.
+            MisuseError: The group was destroyed.
+        """
         arithmetic.check_spec(spec, self._size)
         vector = None if tensor is None else arithmetic.flatten_to_cpu(tensor)
         if vector is not None and spec.mode not in SLICED:
             vector = pooled_cat([vector])
         with self._lock:
             if not self._open:
-                raise MisuseError("the process group was destroyed", where=NAME)
+                raise MisuseError(
+                    "the process group was destroyed", where=NAME, code="group-destroyed"
+                )
             self._calls += 1
-            place = None if into is None else arithmetic.flatten_to_cpu(into)
-            return self._thread.run(
-                self._call(self._calls, spec, vector, logical_part, place, warn)
-            )
+            output = None if into is None else arithmetic.flatten_to_cpu(into)
+            start = partial(self._node.call, self._calls, spec, vector, logical_part, output)
+            return self._thread.run(self._call(self._calls, spec, start, warn))
 
     async def _call(
         self,
         number: int,
         spec: CallSpec,
-        vector: Tensor | None,
-        part: int,
-        place: Tensor | None,
+        start: Callable[[], asyncio.Future[CallResult]],
         warn: bool,
     ) -> CallResult:
-        self._under_way.add(number)
-        async with self._turns:
-            await self._turns.wait_for(lambda: number < min(self._under_way) + CALLS_AT_ONCE)
+        """Start a call once it is within ``CALLS_AT_ONCE`` of the oldest, and wait for it."""
+        self._in_flight.add(number)
+        async with self._call_finished:
+            await self._call_finished.wait_for(
+                lambda: number < min(self._in_flight) + CALLS_AT_ONCE
+            )
         try:
-            outcome = await self._decided(self._node.call(number, spec, vector, part, place))
+            outcome = await self._await_outcome(start())
         finally:
-            self._under_way.remove(number)
-            async with self._turns:
-                self._turns.notify_all()
-        mine = outcome.excluded.get(self._names[self._rank], "")
-        if outcome.failure or mine.startswith("called another operation"):
-            raise _halt(spec, outcome.failure or f"this rank {mine}")
-        for rank, why in self.result(outcome).excluded.items() if warn else ():
-            if (told := f"rank {rank} does not count: {why}") not in self._told:
-                self._told.add(told)
-                warnings.warn(told, stacklevel=1)
+            self._in_flight.remove(number)
+            async with self._call_finished:
+                self._call_finished.notify_all()
+        own_reason = outcome.excluded.get(self._names[self._rank], "")
+        if outcome.failure or own_reason.startswith("called another operation"):
+            raise _call_error(spec, outcome.failure or f"this rank {own_reason}")
+        for rank, reason in self.result(outcome).excluded.items() if warn else ():
+            if (warning := _exclusion_note(rank, reason)) not in self._warned:
+                self._warned.add(warning)
+                warnings.warn(warning, stacklevel=1)
         return outcome
 
-    async def _decided(self, asked: asyncio.Future[CallResult]) -> CallResult:
-        """What came of a call. Raises HaltError once more than f ranks stay away for a time-out:
-        without them nothing is decided, not even that they are absent."""
-        away, most = self._node.disconnected(), FaultModel(self._size).f
-        while not (await asyncio.wait({asked}, timeout=self._timeout))[0]:
+    async def _await_outcome(self, pending: asyncio.Future[CallResult]) -> CallResult:
+        """Wait for a call. Raises HaltError once more than f ranks are away for a whole timeout.
+
+        Without them there is no quorum, so the protocol itself cannot even declare them absent.
+        """
+        away, f = self._node.disconnected(), FaultModel(self._size).f
+        while not (await asyncio.wait({pending}, timeout=self._timeout))[0]:
             before, away = away, self._node.disconnected()
-            if len(gone := before & away) > most:
-                told = ", ".join(str(self._names.index(name)) for name in sorted(gone))
-                raise HaltError(f"more than f = {most} ranks are gone: {told}", where=NAME)
-        return asked.result()
+            if len(gone := before & away) > f:
+                ranks = ", ".join(str(self._names.index(name)) for name in sorted(gone))
+                raise HaltError(
+                    f"more than f = {f} ranks are unreachable: {ranks}", code="too-many-faults"
+                )
+        return pending.result()
 
     def spec(self, collective: str, op: str, tensor: Tensor, mode: str = "") -> CallSpec:
-        """What to call for a tensor. Floats are summed and averaged as the options say."""
+        """Describe a collective call on ``tensor``.
+
+        Args:
+            collective: The collective's name, such as ``"all_reduce"``.
+            op: The reduction, or ``"gather"``.
+            tensor: Gives the dtype and shape.
+            mode: By default the group's mode for sums and means of floats, else ``"commitment"``.
+        """
         sums = op in ("sum", "mean") and tensor.is_floating_point()
         mode = mode or (self.options.mode if sums else "commitment")
-        spec = CallSpec(
-            collective,  # type: ignore[arg-type]
-            mode,  # type: ignore[arg-type]
-            op,  # type: ignore[arg-type]
-            arithmetic.dtype_name(tensor.dtype),
-            tuple(tensor.shape),
-        )
+        dtype = arithmetic.dtype_name(tensor.dtype)
+        spec = CallSpec(collective, mode, op, dtype, tuple(tensor.shape))  # type: ignore[arg-type]
         if mode not in SLICED:
             return spec
         checks = round(1000 * self.options.checks) if mode == "robust" else 0
         return replace(spec, rule=self.options.rule, checks_per_mille=checks)
 
     def result(self, outcome: CallResult) -> Result:
-        """An outcome in terms of ranks."""
+        """Translate a call's outcome from member names to ranks."""
         ranks = {name: rank for rank, name in enumerate(self._names)}
-        excluded = {ranks[name]: why for name, why in outcome.excluded.items()}
+        excluded = {ranks[name]: reason for name, reason in outcome.excluded.items()}
         return Result(tuple(ranks[name] for name in outcome.accepted), excluded, outcome.risk)
 
     def _work(
-        self, asked: ThreadFuture[CallResult], outputs: Any, write: Callable[[CallResult], None]
+        self, pending: ThreadFuture[CallResult], outputs: Any, write: Callable[[CallResult], None]
     ) -> dist.Work:
-        """What torch waits for: ``outputs`` once the outcome is written to them. The future fails
-        for torch's own code as well, which an exception set from Python does not tell."""
+        """Return a ``Work`` that yields ``outputs`` once ``write`` has stored the outcome in them.
+
+        A failure is raised inside ``then``, because torch's C++ code does not see an exception that
+        is set on a future from Python.
+        """
         ready: Future[None] = Future()
 
         def written(_: Future[None]) -> Any:
-            write(asked.result())
+            write(pending.result())
             return outputs
 
         future = ready.then(written)
-        asked.add_done_callback(lambda _: ready.set_result(None))  # torch's hold no Python cycles
-        return _Work(asked, future)
+        # Attached to the Python future, since cycles through a torch future are never collected.
+        pending.add_done_callback(lambda _: ready.set_result(None))
+        return _Work(pending, future)
 
-    # -- what ranks show to some, beside the calls
+    # Point-to-point transfers outside the collectives
 
     def show(self, digest: bytes, tensor: Tensor) -> None:
-        """Let ranks that know the digest look at a flat tensor, before they hear of later calls."""
+        """Offer a flat tensor to ranks that know ``digest``. Takes effect before later calls."""
         self._thread.loop.call_soon_threadsafe(
             self._node.publish, digest, arithmetic.as_bytes(tensor)
         )
 
     def look(self, rank: int, digest: bytes, like: Tensor) -> Callable[[], Tensor | None]:
-        """Ask a rank for what it shows under a digest; ``like`` has its size and dtype. The result
-        waits for it, and gives None where it takes a third of the group's time-out from now on,
-        beside the time for its bytes: who looks in vain is in the next call in time. The caller
-        checks the bytes."""
+        """Start fetching the tensor that a rank offers with ``show``. The caller must verify it.
+
+        Args:
+            rank: The rank to fetch from.
+            digest: The digest under which it is offered.
+            like: A flat tensor of the expected size and dtype.
+
+        Returns:
+            A function that waits for the tensor. It returns None after a third of the group's
+            timeout plus the transfer time, so that this rank is still in time for the next call.
+        """
         if not len(like):
             return lambda: like
         size = len(like) * like.itemsize
-        asked = self._thread.run(self._node.fetch_published(self._names[rank], digest, size))
-        until = time.monotonic() + self._timeout / 3 + size / SLOWEST_BYTES_PER_SECOND
+        pending = self._thread.run(self._node.fetch_published(self._names[rank], digest, size))
+        deadline = time.monotonic() + self._timeout / 3 + size / SLOWEST_BYTES_PER_SECOND
 
-        def awaited() -> Tensor | None:
+        def wait() -> Tensor | None:
             try:
                 return torch.frombuffer(
-                    asked.result(max(0.0, until - time.monotonic())), dtype=like.dtype
+                    pending.result(max(0.0, deadline - time.monotonic())), dtype=like.dtype
                 )
             except TimeoutError:
-                asked.cancel()
+                pending.cancel()
                 return None
 
-        return awaited
+        return wait
 
     def hide(self) -> None:
-        """Nobody needs what was shown so far."""
+        """Withdraw all tensors that were offered with ``show``."""
         self._thread.loop.call_soon_threadsafe(self._node.unpublish_all)
 
-    # -- what torch.distributed calls
+    # The ProcessGroup interface
 
     def getBackendName(self) -> str:
+        """Return the name under which the backend is registered."""
         return NAME
 
     def allreduce(  # type: ignore[override]
@@ -375,31 +433,31 @@ class ProcessGroupBFT(dist.ProcessGroup):
     ) -> dist.Work:
         """See ``torch.distributed.all_reduce``."""
         (tensor,) = tensors
-        op = _op(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
-        asked = self.call(self.spec("all_reduce", op, tensor), tensor, into=_whole(tensor))
-        return self._work(asked, tensors, lambda outcome: _write(tensor, outcome.result))
+        op = _op_name(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
+        pending = self.call(self.spec("all_reduce", op, tensor), tensor, into=_as_output(tensor))
+        return self._work(pending, tensors, lambda outcome: _write(tensor, outcome.result))
 
     def broadcast(  # type: ignore[override]
         self, tensors: list[Tensor], opts: Any
     ) -> dist.Work:
-        """See ``torch.distributed.broadcast``. A lying root gives all the same, and no more."""
+        """See ``torch.distributed.broadcast``. Even a Byzantine source gives all ranks the same."""
         (tensor,), root = tensors, self._names[opts.rootRank]
         spec = replace(self.spec("broadcast", "gather", tensor), root=root)
-        asked = self.call(spec, tensor if opts.rootRank == self._rank else None)
-        return self._work(asked, tensors, lambda outcome: _write(tensor, outcome.rows[root]))
+        pending = self.call(spec, tensor if opts.rootRank == self._rank else None)
+        return self._work(pending, tensors, lambda outcome: _write(tensor, outcome.rows[root]))
 
     def allgather(  # type: ignore[override]
         self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
     ) -> dist.Work:
-        """See ``torch.distributed.all_gather``. Who does not count leaves zeros."""
-        (places,), (tensor,) = outputs, inputs
-        asked = self.call(self.spec("all_gather", "gather", tensor), tensor)
+        """See ``torch.distributed.all_gather``. An excluded rank's output is filled with zeros."""
+        (rows,), (tensor,) = outputs, inputs
+        pending = self.call(self.spec("all_gather", "gather", tensor), tensor)
 
         def write(outcome: CallResult) -> None:
-            for name, place in zip(self._names, places, strict=True):
-                _write(place, outcome.rows.get(name))
+            for name, row in zip(self._names, rows, strict=True):
+                _write(row, outcome.rows.get(name))
 
-        return self._work(asked, outputs, write)
+        return self._work(pending, outputs, write)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_gather_into_tensor``."""
@@ -415,8 +473,8 @@ class ProcessGroupBFT(dist.ProcessGroup):
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.reduce_scatter_tensor``."""
-        op = _op(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
-        asked = self.call(self.spec("reduce_scatter", op, tensor), tensor)
+        op = _op_name(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
+        pending = self.call(self.spec("reduce_scatter", op, tensor), tensor)
 
         def write(outcome: CallResult) -> None:
             assert outcome.result is not None
@@ -424,94 +482,99 @@ class ProcessGroupBFT(dist.ProcessGroup):
             own = arithmetic.split_parts(outcome.result, self._size)[self._rank] if whole else None
             _write(output, outcome.result if own is None else own)
 
-        return self._work(asked, output, write)
+        return self._work(pending, output, write)
 
     _allgather_base = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
-    """Their names in older versions of torch."""
+    """Older versions of torch call the two methods by these names."""
 
     def barrier(self, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.barrier``."""
-        asked = self.call(CallSpec("barrier", "commitment", "gather", "uint8", ()), None)
-        return self._work(asked, [], lambda outcome: None)
+        pending = self.call(_BARRIER, None)
+        return self._work(pending, [], lambda outcome: None)
 
     def shutdown(self) -> None:
-        """Leave the group, with a last barrier so that nobody still needs this rank."""
+        """Leave the group, after a final barrier in case other ranks still need this one."""
         with self._lock:
             if not self._open:
                 return
-        spec = CallSpec("barrier", "commitment", "gather", "uint8", ())
-        asked = self.call(spec, None)
+        pending = self.call(_BARRIER, None)
         self._open = False
         atexit.unregister(self.shutdown)
         try:
-            asked.result(LAST_CALL_SECONDS)
-        except (HaltError, TimeoutError, RuntimeError):  # the last: no thread starts any more
-            asked.cancel()
+            pending.result(LAST_CALL_SECONDS)
+        except (HaltError, TimeoutError, RuntimeError):  # RuntimeError: Python is exiting
+            pending.cancel()
         self._thread.run(self._node.close()).result()
         self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)
 
     abort = shutdown
 
 
-def _op(op: Any) -> str:
+def _exclusion_note(rank: int, reason: str) -> str:
+    return f"rank {rank} does not count: {reason}"
+
+
+def _op_name(op: Any) -> str:
     for known, name in _OPS.items():
         if op == known:
             return name
-    raise PreconditionError(f"no {op} among strangers", hint="SUM, AVG, MIN or MAX")
+    raise PreconditionError(f"op must be SUM, AVG, MIN or MAX, got {op}", code="unsupported-op")
 
 
-def _whole(tensor: Tensor) -> Tensor | None:
-    """The tensor, if a result can be written to its memory as it comes."""
+def _as_output(tensor: Tensor) -> Tensor | None:
+    """Return the tensor if a result can be written directly into its memory."""
     plain = tensor.device.type == "cpu" and not tensor.is_inference()
     return tensor if plain and tensor.is_contiguous() else None
 
 
-def _write(place: Tensor, found: Tensor | None) -> None:
-    with torch.inference_mode(place.is_inference()), torch.no_grad():
-        if found is None:
-            place.zero_()
-        elif found.data_ptr() != place.data_ptr():
-            place.copy_(found.view(place.shape))
+def _write(output: Tensor, value: Tensor | None) -> None:
+    """Copy ``value`` into ``output``, or fill it with zeros if there is none."""
+    with torch.inference_mode(output.is_inference()), torch.no_grad():
+        if value is None:
+            output.zero_()
+        elif value.data_ptr() != output.data_ptr():
+            output.copy_(value.view(output.shape))
 
 
-def _halt(spec: CallSpec, why: str) -> HaltError:
-    late = ABSENT in why or WITHHELD in why
-    return HaltError(why, where=str(spec), hint=TOO_SLOW if late else "")
+def _call_error(spec: CallSpec, reason: str) -> HaltError:
+    late = ABSENT in reason or WITHHELD in reason
+    return HaltError(
+        reason, where=str(spec), hint=TOO_SLOW if late else "", code="collective-failed"
+    )
 
 
 def _own_address() -> str:
-    """The address of this machine from which the store's machine is reached."""
+    """Return the address of the interface that routes to the store's host."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((os.environ.get("MASTER_ADDR", "localhost"), 9))  # sends nothing
         return str(probe.getsockname()[0])
 
 
-def _exchange(store: Store, rank: int, size: int, told: bytes) -> list[bytes]:
-    store.set(f"rank/{rank}", told.hex())
-    return [bytes.fromhex(store.get(f"rank/{other}").decode()) for other in range(size)]
-
-
-def _signed(told: Announcement, rank: int, options: GroupOptions) -> Announcement:
+def _sign_announcement(entry: Announcement, rank: int, options: GroupOptions) -> Announcement:
     if not options.publics:
-        return told
+        return entry
     if options.key is None or options.key.public != options.publics[rank]:
-        raise MisuseError(f"the key of rank {rank} is not the one that publics names", where=NAME)
-    return replace(told, signature=options.key.sign("backend/announcement", encode(told)))
+        raise MisuseError(
+            f"GroupOptions.key does not match publics[{rank}]", code="rank-key-mismatch"
+        )
+    return replace(entry, signature=options.key.sign("backend/announcement", encode(entry)))
 
 
-def _contact(data: bytes, rank: int, options: GroupOptions) -> Contact:
-    told = decode(data, Announcement, limit=ANNOUNCEMENT_BYTES)
+def _verify_announcement(data: bytes, rank: int, options: GroupOptions) -> Contact:
+    announcement = decode(data, Announcement, limit=ANNOUNCEMENT_BYTES)
     if options.publics:
-        plain = encode(replace(told, signature=bytes(64)))
+        unsigned = encode(replace(announcement, signature=bytes(64)))
         public = options.publics[rank]
-        if not verify(public, "backend/announcement", plain, told.signature):
-            raise HaltError(f"somebody else speaks for rank {rank} in the store", where=NAME)
-    return Contact(told.host, told.port, told.public)
+        if not verify(public, "backend/announcement", unsigned, announcement.signature):
+            raise HaltError(
+                f"rank {rank}'s store entry has an invalid signature", code="impersonated-rank"
+            )
+    return Contact(announcement.host, announcement.port, announcement.public)
 
 
 def create(opts: Any, options: GroupOptions | None) -> ProcessGroupBFT:
-    """What ``init_process_group`` calls; see ``torch.distributed.Backend.register_backend``."""
+    """Create a group. ``init_process_group`` calls this through ``Backend.register_backend``."""
     timeout: timedelta = opts.timeout
     seconds = TIMEOUT_SECONDS if timeout == default_pg_timeout else timeout.total_seconds()
     pace = CollectiveTimeouts(timeout=seconds)
@@ -521,11 +584,15 @@ def create(opts: Any, options: GroupOptions | None) -> ProcessGroupBFT:
 
 
 def get_process_group(group: dist.ProcessGroup | None = None) -> ProcessGroupBFT:
-    """This group, or the default one. Raises MisuseError if it is of another backend."""
-    found = group or dist.distributed_c10d._get_default_group()
-    if not isinstance(found, ProcessGroupBFT):
-        raise MisuseError("not a group of the torchbft backend", where=NAME)
-    return found
+    """Return ``group``, or the default group, as a ``ProcessGroupBFT``.
+
+    Raises:
+        MisuseError: The group belongs to another backend.
+    """
+    resolved = group or dist.distributed_c10d._get_default_group()
+    if not isinstance(resolved, ProcessGroupBFT):
+        raise MisuseError('the process group must use the backend "torchbft"', code="wrong-backend")
+    return resolved
 
 
 def all_reduce(
@@ -535,45 +602,78 @@ def all_reduce(
     *,
     mode: Mode | None = None,
 ) -> Result:
-    """Reduce a CPU tensor of any shape in place; say which ranks count, and why others do not.
+    """Reduce a tensor in place, like ``dist.all_reduce``, and report which ranks contributed.
 
-    mode: ``commitment`` gives the exact sum of what was committed to, lies included; ``robust`` and
-    ``strict`` an aggregate near the honest mean; None what the group's options say. Raises
-    PreconditionError where mode, operation and dtype do not go together, HaltError if too few took
-    part.
+    Every rank must call it with the same shape, dtype, operation and mode. All honest ranks get the
+    same result. A rank that is late or sends NaN or Inf is excluded, and a float sum is then
+    rescaled to the size of the group.
+
+    Args:
+        tensor: A CPU tensor of any shape.
+        op: ``ReduceOp.SUM``, ``AVG``, ``MIN`` or ``MAX``.
+        group: A process group of the ``torchbft`` backend; by default the default group.
+        mode: Overrides ``GroupOptions.mode`` for this call. ``"commitment"`` gives the exact
+            result, including incorrect values. ``"robust"`` and ``"strict"`` give an aggregate near
+            the honest mean, and apply only to sums and means of floats.
+
+    Returns:
+        The ranks that contributed, why the others did not, and the risk of an undetected error.
+
+    Raises:
+        PreconditionError: The operation, dtype and mode do not fit together.
+        MisuseError: The group belongs to another backend, or was destroyed.
+        HaltError: Too few ranks took part, or this rank made another call than the others.
+
+    Example:
+        >>> import torchbft
+        >>> dist.init_process_group("torchbft")  # doctest: +SKIP
+        >>> loss = torch.tensor(0.7)
+        >>> print(torchbft.all_reduce(loss, dist.ReduceOp.AVG))  # doctest: +SKIP
+        all 4 ranks count
     """
-    found = get_process_group(group)
-    spec = found.spec("all_reduce", _op(op), tensor, mode or "")
-    outcome = found.call(spec, tensor, into=_whole(tensor)).result()
+    bft = get_process_group(group)
+    spec = bft.spec("all_reduce", _op_name(op), tensor, mode or "")
+    outcome = bft.call(spec, tensor, into=_as_output(tensor)).result()
     _write(tensor, outcome.result)
-    return found.result(outcome)
+    return bft.result(outcome)
 
 
 def replicated_sum(
     compute: Callable[[int], Tensor], parts: int, group: dist.ProcessGroup | None = None
 ) -> tuple[Tensor, Result]:
-    """The sum of ``compute(0)`` to ``compute(parts - 1)``, right bit for bit though f ranks lie.
+    """Sum ``compute(0)`` to ``compute(parts - 1)`` exactly, despite f Byzantine ranks.
 
-    Each part is computed by f+1 ranks or more, and by all where those disagree: then it is seen who
-    found something else. ``compute`` must give equal bits on all honest ranks, and tensors of one
-    shape and dtype. Raises HaltError if even then no f+1 ranks agree.
+    At least f+1 ranks compute each term. If they disagree, all ranks compute it, which identifies
+    those that were wrong.
+
+    Args:
+        compute: Returns one term. It must be bitwise reproducible on all honest ranks, and all
+            terms must have the same shape and dtype.
+        parts: The number of terms.
+        group: A process group of the ``torchbft`` backend; by default the default group.
+
+    Returns:
+        The sum, and the ranks that were excluded.
+
+    Raises:
+        HaltError: No f+1 ranks agree on a term.
     """
-    found = get_process_group(group)
-    most = found.size() // FaultModel(found.size()).one_honest
-    waiting = [list(range(parts))[start : start + most] for start in range(0, parts, most)]
+    bft = get_process_group(group)
+    per_call = bft.size() // FaultModel(bft.size()).one_honest
+    waiting = [list(range(parts))[start : start + per_call] for start in range(0, parts, per_call)]
     total, value, excluded = torch.zeros(()), torch.zeros(()), dict[int, str]()
     while waiting:
         batch = waiting.pop(0)
-        place = found.rank() * len(batch) // found.size()
-        value = compute(batch[place])
-        kind = found.spec("all_reduce", "sum", value, "replicated")
-        outcome = found.call(replace(kind, logical_parts=len(batch)), value, place).result()
+        own_part = bft.rank() * len(batch) // bft.size()
+        value = compute(batch[own_part])
+        spec = bft.spec("all_reduce", "sum", value, "replicated")
+        outcome = bft.call(replace(spec, logical_parts=len(batch)), value, own_part).result()
         if outcome.disputed and len(batch) == 1:
-            raise HaltError(f"no f+1 ranks agree on part {batch[0]}", where="replicated_sum")
+            raise HaltError(f"no f+1 ranks agree on part {batch[0]}", code="no-agreement")
         if not outcome.disputed:
-            excluded |= found.result(outcome).excluded
+            excluded |= bft.result(outcome).excluded
         waiting += [[batch[part]] for part in outcome.disputed]
         if outcome.result is not None:
             total = total.to(value.dtype) + outcome.result
-    ranks = tuple(rank for rank in range(found.size()) if rank not in excluded)
+    ranks = tuple(rank for rank in range(bft.size()) if rank not in excluded)
     return total.view(value.shape), Result(ranks, excluded, 0.0)

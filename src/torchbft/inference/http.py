@@ -1,7 +1,7 @@
-"""The side of a service that clients see: HTTP in the form of the OpenAI API.
+"""The HTTP server of ``torchbft serve``, with routes in the format of the OpenAI API.
 
-Whoever asks has to trust the front, which reads the text and could answer anything: to depend on
-nobody, run the front yourself (``serving.py``).
+Clients must trust this server: it reads their requests and could return anything. The answers come
+from ``serving.ServingRank``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import queue
 import socket
 import sys
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -25,45 +24,51 @@ from torchbft.primitives.errors import HaltError
 
 MAX_BODY_BYTES = 1 << 20
 MAX_TEXTS = 256
-"""Of one request. With 512 tokens each, hidden states of MiniLM take 200 MB."""
+"""Texts per request. At 512 tokens each, MiniLM's hidden states take 200 MB."""
 
-MAX_WRITTEN = 1024
-"""Tokens that one request may have written: others wait meanwhile, minutes at most."""
+MAX_NEW_TOKENS = 1024
+"""Tokens to generate per request, which bounds how long other requests wait."""
 
-WAITING = 64
-"""Requests that wait for their turn; further ones are refused."""
+MAX_QUEUED = 64
+"""Requests that may wait in the queue. Further ones get status 503."""
 
-MAX_CONNECTIONS = 4 * WAITING
-"""Each has a thread and a file, and often 1024 files are allowed. Further ones are closed."""
+MAX_CONNECTIONS = 4 * MAX_QUEUED
+"""Each takes a thread and a file descriptor, of which 1024 is a common limit."""
 
 CLIENT_SECONDS = 30.0
-"""For a client to send its whole request, and to take each piece of the answer."""
+"""Time for a client to send its whole request, and to accept each piece of the response."""
 
 EMBEDDINGS, COMPLETIONS = "/v1/embeddings", "/v1/completions"
 
 Texts = list[str]
 
 
-class Embeddings(msgspec.Struct):
-    """Of the fields of the API those that matter here; others are ignored."""
+class EmbeddingsRequest(msgspec.Struct):
+    """The body of an embeddings request. Other fields of the OpenAI API are ignored."""
 
     input: str | Annotated[Texts, msgspec.Meta(min_length=1, max_length=MAX_TEXTS)]
 
 
-class Completion(msgspec.Struct):
-    """The same. Always the most likely text is written."""
+class CompletionRequest(msgspec.Struct):
+    """The body of a completions request. Other fields are ignored: decoding is always greedy."""
 
     prompt: Annotated[str, msgspec.Meta(min_length=1)]
-    max_tokens: Annotated[int, msgspec.Meta(ge=1, le=MAX_WRITTEN)] = 16
+    max_tokens: Annotated[int, msgspec.Meta(ge=1, le=MAX_NEW_TOKENS)] = 16
     stream: bool = False
 
 
 @dataclass(frozen=True)
-class Answer:
-    """embeddings (B, E), or a text; tokens: how many were read; excluded: ranks that lost their
-    place or were outvoted, and why; risk: that only liars answered, if so few did."""
+class InferenceResult:
+    """The result of a job.
 
-    found: Tensor | str
+    Attributes:
+        output: The embeddings, of shape (texts, width), or the generated text.
+        tokens: The number of input tokens.
+        excluded: The reason for each rank that was excluded or outvoted.
+        risk: The probability that only Byzantine ranks answered; 0 with a full committee.
+    """
+
+    output: Tensor | str
     tokens: int
     excluded: dict[int, str]
     risk: float = 0.0
@@ -71,44 +76,50 @@ class Answer:
 
 @dataclass(frozen=True)
 class Job:
-    """A request on its way. ``length``: tokens to write after the one text; 0: embeddings.
-    ``pieces``: of the text, as they are written; None at the end."""
+    """A queued request.
+
+    Attributes:
+        texts: The texts to embed, or one prompt.
+        length: The number of tokens to generate, or 0 for embeddings.
+        answer: Set by the serving rank.
+        pieces: The text as it is generated, followed by None.
+    """
 
     texts: Texts
     length: int = 0
-    answer: Future[Answer] = field(default_factory=Future)
+    answer: Future[InferenceResult] = field(default_factory=Future)
     pieces: queue.SimpleQueue[str | None] = field(default_factory=queue.SimpleQueue)
 
     def __post_init__(self) -> None:
         self.answer.add_done_callback(lambda _: self.pieces.put(None))
 
-    def result(self) -> Answer:
-        """Wait for the answer. Raises Refusal."""
+    def result(self) -> InferenceResult:
+        """Wait for the answer. Raises RequestError if there is none."""
         try:
             return self.answer.result()
         except HaltError as error:
-            raise Refusal(503, str(error)) from None
+            raise RequestError(503, str(error)) from None
 
 
-class Refusal(Exception):
-    """What a client is told instead of an answer."""
+class RequestError(Exception):
+    """An HTTP error status with a body in OpenAI's format."""
 
-    def __init__(self, status: int, why: str) -> None:
+    def __init__(self, status: int, reason: str) -> None:
         kind = "invalid_request_error" if status < 500 else "server_error"
-        self.status, self.body = status, {"error": {"message": why, "type": kind}}
+        self.status, self.body = status, {"error": {"message": reason, "type": kind}}
 
 
-class _Arriving(io.RawIOBase):
-    """What a client sends. Raises TimeoutError once it is ``due``, however often a byte comes."""
+class _DeadlineReader(io.RawIOBase):
+    """Reads from a socket, with one deadline for all reads, so a trickle cannot hold it open."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection, self.due = connection, 0.0
+        self._connection, self.deadline = connection, 0.0
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        left = self.due - monotonic()
+        left = self.deadline - monotonic()
         if left <= 0:
             raise TimeoutError
         self._connection.settimeout(left)
@@ -119,7 +130,7 @@ class _Arriving(io.RawIOBase):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """One connection of a client."""
+    """Handles one client connection."""
 
     protocol_version, timeout = "HTTP/1.1", CLIENT_SECONDS
     server: InferenceServer
@@ -127,41 +138,42 @@ class _Handler(BaseHTTPRequestHandler):
     def setup(self) -> None:
         super().setup()
         self.rfile.close()
-        self._arriving = _Arriving(self.connection)
-        self.rfile = io.BufferedReader(self._arriving)
+        self._reader = _DeadlineReader(self.connection)
+        self.rfile = io.BufferedReader(self._reader)
 
     def handle_one_request(self) -> None:
-        self._arriving.due = monotonic() + CLIENT_SECONDS
+        self._reader.deadline = monotonic() + CLIENT_SECONDS
         super().handle_one_request()
 
     def do_POST(self) -> None:
         try:
-            asked = self._read()
-            if isinstance(asked, Embeddings):
-                texts = [asked.input] if isinstance(asked.input, str) else asked.input
-                self._reply(200, self._embeddings(self.server.ask(Job(texts))))
-            elif asked.stream:
-                self._stream(Job([asked.prompt], asked.max_tokens))
+            request = self._read()
+            if isinstance(request, EmbeddingsRequest):
+                texts = [request.input] if isinstance(request.input, str) else request.input
+                self._reply(200, self._embeddings(self.server.submit(Job(texts)).result()))
+                return
+            job = self.server.submit(Job([request.prompt], request.max_tokens))
+            if request.stream:
+                self._stream(job)
             else:
-                job = Job([asked.prompt], asked.max_tokens)
-                answer = self.server.ask(job)
-                self._reply(200, self._written(str(answer.found), answer))
-        except Refusal as refusal:
-            self.close_connection = True  # what is left of the request is not read
-            self._reply(refusal.status, refusal.body)
+                answer = job.result()
+                self._reply(200, self._completion(str(answer.output), answer))
+        except RequestError as error:
+            self.close_connection = True  # the rest of the request may be unread
+            self._reply(error.status, error.body)
 
-    def _read(self) -> Embeddings | Completion:
-        if self.path != self.server.serves:
-            raise Refusal(404, f"only {self.server.serves} is served")
-        given = self.headers.get("Content-Length", "")
-        length = int(given) if given.isdecimal() and len(given) < 19 else MAX_BODY_BYTES + 1
+    def _read(self) -> EmbeddingsRequest | CompletionRequest:
+        if self.path != self.server.route:
+            raise RequestError(404, f"only {self.server.route} is served")
+        header = self.headers.get("Content-Length", "")
+        length = int(header) if header.isdecimal() and len(header) < 19 else MAX_BODY_BYTES + 1
         if length > MAX_BODY_BYTES:
-            raise Refusal(413, f"a request has a Content-Length of at most {MAX_BODY_BYTES} bytes")
-        kind: Any = Embeddings if self.path == EMBEDDINGS else Completion
+            raise RequestError(413, f"a Content-Length of at most {MAX_BODY_BYTES} is required")
+        kind: Any = EmbeddingsRequest if self.path == EMBEDDINGS else CompletionRequest
         try:
             return msgspec.json.decode(self.rfile.read(length), type=kind)  # type: ignore[no-any-return]
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Refusal(400, str(error)) from None
+            raise RequestError(400, str(error)) from None
 
     def _reply(self, status: int, body: dict[str, Any]) -> None:
         data = msgspec.json.encode(body)
@@ -172,90 +184,94 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
     def _stream(self, job: Job) -> None:
-        """Server-sent events: each piece once the ranks agree on it."""
-        pieces = self.server.written(job)
+        """Send each piece as a server-sent event, as soon as the ranks agree on it."""
         self.close_connection = True
         self.send_response(200)
         self.send_header("Content-Type", "text/event-stream")
         self.send_header("Connection", "close")
         self.end_headers()
         try:
-            for piece in pieces:
-                self._event(self._written(piece))
-            self._event(self._written("", job.result()))
-        except Refusal as refusal:
-            self._event(refusal.body)
+            for piece in iter(job.pieces.get, None):
+                self._event(self._completion(piece))
+            self._event(self._completion("", job.result()))
+        except RequestError as error:
+            self._event(error.body)
         self.wfile.write(b"data: [DONE]\n\n")
 
     def _event(self, body: dict[str, Any]) -> None:
         self.wfile.write(b"data: " + msgspec.json.encode(body) + b"\n\n")
 
-    def _written(self, text: str, answer: Answer | None = None) -> dict[str, Any]:
-        """A text, or a piece of one that is not over."""
+    def _completion(self, text: str, answer: InferenceResult | None = None) -> dict[str, Any]:
+        """Build a completions response, or without ``answer`` one chunk of a stream."""
         choice = {"index": 0, "text": text, "finish_reason": "length" if answer else None}
-        head = {"object": "text_completion", "model": self.server.model, "choices": [choice]}
-        return {**head, **(_told(answer) if answer else {})}
+        body = {"object": "text_completion", "model": self.server.model, "choices": [choice]}
+        return body | _common_fields(answer) if answer else body
 
-    def _embeddings(self, answer: Answer) -> dict[str, Any]:
-        assert isinstance(answer.found, Tensor)
-        rows = enumerate(answer.found.tolist())
+    def _embeddings(self, answer: InferenceResult) -> dict[str, Any]:
+        assert isinstance(answer.output, Tensor)
+        rows = enumerate(answer.output.tolist())
         data = [{"object": "embedding", "index": i, "embedding": row} for i, row in rows]
-        return {"object": "list", "data": data, "model": self.server.model, **_told(answer)}
+        return {"object": "list", "data": data, "model": self.server.model} | _common_fields(answer)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Requests are nobody else's business."""
+        """Log nothing, to keep requests private."""
 
 
-def _told(answer: Answer) -> dict[str, Any]:
-    """What every answer says beside itself; the last two are ours."""
+def _common_fields(answer: InferenceResult) -> dict[str, Any]:
+    """Return the fields common to all responses. ``excluded`` and ``risk`` extend the API."""
     return {
         "usage": {"prompt_tokens": answer.tokens, "total_tokens": answer.tokens},
-        "excluded": {str(rank): why for rank, why in answer.excluded.items()},
+        "excluded": {str(rank): reason for rank, reason in answer.excluded.items()},
         "risk": answer.risk,
     }
 
 
 class InferenceServer(ThreadingHTTPServer):
-    """Listens, and puts requests into ``asked`` for ``Ranks.lead``. ``serves``: the one path."""
+    """Accepts HTTP requests in background threads, and queues them for ``ServingRank.lead``.
+
+    Args:
+        host: The address to listen on.
+        port: The port, or 0 for any free one.
+        model: The model's name in responses.
+        route: The only path that is served.
+
+    Attributes:
+        jobs: The queue of requests. Put None into it to stop the serving ranks.
+    """
 
     daemon_threads = True
 
-    def __init__(self, host: str, port: int, model: str, serves: str = EMBEDDINGS) -> None:
+    def __init__(self, host: str, port: int, model: str, route: str = EMBEDDINGS) -> None:
         super().__init__((host, port), _Handler)
-        self.model, self.serves = model, serves
-        self.asked: queue.Queue[Job | None] = queue.Queue(WAITING)
+        self.model, self.route = model, route
+        self.jobs: queue.Queue[Job | None] = queue.Queue(MAX_QUEUED)
         self._open: set[Any] = set()
-        threading.Thread(target=self.serve_forever, name="front", daemon=True).start()
+        threading.Thread(target=self.serve_forever, name="http", daemon=True).start()
 
     def get_request(self) -> tuple[Any, Any]:
+        """Accept a connection and count it."""
         connection, address = super().get_request()
         self._open.add(connection)
         return connection, address
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
+        """Reject connections beyond ``MAX_CONNECTIONS``."""
         return len(self._open) <= MAX_CONNECTIONS
 
     def shutdown_request(self, request: Any) -> None:
+        """Close a connection and stop counting it."""
         self._open.discard(request)
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Clients may leave at any time; all else is ours."""
+        """Ignore clients that disconnect, and report any other error."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
-    def ask(self, job: Job) -> Answer:
-        """Wait for the answer. Raises Refusal."""
-        self._put(job)
-        return job.result()
-
-    def written(self, job: Job) -> Iterator[str]:
-        """The pieces of a text as they come. Raises Refusal at once, or never."""
-        self._put(job)
-        return iter(job.pieces.get, None)
-
-    def _put(self, job: Job) -> None:
+    def submit(self, job: Job) -> Job:
+        """Queue a job and return it. Raises RequestError if the queue is full."""
         try:
-            self.asked.put_nowait(job)
+            self.jobs.put_nowait(job)
         except queue.Full:
-            raise Refusal(503, "too many requests wait") from None
+            raise RequestError(503, "too many requests are waiting") from None
+        return job

@@ -1,5 +1,8 @@
-"""One answer from several workers that need not be trusted: ``vote`` for one who asks,
-``vote_among_ranks`` where all ranks of a group are to have the same answer."""
+"""Redundant inference: get a correct answer by a vote among untrusted workers.
+
+``vote`` serves one trusted client. ``vote_among_ranks`` gives every rank of a process group the
+same answer. See ``docs/guides/inference.md``.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import HaltError, PreconditionError, UserCodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols import vote_evidence as outvoted
+from torchbft.protocols import vote_evidence
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.redundancy.committee import Committee
@@ -33,10 +36,12 @@ from torchbft.tensors import aggregation
 from torchbft.tensors.verification.tolerance import Tolerance, default
 
 TIMEOUT_SECONDS = 60.0
-"""For one answer of one worker; then another is asked."""
+"""Default time for a worker to answer before another is asked."""
 
 ROOM_BYTES = 64 * 1024
-"""For an answer of a rank: a page of text, or the logits of 16,000 words."""
+"""Default size limit of a rank's answer: a page of text, or 16,000 float32 logits."""
+
+DIFFERENT = "if honest workers differ by rounding, measure a tolerance: torchbft calibrate distance"
 
 _Request = TypeVar("_Request")
 Worker = Callable[[_Request], Any]
@@ -53,30 +58,50 @@ def vote(
     last: Collection[str] = (),
     timeout: float = TIMEOUT_SECONDS,
 ) -> VoteResult:
-    """Ask workers until enough of them agree: right although f of them lie, and for f+1 answers if
-    nobody does.
+    """Ask workers until enough of them agree, tolerating f Byzantine workers.
 
-    A worker is anything that can be called with the request: a model in this process, or a function
-    that asks another machine. Each is called in a thread of its own.
+    Workers are drawn at random, and each is called in its own thread. f+1 are asked first, and more
+    only if they disagree, raise an exception or time out.
 
-    workers: 1 to 64; in a sequence they are called ``worker-0`` and so on. distance: what is the
-    same answer; a name of ``tensors.tolerance`` stands for its measured default, and ``torchbft
-    calibrate distance`` makes a ``Tolerance`` for a model of your own. f: how many of all may lie,
-    by default as many as there can be, (n−1)/2. One or two workers outvote nobody: they need f=0,
-    which trusts them, and one answers. k: a committee smaller than 2f+1 costs less, and leaves
-    ``risk``. combine: an aggregation rule, such as ``median``, for tensors of which no f+1 agree.
-    last: workers to be asked last, such as earlier outliers. timeout: seconds for each answer.
+    Args:
+        workers: 1 to 64 callables that take the request, such as local models or functions that
+            call remote ones. Those in a sequence are named ``worker-0``, ``worker-1`` and so on.
+        request: Passed to each worker.
+        distance: When two answers count as equal. ``"exact"`` requires identical answers. Another
+            name, such as ``"relative_l2"``, uses that distance with its default tolerance.
+            ``torchbft calibrate distance`` measures a ``Tolerance`` for your own model.
+        f: The number of workers that may be Byzantine; by default the maximum, (n − 1) // 2. With
+            one or two workers, pass 0 to trust them.
+        k: The committee size, by default 2f+1. A smaller one is cheaper, but may accept a wrong
+            answer with the probability given in the result's ``risk``.
+        combine: An aggregation rule, such as ``"median"``, to apply to tensors if no f+1 agree.
+        last: Workers to ask last, such as earlier outliers.
+        timeout: Seconds to wait for each answer.
 
-    Raises PreconditionError if n, f and k do not go together, HaltError if no f+1 answers agree.
+    Returns:
+        The decision, with the ``answer``, the workers that were ``asked``, the ``outliers`` whose
+        answers were outvoted, the workers that ``failed`` and the ``risk``.
+
+    Raises:
+        PreconditionError: ``f`` or ``k`` does not fit the number of workers.
+        HaltError: No f+1 answers agree.
+
+    Example:
+        >>> import torchbft
+        >>> workers = {"a": lambda x: x * x, "b": lambda x: x * x, "bad": lambda x: -1}
+        >>> result = torchbft.vote(workers, 7, last=["b"])
+        >>> result.answer, result.outliers
+        (49, ('bad',))
     """
     if f is None and len(workers) in (1, 2):
         raise PreconditionError(
-            f"a liar cannot be outvoted among {len(workers)}",
+            f"outvoting a Byzantine worker takes at least 3 workers, got {len(workers)}",
             where="vote",
-            hint="ask three or more, or give f=0 to trust every worker",
+            hint="add workers, or pass f=0 to trust every worker",
+            code="too-few-workers",
         )
     if not isinstance(workers, Mapping):
-        workers = {f"worker-{place}": worker for place, worker in enumerate(workers)}
+        workers = {f"worker-{index}": worker for index, worker in enumerate(workers)}
     named = {PeerId(name): worker for name, worker in workers.items()}
     committee = Committee(tuple(named), -1 if f is None else f, -1 if k is None else k)
     tolerance = distance if isinstance(distance, Tolerance) else default(distance)
@@ -85,18 +110,22 @@ def vote(
     decided = VoteHost(machine, named, request).run(frozenset(map(PeerId, last)))
     if decided.failure:
         answers = len(decided.asked) - len(decided.failed)
-        raise HaltError(str(decided), where="vote", hint=DIFFERENT if answers > 1 else "")
+        hint = DIFFERENT if answers > 1 else ""
+        raise HaltError(str(decided), where="vote", hint=hint, code="no-agreement")
     return decided
 
 
-DIFFERENT = (
-    "if honest workers differ in the last bits, measure how much: torchbft calibrate distance"
-)
-
-
 def combined_by(name: str, f: int) -> Callable[[Sequence[Any]], Tensor | None]:
-    """An aggregation rule on at least 2f+1 answers, of which f may be anything at all; None if no
-    f+1 are finite floats of one shape and dtype."""
+    """Return a function that aggregates at least 2f+1 answers, of which f may be arbitrary.
+
+    Args:
+        name: The aggregation rule.
+        f: The number of Byzantine answers.
+
+    Returns:
+        A function from the answers to their aggregate. It returns None unless f+1 answers are
+        finite float tensors of the same shape and dtype.
+    """
     rule = aggregation.get(name)
 
     def combine(answers: Sequence[Any]) -> Tensor | None:
@@ -106,12 +135,12 @@ def combined_by(name: str, f: int) -> Callable[[Sequence[Any]], Tensor | None]:
             return None
         (shape, dtype), _ = kinds.most_common(1)[0]
         rows = [tensor.reshape(-1) for tensor in tensors if tensor.shape == shape]
-        refused = aggregation.check_updates(rows, shape.numel(), dtype)
-        fit = [row for row, reason in zip(rows, refused, strict=True) if reason is None]
-        if len(fit) <= f:
+        errors = aggregation.check_updates(rows, shape.numel(), dtype)
+        valid = [row for row, reason in zip(rows, errors, strict=True) if reason is None]
+        if len(valid) <= f:
             return None
-        unfit = len(answers) - len(fit)  # liars, since more than f are fit
-        result: Tensor = rule(torch.stack(fit), f=max(0, f - unfit))
+        invalid = len(answers) - len(valid)  # Byzantine, since more than f are valid
+        result: Tensor = rule(torch.stack(valid), f=max(0, f - invalid))
         return result.view(shape)
 
     return combine
@@ -127,26 +156,44 @@ def vote_among_ranks(
     room: int = ROOM_BYTES,
     deterministic: bool = False,
 ) -> VoteResult:
-    """One answer to a request from ranks of which f lie, the same at all honest ones. Every rank
-    calls it; f+1 that are drawn after the request is fixed compute, and more only if those differ.
+    """Agree on one answer among ranks of which f < n/3 are Byzantine.
 
-        dist.init_process_group("torchbft")
-        vote = torchbft.vote_among_ranks(lambda: model(x), digest_of_x, distance="relative_l2")
+    Every rank must call it. Once the request is fixed, f+1 ranks are drawn to compute the answer,
+    and more only if they disagree. They commit to their answers before any is revealed. Ranks are
+    named ``rank-000``, ``rank-001`` and so on, and outliers of the group's earlier votes are asked
+    last.
 
-    worker: answers the request: a text, a CPU tensor, or a pair of both. request: its bytes, equal
-    on all ranks. distance, k: as in ``torchbft.vote``. room: bytes that the largest answer takes;
-    all move so many. A worker has the group's time-out for its answer; one that raises gives none.
-    Workers are called ``rank-000`` and so on; who was an outlier in an earlier vote of the group is
-    asked last. deterministic: all honest ranks answer with the same bits, on whatever machine; then
-    the result holds evidence against outliers. A model of floats does not, nor do texts that it
-    writes: at a tie the last bit chooses the word, and honest ranks would be named.
+    Ranks with different floating-point arithmetic may judge an answer at the very edge of the
+    tolerance differently. Their next call then fails, but no wrong answer is returned.
 
-    Raises HaltError if no f+1 answers agree, or if this rank was asked something else than most.
-    Ranks whose arithmetic differs may judge an answer at the very edge of ε differently; then their
-    next call fails, and no answer is wrong.
+    Args:
+        worker: Computes this rank's answer: a string, a CPU tensor, or a pair of both. It has the
+            group's timeout to return. If it raises an exception, this rank gives no answer.
+        request: Bytes that identify the request. They must be equal at all ranks.
+        group: A process group of the ``torchbft`` backend; by default the default group.
+        distance: As for ``vote``.
+        k: As for ``vote``.
+        room: The size limit of an answer in bytes. Every answer is padded to it.
+        deterministic: Declares that honest answers are bitwise identical on all machines. The
+            result then holds signed ``evidence`` against each outlier. Do not set it for
+            floating-point models or the text that they generate: rounding breaks ties, so honest
+            ranks would be accused.
+
+    Returns:
+        The decision, as for ``vote``. It is the same at all honest ranks.
+
+    Raises:
+        HaltError: No f+1 answers agree, or this rank's request differs from the others'.
+        MisuseError: The group belongs to another backend.
+
+    Example:
+        >>> dist.init_process_group("torchbft")  # doctest: +SKIP
+        >>> result = torchbft.vote_among_ranks(
+        ...     lambda: model(x), x.numpy().tobytes(), distance="relative_l2"
+        ... )  # doctest: +SKIP
     """
-    found = get_process_group(group)
-    names = found.members.names
+    bft = get_process_group(group)
+    names = bft.members.names
     tolerance = distance if isinstance(distance, Tolerance) else default(distance)
     committee = Committee(names, FaultModel(len(names)).f, -1 if k is None else k)
 
@@ -159,33 +206,33 @@ def vote_among_ranks(
 
     vote = vote_steps(
         VotingMachine(committee, tolerance, tolerance.epsilon),
-        names[found.rank()],
+        names[bft.rank()],
         sha256("backend/request", request),
         secrets.token_bytes(32),
         answer,
         room=room,
         exact=deterministic,
-        last=found.outliers,
+        last=bft.outliers,
     )
-    decided = _led(found, vote)
-    found.outliers |= {*decided.outliers}
+    decided = _run_vote(bft, vote)
+    bft.outliers |= {*decided.outliers}
     if decided.failure:
-        raise HaltError(str(decided), where="vote_among_ranks")
+        raise HaltError(str(decided), where="vote_among_ranks", code="no-agreement")
     return dataclasses.replace(
-        decided, evidence=outvoted.find_outlier_evidence(decided, found.members)
+        decided, evidence=vote_evidence.find_outlier_evidence(decided, bft.members)
     )
 
 
-def _led(group: ProcessGroupBFT, vote: VoteSteps) -> VoteResult:
-    """Make the calls that a vote wants."""
-    wanted = next(vote)
+def _run_vote(group: ProcessGroupBFT, vote: VoteSteps) -> VoteResult:
+    """Run a vote by making each all-gather that it requests."""
+    request = next(vote)
     while True:
-        spec = CallSpec("all_gather", "commitment", "gather", "uint8", (wanted.size,))
-        row = torch.frombuffer(bytearray(wanted.row), dtype=torch.uint8) if wanted.row else None
-        outcome = group.call(replace(spec, authors=wanted.authors), row).result()
+        spec = CallSpec("all_gather", "commitment", "gather", "uint8", (request.size,))
+        row = torch.frombuffer(bytearray(request.row), dtype=torch.uint8) if request.row else None
+        outcome = group.call(replace(spec, authors=request.authors), row).result()
         rows = {name: arithmetic.as_bytes(row).tobytes() for name, row in outcome.rows.items()}
         try:
-            wanted = vote.send(GatherResult(rows, outcome.excluded, outcome.openings))
+            request = vote.send(GatherResult(rows, outcome.excluded, outcome.openings))
         except StopIteration as stop:
             decided: VoteResult = stop.value
             return decided

@@ -1,8 +1,10 @@
-"""Answers to requests from a model that several peers compute.
+"""The ranks of ``torchbft serve``, which answer requests together.
 
-Rank 0, the *front*, takes requests (``front.py``) and hands their tokens to all ranks; each
-computes its part, and checks others' (``parallel.py``). So the answer is right at the front
-although f ranks lie.
+Rank 0 takes requests from the HTTP server and broadcasts their tokens. The ranks then either run
+the model with verified tensor parallelism, or vote on whole answers. Either way, rank 0 gets the
+correct answer although up to f other ranks are Byzantine.
+
+Shapes: B texts, T tokens, E embedding width, V vocabulary.
 """
 
 from __future__ import annotations
@@ -25,12 +27,12 @@ from torchbft.distributed.process_group import LAST_CALL_SECONDS, get_process_gr
 from torchbft.inference.http import (
     COMPLETIONS,
     EMBEDDINGS,
+    MAX_NEW_TOKENS,
     MAX_TEXTS,
-    MAX_WRITTEN,
-    Answer,
+    InferenceResult,
     InferenceServer,
     Job,
-    Refusal,
+    RequestError,
     Texts,
 )
 from torchbft.inference.redundant import vote_among_ranks
@@ -44,24 +46,34 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 HEARTBEAT_SECONDS = 5.0
-"""Ranks wait for the front no longer than a time-out of the group, which is 30 seconds."""
+"""How often an idle rank 0 broadcasts, to stay within the group's 30-second timeout."""
 
-LONGEST = 512
-"""Tokens of a text; what follows is cut off, as is what lies beyond the model's positions.
-Attention of 256 such texts takes 3 GB in MiniLM, and no front may ask its ranks for more."""
+MAX_TEXT_TOKENS = 512
+"""Tokens per text; longer texts are truncated.
 
-MOST_TOKENS = 4096
-"""Of one pass through the divided model: of each, a rank keeps what all sent, 200 kB in MiniLM."""
+This also bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in
+MiniLM.
+"""
 
-ANSWER_HEAD_BYTES = 1024
-"""Of a vote's answer beside its numbers or letters."""
+MAX_PASS_TOKENS = 4096
+"""Tokens per tensor-parallel pass. In MiniLM, a rank keeps 200 kB of partial sums per token."""
+
+ANSWER_HEADER_BYTES = 1024
+"""Allowance for the header of a serialized answer in a vote."""
 
 STOP, HEARTBEAT = [-1, 0, 0], [0, 0, 0]
+"""Special values of the header (tokens to generate, B, T) that rank 0 broadcasts."""
 
 
 @dataclass
 class TextEncoder:
-    """``model`` gives hidden states; their mean over tokens is the embedding of a text."""
+    """Embeds a text as the normalized mean of a model's last hidden states.
+
+    Attributes:
+        model: A ``transformers`` encoder.
+        tokenizer: Its tokenizer.
+        heads: The number of attention heads, or 0 to read it from the model's config.
+    """
 
     model: nn.Module
     tokenizer: Any
@@ -70,28 +82,33 @@ class TextEncoder:
 
     @staticmethod
     def load(folder: Path) -> TextEncoder:
-        """A model and tokenizer as ``transformers`` saves them. Raises ConfigError."""
+        """Load a ``save_pretrained`` directory. Raises as ``check_model_directory`` does."""
         check_model_directory(folder)
         import transformers
 
-        given: dict[str, Any] = {"local_files_only": True}
-        model = transformers.AutoModel.from_pretrained(folder, **given).float()
-        return TextEncoder(
-            model.eval(), transformers.AutoTokenizer.from_pretrained(folder, **given)
-        )
+        model = transformers.AutoModel.from_pretrained(folder, local_files_only=True)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True)
+        return TextEncoder(model.float().eval(), tokenizer)
 
     def tokens(self, texts: Texts) -> Tensor:
-        """Ids and mask: int64 (2, B, T). A text ends where the model's positions do."""
-        positions = getattr(self.model.config, "max_position_embeddings", LONGEST)
-        longest = min(LONGEST, positions, getattr(self.tokenizer, "model_max_length", LONGEST))
-        given: dict[str, Any] = {"truncation": True, "max_length": longest}
-        found = self.tokenizer(texts, padding=True, return_tensors="pt", **given)
-        return torch.stack([found["input_ids"], found["attention_mask"]])
+        """Return ids and attention mask as int64 (2, B, T), truncated to the model's context."""
+        positions = getattr(self.model.config, "max_position_embeddings", MAX_TEXT_TOKENS)
+        limit = getattr(self.tokenizer, "model_max_length", MAX_TEXT_TOKENS)
+        options = {"truncation": True, "max_length": min(MAX_TEXT_TOKENS, positions, limit)}
+        encoded = self.tokenizer(texts, padding=True, return_tensors="pt", **options)
+        return torch.stack([encoded["input_ids"], encoded["attention_mask"]])
 
 
 @dataclass
 class TextGenerator:
-    """``model`` gives logits (B, T, V) of the next letter of ``alphabet``, from ``context``."""
+    """Generates text with a character-level language model.
+
+    Attributes:
+        model: Maps ids (B, T) to the logits (B, T, V) of the next character.
+        alphabet: The character of each id.
+        heads: The number of attention heads.
+        context: The number of characters that the model sees.
+    """
 
     model: nn.Module
     alphabet: str
@@ -101,53 +118,70 @@ class TextGenerator:
 
     @staticmethod
     def load(state: Path, name: str) -> TextGenerator:
-        """An agreed model of a task with these three attributes. Raises ConfigError."""
+        """Load a checkpoint of the task ``name``.
+
+        Raises:
+            ConfigError: The task lacks ``alphabet``, ``heads`` or ``context``.
+        """
         task: Any = load_task(name)
-        if not all(hasattr(task, asked) for asked in ("alphabet", "heads", "context")):
-            raise ConfigError(f"the task {name} writes no text", where="serve", hint="--task kjv")
+        if not all(hasattr(task, attribute) for attribute in ("alphabet", "heads", "context")):
+            raise ConfigError(
+                f"the task {name} cannot generate text",
+                where="serve",
+                hint="use --task kjv",
+                code="not-a-text-task",
+            )
         model = task.build_model()
         AgreedState.load(state, StateLayout.from_module(model)).load_into(model)
         return TextGenerator(model.eval(), task.alphabet, task.heads, task.context)
 
     def tokens(self, texts: Texts) -> Tensor:
-        """The end of one text: int64 (2, 1, T), the second row ones. What is no letter is the
-        first one."""
-        ids = [max(0, self.alphabet.find(letter)) for letter in texts[0][-self.context :]]
+        """Return ids and mask (2, 1, T) of the first text's end. Unknown characters get id 0."""
+        ids = [max(0, self.alphabet.find(character)) for character in texts[0][-self.context :]]
         return torch.tensor([[ids], [[1] * len(ids)]])
 
-    def write(
+    def generate(
         self,
         model: Callable[[Tensor], Tensor],
         ids_1T: Tensor,
         length: int,
-        agreed: Callable[[Tensor], Tensor] = lambda letter: letter,
-        say: Callable[[str], None] = lambda letter: None,
+        agree: Callable[[Tensor], Tensor] = lambda token: token,
+        emit: Callable[[str], None] = lambda character: None,
     ) -> str:
-        """The most likely letters after a text. ``agreed``: ranks whose floats differ in their last
-        bits might choose others where two are as likely."""
+        """Continue a prompt by greedy decoding.
+
+        Args:
+            model: The model, or its tensor-parallel version.
+            ids_1T: The prompt.
+            length: The number of characters to generate.
+            agree: Makes all ranks use the same token, since rounding may break ties differently.
+            emit: Receives each character as it is generated.
+        """
         text = ""
         for _ in range(length):
-            letter = agreed(model(ids_1T)[:, -1].argmax(-1))
-            ids_1T = torch.cat([ids_1T, letter[:, None]], 1)[:, -self.context :]
-            text += self.alphabet[int(letter)]
-            say(text[-1])
+            token = agree(model(ids_1T)[:, -1].argmax(-1))
+            ids_1T = torch.cat([ids_1T, token[:, None]], 1)[:, -self.context :]
+            text += self.alphabet[int(token)]
+            emit(text[-1])
         return text
 
 
 def check_model_directory(folder: Path) -> None:
-    """Raise ConfigError unless there is a model, and what loads it."""
+    """Raise ConfigError unless ``transformers`` is installed and ``folder`` holds a model."""
     try:
         import transformers  # noqa: F401
     except ImportError:
         raise ConfigError(
-            "transformers is not installed", where="serve", hint="pip install transformers"
+            "transformers is not installed",
+            hint="pip install transformers",
+            code="missing-dependency",
         ) from None
     if not (folder / "config.json").is_file():
-        raise ConfigError(f"no config.json in {folder}", where="serve")
+        raise ConfigError(f"no config.json in {folder}", where="serve", code="unusable-model")
 
 
 def embed(model: Callable[..., Any], tokens: Tensor) -> Tensor:
-    """Ids and mask int64 (2, B, T) to unit vectors (B, E)."""
+    """Map ids and mask (2, B, T) to unit vectors (B, E)."""
     ids, mask = tokens
     hidden = model(input_ids=ids, attention_mask=mask).last_hidden_state
     weight = mask[..., None].to(hidden.dtype)
@@ -155,125 +189,145 @@ def embed(model: Callable[..., Any], tokens: Tensor) -> Tensor:
 
 
 def embed_in_parts(model: Callable[..., Any], tokens: Tensor) -> Tensor:
-    """The same, with ``MOST_TOKENS`` in a pass, or one text."""
-    texts = max(1, MOST_TOKENS // tokens.shape[2])
+    """Like ``embed``, with at most ``MAX_PASS_TOKENS`` tokens, or else one text, per pass."""
+    texts = max(1, MAX_PASS_TOKENS // tokens.shape[2])
     return torch.cat([embed(model, part) for part in torch.split(tokens, texts, 1)])
 
 
-def bounded(length: int, texts: int, tokens: int) -> tuple[int, int, int]:
-    """The shape of what the front announces. Raises HaltError if that is more than a rank does."""
-    if 0 <= length <= MAX_WRITTEN and 0 < texts <= MAX_TEXTS and 0 < tokens <= LONGEST:
+def request_shape(length: int, texts: int, tokens: int) -> tuple[int, int, int]:
+    """Return the shape of a request's tokens. Raises HaltError if it exceeds the limits."""
+    if 0 <= length <= MAX_NEW_TOKENS and 0 < texts <= MAX_TEXTS and 0 < tokens <= MAX_TEXT_TOKENS:
         return 2, texts, tokens
-    raise HaltError(f"the front asks for {texts} texts of {tokens} tokens", where="serve")
+    raise HaltError(
+        f"{texts} texts of {tokens} tokens, with {length} to generate, exceed the limits",
+        code="request-too-large",
+    )
 
 
 class ServingRank:
-    """One rank of those that serve. ``redundancy``: ranks compute whole answers, and so many of
-    them vote on each (``voting.vote_among_ranks``); 0: all compute one together."""
+    """One rank of a server, in the default process group.
+
+    Args:
+        served: The model.
+        redundancy: The size of the committee that votes on whole answers, or 0 for tensor
+            parallelism.
+
+    Raises:
+        ConfigError: ``redundancy`` is negative or above 2f+1.
+    """
 
     def __init__(self, served: TextEncoder | TextGenerator, redundancy: int = 0) -> None:
         self._served, self._redundancy = served, redundancy
-        most = 2 * FaultModel(dist.get_world_size()).f + 1
-        if not 0 <= redundancy <= most:
-            raise ConfigError(f"a redundancy of {redundancy}", hint=f"at most 2f+1 = {most}")
+        limit = 2 * FaultModel(peers := dist.get_world_size()).f + 1
+        if not 0 <= redundancy <= limit:
+            raise ConfigError(
+                f"--redundancy must be between 0 and {limit} (2f+1 for {peers} peers),"
+                f" got {redundancy}",
+                code="bad-redundancy",
+            )
         self._model = parallelize(served.model, heads=served.heads)
-        one = torch.ones(2, 1, 1, dtype=torch.int64)
-        self._width = (
-            1 if isinstance(served, TextGenerator) else int(embed(served.model, one).shape[-1])
-        )
+        self._width = 1
+        if isinstance(served, TextEncoder):
+            self._width = embed(served.model, torch.ones(2, 1, 1, dtype=torch.int64)).shape[-1]
 
     def follow(self) -> None:
-        """What all ranks but the front do, until it stops. Raises HaltError if it is gone, or asks
-        for more than a rank will do."""
-        while (asked := self._told(torch.tensor(HEARTBEAT)).tolist()) != STOP:
-            if asked == HEARTBEAT:
+        """Run a rank other than 0, until rank 0 stops.
+
+        Raises:
+            HaltError: Rank 0 is unreachable or exceeds the limits, or too many ranks failed.
+        """
+        while (header := self._broadcast(torch.tensor(HEARTBEAT)).tolist()) != STOP:
+            if header == HEARTBEAT:
                 continue
-            length, texts, tokens = asked
-            shape = bounded(length, texts, tokens)
+            length, texts, tokens = header
+            shape = request_shape(length, texts, tokens)
             try:
                 with suppress(UserCodeError):  # see ``lead``
-                    self._answer(self._told(torch.zeros(shape, dtype=torch.int64)), length)
+                    self._answer(self._broadcast(torch.zeros(shape, dtype=torch.int64)), length)
             except HaltError:
-                if not self._redundancy:  # a vote may fail, and the next one be decided
+                if not self._redundancy:  # after a failed vote, the next can succeed
                     raise
 
-    def lead(self, asked: queue.Queue[Job | None]) -> None:
-        """What the front does: answer until it is given None.
+    def lead(self, jobs: queue.Queue[Job | None]) -> None:
+        """Run rank 0: answer ``jobs`` until the queue yields None or the process is interrupted.
 
-        Where the model breaks down at a request, it does so on all ranks, and they go on with the
-        next one. A rank on which it did alone halts there: the others are at another call.
+        If the model raises an exception on a request, it does so on all ranks, and they continue
+        with the next one. A rank that is alone in failing halts, since it is then out of step.
         """
+        while (job := self._next_job(jobs)) is not None:
+            self._serve(job)
+        with suppress(HaltError, TimeoutError):  # the others may have been stopped too
+            work = dist.broadcast(torch.tensor(STOP), 0, async_op=True)
+            assert work is not None
+            work.wait(timedelta(seconds=LAST_CALL_SECONDS))
+
+    def _next_job(self, jobs: queue.Queue[Job | None]) -> Job | None:
+        """Wait for a job, and send heartbeats meanwhile. Return None to stop."""
         while True:
             try:
-                job = asked.get(timeout=HEARTBEAT_SECONDS)
+                return jobs.get(timeout=HEARTBEAT_SECONDS)
             except queue.Empty:
-                self._told(torch.tensor(HEARTBEAT))
-                continue
+                self._broadcast(torch.tensor(HEARTBEAT))
             except KeyboardInterrupt:
-                job = None
-            if job is None:
-                with suppress(HaltError, TimeoutError):  # whoever ended us may have ended them
-                    said = dist.broadcast(torch.tensor(STOP), 0, async_op=True)
-                    assert said is not None
-                    said.wait(timedelta(seconds=LAST_CALL_SECONDS))
-                return
-            try:
-                tokens = call_user_code(partial(self._served.tokens, job.texts))
-                bounded(job.length, *tokens.shape[1:])
-            except (UserCodeError, HaltError) as error:
-                job.answer.set_exception(Refusal(400, f"the input cannot be read: {error}"))
-                continue
-            self._told(torch.tensor([job.length, *tokens.shape[1:]]))
-            try:
-                job.answer.set_result(self._answer(self._told(tokens), job.length, job.pieces.put))
-            except UserCodeError as error:
-                job.answer.set_exception(Refusal(500, f"the model cannot answer this: {error}"))
-            except HaltError as error:
-                job.answer.set_exception(error)
-                if not self._redundancy:
-                    raise
+                return None
 
-    def _told(self, tensor: Tensor) -> Tensor:
-        """The front's word."""
+    def _serve(self, job: Job) -> None:
+        """Broadcast a job to the other ranks, and set its result or error."""
+        try:
+            tokens = call_user_code(partial(self._served.tokens, job.texts))
+            request_shape(job.length, *tokens.shape[1:])
+        except (UserCodeError, HaltError) as error:
+            job.answer.set_exception(RequestError(400, f"cannot tokenize the input: {error}"))
+            return
+        self._broadcast(torch.tensor([job.length, *tokens.shape[1:]]))
+        try:
+            job.answer.set_result(self._answer(self._broadcast(tokens), job.length, job.pieces.put))
+        except UserCodeError as error:
+            job.answer.set_exception(RequestError(500, f"the model failed on this input: {error}"))
+        except HaltError as error:
+            job.answer.set_exception(error)
+            if not self._redundancy:
+                raise
+
+    def _broadcast(self, tensor: Tensor) -> Tensor:
+        """Overwrite ``tensor`` with rank 0's, and return it."""
         dist.broadcast(tensor, 0)
         return tensor
 
     def _answer(
-        self, tokens: Tensor, length: int, say: Callable[[str], None] = lambda piece: None
-    ) -> Answer:
-        """Of all ranks together, or by a vote."""
-        read = int(tokens[1].sum())
+        self, tokens: Tensor, length: int, emit: Callable[[str], None] = lambda piece: None
+    ) -> InferenceResult:
+        """Compute one answer, by a vote or with tensor parallelism."""
+        input_tokens = int(tokens[1].sum())
         if self._redundancy:
-            vote = self._voted(tokens, length)
+            vote = self._vote(tokens, length)
             if length:
-                say(vote.answer)
+                emit(vote.answer)
             names = get_process_group().members.names
             excluded = dict.fromkeys(vote.outliers, "answered something else") | dict(vote.failed)
-            told = {names.index(name): why for name, why in excluded.items()}
-            return Answer(vote.answer, read, told, vote.risk)
-        found: Tensor | str
-        if isinstance(self._served, TextGenerator):
-            written = partial(self._served.write, self._model, tokens[0], length, self._told, say)
-            found = call_user_code(written)
-        else:
-            found = call_user_code(partial(embed_in_parts, self._model, tokens))
-        return Answer(found, read, self._model.excluded)
+            by_rank = {names.index(name): reason for name, reason in excluded.items()}
+            return InferenceResult(vote.answer, input_tokens, by_rank, vote.risk)
+        model, served = self._model, self._served
+        compute: Callable[[], Tensor | str] = partial(embed_in_parts, model, tokens)
+        if isinstance(served, TextGenerator):
+            compute = partial(served.generate, model, tokens[0], length, self._broadcast, emit)
+        return InferenceResult(call_user_code(compute), input_tokens, model.excluded)
 
-    def _voted(self, tokens: Tensor, length: int) -> VoteResult:
-        """Ranks that are drawn answer alone, and commit to it before they see another's."""
-        room = ANSWER_HEAD_BYTES + 4 * max(length, tokens.shape[1] * self._width)
+    def _vote(self, tokens: Tensor, length: int) -> VoteResult:
+        """Vote on answers that the drawn ranks compute independently."""
+        answer_bytes = ANSWER_HEADER_BYTES + 4 * max(length, tokens.shape[1] * self._width)
         return vote_among_ranks(
-            lambda: self._alone(tokens, length),
+            lambda: self._answer_locally(tokens, length),
             tokens.numpy().tobytes() + length.to_bytes(8, "big"),
             distance="exact" if length else "relative_l2",
             k=self._redundancy,
-            room=room,
+            room=answer_bytes,
         )
 
     @torch.no_grad()
-    def _alone(self, tokens: Tensor, length: int) -> Tensor | str:
+    def _answer_locally(self, tokens: Tensor, length: int) -> Tensor | str:
         if isinstance(self._served, TextGenerator):
-            return self._served.write(self._served.model, tokens[0], length)
+            return self._served.generate(self._served.model, tokens[0], length)
         return embed(self._served.model, tokens)
 
 
@@ -281,19 +335,27 @@ def serve_rank(
     served: TextEncoder | TextGenerator,
     rank: int,
     peers: int,
-    place: str,
+    address: str,
     redundancy: int = 0,
-    front: InferenceServer | None = None,
+    server: InferenceServer | None = None,
 ) -> None:
-    """Serve as one rank, until the front gets an interrupt or a None. ``place``: HOST:PORT where
-    the ranks meet; rank 0 opens it, and has the ``front``."""
+    """Serve as one rank, until rank 0 is interrupted or its queue yields None.
+
+    Args:
+        served: The model.
+        rank: This process's rank.
+        peers: The number of ranks.
+        address: HOST:PORT of the rendezvous store, which rank 0 opens.
+        redundancy: As for ``ServingRank``.
+        server: The HTTP server on rank 0, and None on the others.
+    """
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // peers))
-    dist.init_process_group("torchbft", f"tcp://{place}", rank=rank, world_size=peers)
+    dist.init_process_group("torchbft", f"tcp://{address}", rank=rank, world_size=peers)
     try:
         ranks = ServingRank(served, redundancy)
-        if front is None:
+        if server is None:
             ranks.follow()
         else:
-            ranks.lead(front.asked)
+            ranks.lead(server.jobs)
     finally:
         dist.destroy_process_group()

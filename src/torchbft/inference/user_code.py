@@ -1,4 +1,4 @@
-"""Calls of code that is not ours: a model, a tokenizer, a user's worker."""
+"""Call user code, such as a model, a tokenizer or a worker, and wrap its exceptions."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _T = TypeVar("_T")
 
 
 def call_user_code(work: Callable[[], _T]) -> _T:
-    """What it gives. Raises ForeignError for whatever it raises, but for our own errors."""
+    """Return ``work()``, wrapping any exception other than a ``TorchbftError``."""
     try:
         return work()
     except TorchbftError:
         raise
     except Exception as error:
-        raise UserCodeError(f"{type(error).__name__}: {error}") from error
+        raise UserCodeError(f"{type(error).__name__}: {error}", code="user-code-failed") from error

@@ -1,4 +1,4 @@
-"""Runs a vote in the world: a thread for each worker that is asked."""
+"""Runs a voting machine in real time, with one thread for each worker that is asked."""
 
 from __future__ import annotations
 
@@ -22,17 +22,20 @@ from torchbft.protocols.redundancy.machine import VotingMachine
 
 
 class VoteHost:
-    """The machine's host in the process of who asks. Answers come to it alone, so no worker learns
-    what another said. A thread whose worker never returns ends with the process."""
+    """Hosts one vote in the client's process.
+
+    Answers go only to the machine, so no worker learns another's. The threads are daemons, so a
+    worker that never returns does not keep the process alive.
+    """
 
     def __init__(
         self, machine: VotingMachine, workers: Mapping[PeerId, Callable[[Any], Any]], request: Any
     ) -> None:
         self._machine, self._workers, self._request = machine, workers, request
-        self._heard: queue.SimpleQueue[WorkerAnswered | WorkerFailed] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[WorkerAnswered | WorkerFailed] = queue.SimpleQueue()
 
     def run(self, last: frozenset[PeerId]) -> VoteResult:
-        """The request is fixed by now, so the randomness of the draw may be made."""
+        """Draw the workers, those in ``last`` at the end, and run the vote to its decision."""
         effects = self._machine.handle(BeginVote(secrets.token_bytes(32), last), time.monotonic())
         while True:
             for effect in effects:
@@ -41,19 +44,19 @@ class VoteHost:
                 if isinstance(effect, AskWorkers):
                     for worker in effect.workers:
                         threading.Thread(target=self._ask, args=(worker,), daemon=True).start()
-            effects = self._next()
+            effects = self._handle_next_event()
 
     def _ask(self, worker: PeerId) -> None:
         try:
-            self._heard.put(WorkerAnswered(worker, self._workers[worker](self._request)))
+            self._events.put(WorkerAnswered(worker, self._workers[worker](self._request)))
         except Exception as error:
-            self._heard.put(WorkerFailed(worker, f"{type(error).__name__}: {error}"))
+            self._events.put(WorkerFailed(worker, f"{type(error).__name__}: {error}"))
 
-    def _next(self) -> list[Effect]:
+    def _handle_next_event(self) -> list[Effect]:
         due = self._machine.deadline()
         try:
             wait = None if due is None else max(0.0, due - time.monotonic())
-            event: WorkerAnswered | WorkerFailed | Tick = self._heard.get(timeout=wait)
+            event: WorkerAnswered | WorkerFailed | Tick = self._events.get(timeout=wait)
         except queue.Empty:
             event = Tick()
         return self._machine.handle(event, time.monotonic())

@@ -27,7 +27,7 @@ RESUME_HINT = (
     " from a checkpoint, load its weights into the model first"
 )
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 def missing_extra(extra: str, error: ImportError) -> ImportError:
@@ -44,7 +44,10 @@ def reject_conflicts(conflicts: Sequence[tuple[object, str, str]]) -> None:
     for is_set, setting, hint in conflicts:
         if is_set:
             raise ConfigError(
-                f"{setting} cannot be used in a torchbft run", where="SwarmCallback", hint=hint
+                f"{setting} cannot be used in a torchbft run",
+                where="SwarmCallback",
+                hint=hint,
+                code="conflicting-setting",
             )
 
 
@@ -75,14 +78,26 @@ class BaseSwarmCallback:
         self._batch_size, self._accumulate = 0, 1
 
     def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
-        """Like ``Swarm.on_round``, but also available before training starts."""
+        """Register a callback for the end of each round. May be called before training starts.
+
+        Args:
+            function: As for ``Swarm.on_round``.
+
+        Returns:
+            ``function``, so that this method can be used as a decorator.
+        """
         self._round_callbacks.append(function)
         if self.swarm is not None:
             self.swarm.on_round(function)
         return function
 
     def stop(self) -> None:
-        """Vote to end the run early, as ``Swarm.stop`` does. Training goes on until it ends."""
+        """Vote to end the run early, as ``Swarm.stop`` does. Training continues until it ends.
+
+        Raises:
+            MisuseError: Training has not started, this member has left, or the run file has version
+                1.
+        """
         self._joined().stop()
 
     @property
@@ -100,6 +115,7 @@ class BaseSwarmCallback:
                 "training has not started, so this member has not joined the run yet",
                 where="SwarmCallback",
                 hint="call this during training, for example in an on_round function",
+                code="not-started",
             )
         return self.swarm
 
@@ -161,6 +177,7 @@ class BaseSwarmCallback:
                 "an epoch was cut short, but one epoch must be one whole round",
                 where="SwarmCallback",
                 hint="do not skip the rest of an epoch; to end the run, call the callback's stop()",
+                code="epoch-cut-short",
             )
         if self._repeated is None:
             yield from self._loader

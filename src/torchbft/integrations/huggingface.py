@@ -1,7 +1,7 @@
-"""Train with the Hugging Face ``Trainer`` as a member of a run. See ``docs/integrations.md``.
+"""Train with the Hugging Face ``Trainer`` as a member of a run.
 
 Trainer callbacks can neither replace the DataLoader nor see an exception, so this one also wraps
-the ``train`` method of its Trainer instance.
+the ``train`` method of its Trainer instance. See ``docs/guides/integrations.md``.
 """
 
 from __future__ import annotations
@@ -30,28 +30,36 @@ try:
 except ImportError as error:
     raise missing_extra("huggingface", error) from error
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
-    """Makes a ``Trainer`` a member of a run.
+    """Makes a Hugging Face ``Trainer`` a member of a run.
 
     ``trainer.train()`` joins the run, exchanges updates every ``inner_steps`` optimizer steps, and
     returns when the run is over. The model then holds the agreed weights, as it does after an
-    exception. One epoch is one round, and ``global_step`` follows the agreed step.
+    exception. One epoch is one round, and ``global_step`` follows the agreed step. The run file
+    overrides ``max_steps`` and ``num_train_epochs``.
 
     Args:
-        run: Path of the run file. With ``link``, also a RunSpec.
+        run: Path of the run file. With ``link``, also a ``RunSpec``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
+            ``private`` defaults to the run file's data mode, and ``process_group`` to all processes
+            of a DDP job.
 
     Attributes:
+        run: The run's settings.
         swarm: The member's session; None until training starts.
 
     Raises:
-        ConfigError: From ``train``, if a setting conflicts with the run.
+        TypeError: An option is not an argument of ``join``.
+        ConfigError: The run file is invalid. Also raised by ``train`` if a setting conflicts with
+            the run, such as FSDP, DeepSpeed, ``resume_from_checkpoint`` or
+            ``load_best_model_at_end``.
 
     Example:
-        >>> Trainer(model, args, train_dataset=data, callbacks=[SwarmCallback("run.toml")]).train()
+        >>> callback = SwarmCallback("run.toml", name="clinic-a")  # doctest: +SKIP
+        >>> Trainer(model, args, train_dataset=data, callbacks=[callback]).train()  # doctest: +SKIP
     """
 
     _trainer: Any = None
@@ -84,6 +92,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                 where="SwarmCallback",
                 hint="pass it as Trainer(..., callbacks=[callback]), or call"
                 " callback.attach(trainer) instead of trainer.add_callback(callback)",
+                code="callback-not-attached",
             )
         self._join(parts["model"], [parts["optimizer"]], [parts["lr_scheduler"]], args.world_size)
         self._follow_run(state, control)

@@ -1,4 +1,4 @@
-"""Train with Lightning as a member of a run. See ``docs/integrations.md``."""
+"""Train with Lightning as a member of a run. See ``docs/guides/integrations.md``."""
 
 from __future__ import annotations
 
@@ -40,20 +40,27 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     ``trainer.fit()`` joins the run, exchanges updates every ``inner_steps`` optimizer steps, and
     returns when the run is over. The module then holds the agreed weights, as it does after an
     exception. One epoch is one round, so validation and checkpoints at the end of an epoch use the
-    agreed model.
+    agreed model. The run file overrides ``max_steps`` and ``max_epochs``.
 
     Args:
-        run: Path of the run file. With ``link``, also a RunSpec.
+        run: Path of the run file. With ``link``, also a ``RunSpec``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
+            ``private`` defaults to the run file's data mode, and ``process_group`` to all processes
+            of a DDP job.
 
     Attributes:
+        run: The run's settings.
         swarm: The member's session; None until training starts.
 
     Raises:
-        ConfigError: From ``fit``, if a setting conflicts with the run.
+        TypeError: An option is not an argument of ``join``.
+        ConfigError: The run file is invalid. Also raised by ``fit`` if a setting conflicts with the
+            run, such as a sharding strategy, ``ckpt_path``, ``limit_train_batches`` or weight
+            averaging.
 
     Example:
-        >>> Trainer(callbacks=[SwarmCallback("run.toml")]).fit(module, loader)
+        >>> callback = SwarmCallback("run.toml", name="clinic-a")  # doctest: +SKIP
+        >>> Trainer(callbacks=[callback]).fit(module, loader)  # doctest: +SKIP
     """
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

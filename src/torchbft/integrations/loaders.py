@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from itertools import chain, count, islice
+from itertools import chain, islice
 from typing import Any
 
 from torch.utils.data import (
@@ -17,6 +17,7 @@ from torch.utils.data import (
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.streams import fail_when_exhausted, repeat_passes
 
 _KEPT_OPTIONS = (
     "collate_fn",
@@ -56,6 +57,7 @@ def check_assignable(loader: object) -> None:
         where="SwarmCallback",
         hint="use a map-style dataset with the default sampler (torch.utils.data.Subset selects a"
         " part), or create the run with torchbft init --private to keep this loader",
+        code="loader-not-assignable",
     )
 
 
@@ -68,21 +70,8 @@ def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> D
 
 def repeat_loader(loader: Iterable[Any], first_epoch: int) -> Generator[Any, None, None]:
     """Yield pass after pass of ``loader``. Raises ConfigError if a pass is empty."""
-    for epoch in count(first_epoch):
-        for part in (loader, getattr(_batch_sampler(loader), "sampler", None)):
-            if set_epoch := getattr(part, "set_epoch", None):
-                set_epoch(epoch)
-        is_empty = True
-        for batch in loader:
-            is_empty = False
-            yield batch
-        if is_empty:
-            raise ConfigError(
-                f"pass {epoch - first_epoch + 1} over the training data yielded no batch",
-                where="SwarmCallback",
-                hint="the data is repeated until the run ends: check that it is not empty, and"
-                " that it is not a generator that can be read only once",
-            )
+    sampler = getattr(_batch_sampler(loader), "sampler", None)
+    return fail_when_exhausted(repeat_passes(loader, first_epoch, (loader, sampler)))
 
 
 def _batch_sampler(loader: object) -> object:

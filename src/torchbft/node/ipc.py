@@ -42,7 +42,6 @@ class SubmitUpdate(wire.Wire, frozen=True, tag="submit"):
 
     round: wire.Count
     trace_root: wire.Bytes32
-    local_root: wire.Bytes32
     seconds: float
 
 

@@ -1,1 +1,1 @@
-"""The trainer's side of a peer: sessions for plain loops, replayable tasks, shards, references."""
+"""The training API: ``join`` for plain loops, ``Task`` and ``train`` for replayable ones."""

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from torchbft.pytorch.optimizer_state import hookable
+from torchbft.pytorch.optimizer_state import has_closure, hookable
 
 
 class TrainingObserver:
@@ -115,7 +115,7 @@ class ActivityHooks:
         self.observer.on_backward()
 
     def _step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self.observer.before_step(any(map(callable, (*args[1:], kwargs.get("closure")))))
+        self.observer.before_step(has_closure(args, kwargs))
 
 
 def _remove(handles: list[RemovableHandle]) -> None:

@@ -40,7 +40,7 @@ MAX_SECONDS = 10.0
 
 _SCALARS = (bool, int, float, str, bytes)
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 def content_digest(dataset: MapStyle) -> bytes | None:

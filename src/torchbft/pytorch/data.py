@@ -1,4 +1,4 @@
-"""Batches from assigned positions or from a peer's own shard, and the digest of a data set."""
+"""Read batches by index, order a member's private data, and hash datasets."""
 
 from __future__ import annotations
 
@@ -16,25 +16,35 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.tensors.state_root import tensor_view
 
 Batch: TypeAlias = Any
-"""What the collate function makes of a list of samples."""
+"""The result of collating a list of samples."""
+
+_SAME_DATASET = "every member must hold the dataset that the run file describes"
 
 
 class MapStyle(Sized, Protocol):
-    """A data set with a length whose samples are read by index."""
+    """A map-style dataset: it has a length, and its samples are read by index."""
 
     def __getitem__(self, index: int, /) -> Any: ...
 
 
 def is_map_style(source: object) -> bool:
-    """Whether ``source`` has a length and samples by index."""
+    """Return whether ``source`` has a length and implements indexing."""
     getter = getattr(type(source), "__getitem__", None)
     return hasattr(source, "__len__") and getter not in (None, Dataset.__getitem__)
 
 
 class Feed:
-    """Reads batches of a map-style data set by position. Raises ConfigError where there is none.
+    """Reads batches of a map-style dataset by index.
 
-    ``collate``: as of a DataLoader. ``peer`` names the owner of the data in errors.
+    Args:
+        train_set: The dataset.
+        batch_size: Samples per batch.
+        collate: As ``collate_fn`` of a DataLoader.
+        peer: The member that owns the data, for error messages.
+
+    Raises:
+        MisuseError: The dataset is not map-style.
+        ConfigError: The dataset is empty.
     """
 
     def __init__(
@@ -47,7 +57,7 @@ class Feed:
     ) -> None:
         if not is_map_style(train_set):
             raise MisuseError(
-                f"{type(train_set).__name__} has no length or no samples by index",
+                f"{type(train_set).__name__} is not map-style: it needs __len__ and __getitem__",
                 where="train_set",
                 hint=(
                     "pass loader.dataset: the run chooses the indices, so the loader's sampler"
@@ -57,20 +67,28 @@ class Feed:
                 )
                 + ". Your own sampler or stream needs private data (torchbft init --private):"
                 " pass it to swarm.batches, or loop over it and call swarm.step()",
+                code="dataset-not-map-style",
             )
         if len(train_set) == 0:
             raise ConfigError(
                 f"no data: the train set{f' of {peer}' if peer else ''} has 0 samples",
                 where="train_set",
-                hint="check the path or the shard; a peer without data has nothing to contribute",
+                hint="check the path or the shard",
+                code="empty-dataset",
             )
-        self._set, self.samples = _flat(train_set), len(train_set)
+        self._set, self.samples = _flatten_subset(train_set), len(train_set)
         self.batch_size, self._collate = batch_size, collate
 
     def batches(self, positions: Sequence[int], workers: int = 0) -> Iterator[Batch]:
-        """Batches of ``batch_size`` in order; the last one may be smaller.
+        """Return the samples at ``positions`` in batches. The last batch may be smaller.
 
-        ``workers`` processes start at once, seeded from torch's generator as in a DataLoader.
+        Args:
+            positions: Dataset indices, in order.
+            workers: As ``num_workers`` of a DataLoader. They start immediately, seeded from torch's
+                generator.
+
+        Raises:
+            ConfigError: An index is out of range.
         """
         batches = self.index_batches(positions)
         if not workers:
@@ -86,24 +104,25 @@ class Feed:
         """Split ``positions`` into batches. Raises ConfigError if one is out of range."""
         if positions and not 0 <= min(positions) <= max(positions) < self.samples:
             raise ConfigError(
-                f"assigned a sample beyond the {self.samples} of this train set",
+                f"an assigned index is out of range for this train set of {self.samples} samples",
                 where="train_set",
-                hint="every peer must hold the data set that the run file names",
+                hint=_SAME_DATASET,
+                code="dataset-size-mismatch",
             )
         starts = range(0, len(positions), self.batch_size)
         return [list(positions[start : start + self.batch_size]) for start in starts]
 
     def _batch(self, indices: list[int]) -> Batch:
-        if type(self._set) is TensorDataset and self._collate is None:  # others may change samples
+        if type(self._set) is TensorDataset and self._collate is None:  # subclasses may transform
             rows = torch.tensor(indices, device="cpu")
             return tuple(tensor[rows] for tensor in self._set.tensors)
-        together = getattr(self._set, "__getitems__", None)
-        samples = together(indices) if together else [self._set[index] for index in indices]
+        get_many = getattr(self._set, "__getitems__", None)
+        samples = get_many(indices) if get_many else [self._set[index] for index in indices]
         return (self._collate or default_collate)(samples)
 
 
-def _flat(train_set: MapStyle) -> MapStyle:
-    """A part of a set of tensors as tensors of its own, which are read a batch at a time."""
+def _flatten_subset(train_set: MapStyle) -> MapStyle:
+    """Copy a ``Subset`` of a ``TensorDataset`` into one that can be indexed a batch at a time."""
     if type(train_set) is Subset and type(train_set.dataset) is TensorDataset:
         rows = torch.as_tensor(train_set.indices)
         return TensorDataset(*(tensor[rows] for tensor in train_set.dataset.tensors))
@@ -111,10 +130,16 @@ def _flat(train_set: MapStyle) -> MapStyle:
 
 
 def own_positions(samples: int, round: int, count: int, seed: bytes) -> list[int]:
-    """The indices of a private shard that a round uses: ``count`` of them, pass after pass.
+    """Return the indices of a private dataset that a round trains on.
 
-    Each pass is a permutation of its own, seeded by ``seed`` and its number, so that every sample
-    is used once a pass and a restarted peer goes on where the round number says.
+    Each pass over the data has its own permutation, so every sample is used once per pass, and a
+    restarted member can continue from the round number alone.
+
+    Args:
+        samples: The size of the dataset.
+        round: The round's number.
+        count: Samples per round.
+        seed: Seeds the permutations; see ``private_seed``.
     """
     positions: list[int] = []
     cursor = round * count
@@ -126,31 +151,42 @@ def own_positions(samples: int, round: int, count: int, seed: bytes) -> list[int
 
 
 def private_seed(run: RunSpec, peer: str) -> bytes:
-    """The seed of the order in which a peer reads its own shard."""
+    """Return the seed of the order in which a member reads its private data."""
     return sha256("data/private", bytes.fromhex(run.seed), peer.encode())
 
 
 def round_samples(run: RunSpec) -> int:
-    """Samples of one contribution: H × accumulate × batch_size."""
+    """Return the samples per member and round: inner_steps × accumulate × batch_size."""
     training = run.training
     return training.inner_steps * training.accumulate * training.batch_size
 
 
 def part_of(positions: Sequence[int], batch: int, rank: int, ranks: int) -> Sequence[int]:
-    """The positions of one of ``ranks`` processes that share each batch: every ranks-th of it."""
+    """Return one DDP rank's share of each batch.
+
+    Args:
+        positions: The member's dataset indices for a round.
+        batch: The run's batch size.
+        rank: This process's rank. It takes every ``ranks``-th sample of each batch.
+        ranks: The number of processes.
+
+    Raises:
+        ConfigError: ``batch`` is not a multiple of ``ranks``.
+    """
     if batch % ranks:
         raise ConfigError(
-            f"batches of {batch} cannot be shared by {ranks} ranks",
+            f"batch_size {batch} is not divisible by the number of ranks, {ranks}",
             where="process_group",
-            hint="a mean of unequal parts would weigh samples differently",
+            hint="change either one: unequal parts would weight samples unequally",
+            code="batch-not-divisible",
         )
     if ranks == 1:
         return positions
-    return [index for place, index in enumerate(positions) if place % batch % ranks == rank]
+    return [index for offset, index in enumerate(positions) if offset % batch % ranks == rank]
 
 
 def permutation(samples: int, seed: bytes, pass_index: int) -> list[int]:
-    """One order of ``samples`` indices, from a seed and the number of the pass."""
+    """Return the order of ``samples`` indices in one pass, determined by ``seed``."""
     digest = sha256("data/order", seed, pass_index.to_bytes(8, "big"))
     generator = torch.Generator("cpu").manual_seed(int.from_bytes(digest[:8], "big") >> 1)
     order: list[int] = torch.randperm(samples, generator=generator, device="cpu").tolist()
@@ -158,10 +194,14 @@ def permutation(samples: int, seed: bytes, pass_index: int) -> list[int]:
 
 
 def dataset_digest(train_set: MapStyle) -> str:
-    """Hex digest of all samples in order, as every peer of an assigned run must hold them.
+    """Return the hex digest of all samples in order, which a run file can pin.
 
-    Reads the set once. Samples are tensors, numbers, strings, bytes, or tuples, lists and
-    dictionaries of them; raises MisuseError for others.
+    Args:
+        train_set: It is read once. Samples are tensors, arrays, numbers, strings or bytes, or
+            tuples, lists and dicts of them.
+
+    Raises:
+        MisuseError: A sample contains any other type.
     """
     if isinstance(train_set, TensorDataset):
         columns = [_sample_digest(tensor) for tensor in train_set.tensors]
@@ -187,21 +227,34 @@ def _sample_digest(value: object) -> bytes:
     if hasattr(value, "__array__"):
         return _sample_digest(torch.as_tensor(value))
     raise MisuseError(
-        f"a sample holds a {type(value).__name__}, which has no digest", where="train_set"
+        f"cannot hash a sample's {type(value).__name__}",
+        where="train_set",
+        code="unhashable-sample",
     )
 
 
 def check_dataset(train_set: MapStyle, *, samples: int, digest: str) -> None:
-    """Raise ConfigError unless ``train_set`` is the one that the run file names."""
+    """Check that ``train_set`` is the dataset that the run file describes.
+
+    Args:
+        train_set: This member's dataset.
+        samples: The expected size, or 0 to accept any.
+        digest: The expected ``dataset_digest``, or empty to accept any.
+
+    Raises:
+        ConfigError: The size or the digest differs.
+    """
     if samples not in (0, len(train_set)):
         raise ConfigError(
-            f"{len(train_set)} samples, but the run's data set has {samples}",
+            f"has {len(train_set)} samples, but the run's dataset has {samples}",
             where="train_set",
-            hint="every peer of a run with assigned data holds the same dataset",
+            hint=_SAME_DATASET,
+            code="dataset-size-mismatch",
         )
     if digest and dataset_digest(train_set) != digest:
         raise ConfigError(
-            f"its digest is not {digest[:16]}…, which the run file names",
+            f"its digest differs from the run file's, {digest[:16]}…",
             where="train_set",
-            hint="another version, order or preprocessing of the data; compare with the others",
+            hint="compare the data's version, order and preprocessing with the other members",
+            code="dataset-digest-mismatch",
         )

@@ -1,12 +1,13 @@
-"""The inner optimizers and learning-rate schedulers of a trainer, seen from the round.
+"""Keep a trainer's inner optimizers and learning-rate schedulers in step with the run.
+
+A round depends only on the agreed state. With ``inner_state = "reset"``, optimizer state returns to
+what it was at ``join``, and schedulers are always positioned at the agreed step. So they are
+rewound after a void round, and fast-forwarded over rounds that this process missed. Schedulers that
+step on a metric cannot be fast-forwarded, and are restored from a file instead (``plateau``).
+
+A scheduler's *cadence* is the number of times that the training loop steps it per round.
 
 Shape suffix: D parameter values.
-
-A round starts from the agreed state alone: what optimizers remember is put back to how they were
-when the run was joined (``inner_state = "reset"``), and schedulers stand where the agreed step
-says. A round that is void took no step, so schedulers go back; rounds that this peer missed, or
-that ran before it started, are caught up. Schedulers that step on a metric cannot be caught up, so
-they are restored from a file instead (``plateau``).
 """
 
 from __future__ import annotations
@@ -29,25 +30,31 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch import plateau
 from torchbft.pytorch.model_checks import unwrap_scheduler
-from torchbft.pytorch.optimizer_state import OptimizerState, hookable
+from torchbft.pytorch.optimizer_state import OptimizerState, has_closure, hookable
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 NEVER_STEPPED = (
-    "a scheduler took no step in a round: one loop over batches() runs through all rounds, so step"
-    " schedulers in it, or by the round in swarm.on_round"
+    "a scheduler took no step in a round. One loop over batches() runs through all rounds, so step"
+    " schedulers inside that loop, or once per round in swarm.on_round"
 )
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class InnerState:
-    """Optimizers whose memory belongs to one round, and schedulers that follow the agreed step.
+    """Resets optimizers between rounds, and positions schedulers at the agreed step.
 
-    ``steps`` is H: how often a scheduler is stepped in a round until one was watched. What was seen
-    is written to the file ``habits``, for the next start; without it, a scheduler that is stepped
-    once a round is wrong in the first one after a restart. One that was already stepped is left
-    where it is. Schedulers that step on a metric are saved in the same directory.
+    A scheduler that was already stepped before ``resume`` is left where it is.
+
+    Args:
+        optimizers: The inner optimizers.
+        schedulers: Their learning-rate schedulers.
+        steps: Inner steps per round, which is the assumed cadence until a round has been observed.
+        reset: Reset the optimizers at the start of each round.
+        cadence_path: File that keeps the observed cadences across restarts. Without it, a scheduler
+            that steps once per round is wrong in the first round after a restart. Schedulers that
+            step on a metric are saved in the same directory.
     """
 
     def __init__(
@@ -57,64 +64,68 @@ class InnerState:
         *,
         steps: int,
         reset: bool,
-        habits: Path | None = None,
+        cadence_path: Path | None = None,
     ) -> None:
         self.optimizers = tuple(optimizers)
         self.schedulers = tuple(map(unwrap_scheduler, schedulers))
-        self._steps, self._reset, self._habits = steps, reset, habits
+        self._steps, self._reset, self._cadence_path = steps, reset, cadence_path
         self._states = [OptimizerState(optimizer) for optimizer in self.optimizers]
         self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
         self._plateau_file = (
-            habits.with_name(plateau.PLATEAU_FILE) if habits and self._plateaus else None
+            cadence_path.with_name(plateau.PLATEAU_FILE)
+            if cadence_path and self._plateaus
+            else None
         )
         self._unseen = 0
-        """Rounds whose metrics the plateau schedulers missed, and that were not yet reported."""
+        """Rounds whose metrics the plateau schedulers missed, until that is logged."""
         self._restarted = self._awaiting_step = False
         for scheduler in self._plateaus:
             if (target := hookable(scheduler.optimizer)) is not None:
                 target.register_step_pre_hook(self._before_step)
         self._agreed_step = 0
-        self._start: list[_Position] = []
-        self._per_round = _read(habits, len(self.schedulers)) or [
+        self._start: list[_SchedulerSnapshot] = []
+        self._cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
             1 if each in self._plateaus else steps for each in self.schedulers
         ]
-        self._built: list[_Position] = []
-        """Where new schedulers stood; until a round was watched."""
+        self._initial: list[_SchedulerSnapshot] = []
+        """The schedulers before any fast-forwarding. Kept until a round has been observed."""
         self._missed = 0
-        """Rounds that were followed since, by that guess."""
-        self._placed: list[int] = []
-        """The steps at which that left them."""
+        """Rounds that were fast-forwarded since then, with the assumed cadences."""
+        self._expected_counts: list[int] = []
+        """The step counts after fast-forwarding."""
 
     def resume(self, state: AgreedState) -> None:
-        """Set schedulers that are new to where ``state`` is, whoever ran the rounds before."""
+        """Fast-forward schedulers that have not stepped yet to the agreed step of ``state``."""
         self._restarted = state.inner_step > 0
         if any(count > 0 for count in self._counts()):
             self._agreed_step = state.inner_step
             return
-        self._built = self._positions()
+        self._initial = self._snapshots()
         if self._restarted:
             self._restore_plateaus(state.inner_step)
         self._catch_up(state.inner_step)
 
     def begin(self, state: AgreedState) -> None:
-        """Before the first inner step of a round that starts from ``state``."""
+        """Prepare for a round that starts from ``state``."""
         if self._reset:
             self.reset()
         else:
             self._check_kept_state()
         if self._start:
-            self._watch()
-        elif self._placed != self._counts():
-            self._built = []  # the loop set them itself, and knows better
+            self._observe_cadences()
+        elif self._expected_counts != self._counts():
+            self._initial = []  # the script positioned them itself
         self._catch_up(state.inner_step)
-        self._start = self._positions()
+        self._start = self._snapshots()
         self._report_unseen()
         self._save_plateaus()
         self._awaiting_step = True
 
     def end(self, *, void: bool) -> None:
-        """After a round in which this peer trained. What the agreed state gained beyond that one
-        round is caught up when the next begins."""
+        """Finish a round in which this member trained, rewinding the schedulers if it was void.
+
+        If the run has advanced by more than this round, the next ``begin`` catches up.
+        """
         if void:
             for scheduler, start in zip(self.schedulers, self._start, strict=True):
                 start.restore(scheduler)
@@ -123,7 +134,7 @@ class InnerState:
             self._agreed_step += self._steps
 
     def reset(self) -> None:
-        """Put every optimizer's memory back to what it was when the run was joined."""
+        """Restore the state that every optimizer had at ``join``."""
         for state in self._states:
             state.reset()
 
@@ -159,7 +170,7 @@ class InnerState:
         # The saved learning rates include the other schedulers' steps up to that round.
         self._catch_up(min(saved.inner_step, inner_step))
         plateau.restore_plateaus(saved, self._plateaus)
-        self._unseen, self._built = 0, []
+        self._unseen, self._initial = 0, []
 
     def _report_unseen(self) -> None:
         rounds, self._unseen = self._unseen, 0
@@ -173,73 +184,75 @@ class InnerState:
             )  # fmt: skip
 
     def _counts(self) -> list[int]:
-        return [_count(scheduler) for scheduler in self.schedulers]
+        return [_step_count(scheduler) for scheduler in self.schedulers]
 
-    def _positions(self) -> list[_Position]:
-        return [_Position.of(scheduler) for scheduler in self.schedulers]
+    def _snapshots(self) -> list[_SchedulerSnapshot]:
+        return [_SchedulerSnapshot.of(scheduler) for scheduler in self.schedulers]
 
-    def _watch(self) -> None:
-        """Count the steps since the last round began. Where the first such count shows another
-        habit than was guessed, begin anew with the rounds that were followed."""
-        guess, built, self._built = self._per_round, self._built, []
+    def _observe_cadences(self) -> None:
+        """Measure the cadences in the last round.
+
+        If the first measurement contradicts the assumption, redo the fast-forwarding with it.
+        """
+        guess, initial, self._initial = self._cadences, self._initial, []
         taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
-        self._per_round = list(map(_habit, taken, guess))
-        if self._per_round != guess:
-            if 0 in self._per_round:
+        self._cadences = list(map(_infer_cadence, taken, guess))
+        if self._cadences != guess:
+            if 0 in self._cadences:
                 _log.warning(NEVER_STEPPED)
-            self._write()
-            if built and self._missed:
-                for scheduler, position in zip(self.schedulers, built, strict=True):
+            self._save_cadences()
+            if initial and self._missed:
+                for scheduler, position in zip(self.schedulers, initial, strict=True):
                     if scheduler not in self._plateaus:
                         position.restore(scheduler)
-                self._follow(self._missed + 1)
-        self._per_round = taken
+                self._fast_forward(self._missed + 1)
+        self._cadences = taken
 
-    def _write(self) -> None:
-        if self._habits is not None:
+    def _save_cadences(self) -> None:
+        if self._cadence_path is not None:
             with suppress(OSError):  # a full disk: the next start guesses again
-                self._habits.write_bytes(msgspec.json.encode(self._per_round))
+                self._cadence_path.write_bytes(msgspec.json.encode(self._cadences))
 
     def _catch_up(self, inner_step: int) -> None:
         rounds = (inner_step - self._agreed_step) // self._steps
         self._agreed_step = inner_step
         if rounds:
-            self._follow(rounds)
+            self._fast_forward(rounds)
             self._missed += rounds
             self._unseen += rounds
-        self._placed = self._counts()
+        self._expected_counts = self._counts()
 
-    def _follow(self, rounds: int) -> None:
-        """Take the scheduler steps of rounds that other processes ran."""
+    def _fast_forward(self, rounds: int) -> None:
+        """Take the scheduler steps of rounds that this process did not train."""
         with warnings.catch_warnings():
             # PyTorch warns of scheduler steps without optimizer steps; these took place elsewhere.
             warnings.simplefilter("ignore", UserWarning)
             for index, scheduler in enumerate(self.schedulers):
                 if scheduler in self._plateaus:
                     continue
-                before = _Position.of(scheduler)
+                before = _SchedulerSnapshot.of(scheduler)
                 try:
-                    _step(scheduler, rounds * self._per_round[index])
-                except ValueError:  # a OneCycleLR over fewer steps: one of a round each, then
+                    _step(scheduler, rounds * self._cadences[index])
+                except ValueError:  # a OneCycleLR ran out of steps, so its cadence must be 1
                     before.restore(scheduler)
-                    self._per_round[index] = 1
+                    self._cadences[index] = 1
                     _step(scheduler, rounds)
 
 
 @dataclass(frozen=True)
-class _Position:
-    """Where a scheduler stood, and what its optimizer's groups were set to."""
+class _SchedulerSnapshot:
+    """A scheduler's state, and the options of its optimizer's param groups."""
 
     count: int
     state: dict[str, Any]
     options: list[dict[str, Any]]
 
     @staticmethod
-    def of(scheduler: LRScheduler) -> _Position:
+    def of(scheduler: LRScheduler) -> _SchedulerSnapshot:
         groups = scheduler.optimizer.param_groups
         options = [{key: value for key, value in g.items() if key != "params"} for g in groups]
-        return _Position(
-            _count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
+        return _SchedulerSnapshot(
+            _step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
         )
 
     def restore(self, scheduler: LRScheduler) -> None:
@@ -248,23 +261,23 @@ class _Position:
             group.update(copy.deepcopy(options))
 
 
-def _count(scheduler: LRScheduler) -> int:
-    """Steps taken; a chain of schedulers counts as its first does."""
+def _step_count(scheduler: LRScheduler) -> int:
+    """Return the steps taken. A ``ChainedScheduler`` has those of its first scheduler."""
     parts = getattr(scheduler, "_schedulers", None)
-    return int(getattr(scheduler, "last_epoch", _count(parts[0]) if parts else 0))
+    return int(getattr(scheduler, "last_epoch", _step_count(parts[0]) if parts else 0))
 
 
-def _read(habits: Path | None, count: int) -> list[int]:
-    """Steps a round of each scheduler, as an earlier process saw them; empty if that is unknown."""
+def _load_cadences(path: Path | None, count: int) -> list[int]:
+    """Return the ``count`` cadences that an earlier process saved, or [] if there are none."""
     try:
-        known = msgspec.json.decode(habits.read_bytes(), type=list[int]) if habits else []
+        known = msgspec.json.decode(path.read_bytes(), type=list[int]) if path else []
     except (OSError, msgspec.MsgspecError):
         return []
     return known if len(known) == count and all(0 <= steps < 1e6 for steps in known) else []
 
 
-def _habit(taken: int, guess: int) -> int:
-    """Steps a round, by those of one: a few that are missing were skipped by a GradScaler."""
+def _infer_cadence(taken: int, guess: int) -> int:
+    """Infer a cadence from one round's steps, allowing for a few that a GradScaler skipped."""
     if taken >= 2 * guess or (not taken and guess > 1):
         return taken
     return 1 if 2 * taken <= guess else guess
@@ -276,11 +289,13 @@ def _step(scheduler: LRScheduler, times: int) -> None:
 
 
 class GradientWatch:
-    """The gradients with which optimizers step, for contributions that are gradients (H = 1).
+    """Captures the gradients that optimizers step with, for ``gradient`` and ``momentum`` runs.
 
-    Read just before the step, so clipping and unscaling count; after it where the step computes
-    them itself, by a closure. A step that a GradScaler skips leaves zeros: this peer then
-    contributes no gradient.
+    They are read just before the step, so they include clipping and unscaling, or after it if a
+    closure computes them. A step that a GradScaler skips contributes zeros.
+
+    Raises:
+        ConfigError: An optimizer does not support step hooks.
     """
 
     def __init__(
@@ -295,6 +310,7 @@ class GradientWatch:
                     f"{type(optimizer).__name__} has no step hooks to read gradients with",
                     where="join",
                     hint='use a torch.optim.Optimizer, or contribution = "pseudo_gradient"',
+                    code="optimizer-without-hooks",
                 )
             target.register_step_pre_hook(self._before_step)
             target.register_step_post_hook(self._after_step)
@@ -307,7 +323,7 @@ class GradientWatch:
         return {name for name in self._layout.specs if id(live[name]) in own}
 
     def take(self, layout: StateLayout | None = None) -> Tensor:
-        """The gradient since the last call (float32 D); zero where no step was taken."""
+        """Return the flat float32 gradient since the last call; zero where nothing stepped."""
         layout, found = layout or self._layout, self._gradients
         self.clear()
         return layout.gather("parameter", lambda name: found.get(name, torch.zeros(1)))
@@ -317,11 +333,11 @@ class GradientWatch:
         self._gradients = {}
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if not _has_closure(args, kwargs):
+        if not has_closure(args, kwargs):
             self._read(optimizer)
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if _has_closure(args, kwargs):
+        if has_closure(args, kwargs):
             self._read(optimizer)
 
     def _read(self, optimizer: Optimizer) -> None:
@@ -335,7 +351,3 @@ class GradientWatch:
             if id(live[name]) in own and (gradient := live[name].grad) is not None:
                 dense = gradient.detach().to_dense().to("cpu", torch.float32, copy=True)
                 self._gradients[name] = dense if scale is None else dense / float(scale)
-
-
-def _has_closure(args: Any, kwargs: Any) -> bool:
-    return any(callable(given) for given in (*args[1:], kwargs.get("closure")))

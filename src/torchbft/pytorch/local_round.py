@@ -1,15 +1,15 @@
-"""One peer's work in one round: from the agreed state through inner steps to a contribution.
+"""One member's local training in a round: from the agreed state to an encoded update.
+
+The run file's ``contribution`` selects what is submitted, where H is ``inner_steps``:
+
+* ``pseudo_gradient``: start − end after H inner steps (DiLoCo, Douillard et al. 2023, alg. 1).
+* ``gradient`` (H = 1): the gradient g at the agreed weights. With f = 0 this is data-parallel SGD.
+* ``momentum`` (H = 1): the member's own average m ← β·m + (1 − β)·g. Without such history, no rule
+  resists time-coupled attacks (Karimireddy, He and Jaggi 2021, section 5).
+
+In a version 2 run, a contribution contains only the tensors that changed in the round.
 
 Shape suffix: D parameter values.
-
-What is submitted (``contribution`` of the run file):
-
-* ``pseudo_gradient``: start − end after H inner steps (DiLoCo, Douillard et al. 2023, alg. 1);
-* ``gradient`` (H = 1): the gradient g at the agreed start; with f = 0 this is data-parallel SGD;
-* ``momentum`` (H = 1): m ← β·m + (1 − β)·g, each peer's own average: without history no rule
-  resists attacks that are coupled over time (Karimireddy, He and Jaggi 2021, section 5).
-
-In a version 2 run a contribution contains only the tensors that changed in the round.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.model_sync import ModelSync
@@ -47,33 +48,33 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor
 from torchbft.tensors.update import Update, difference, update_error
 
-HISTORY_ROUNDS = 16
-"""Earlier aggregates kept for a test hook: enough for any attack at hand, bounded memory."""
-
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Contribution:
-    """What the node is handed: payload bytes, and two roots of 32 bytes.
+    """The result of a round of local training, as it is handed to the node.
 
-    A large payload is a view of memory that is shared with the node and reused in the next round.
+    Attributes:
+        payload: The encoded update. A large one is a view of memory that is shared with the node
+            and reused in the next round.
+        trace_root: Merkle root of the round's transcript; zeros if none was recorded.
+        fault: Why the member should abstain instead of submitting; empty for a valid update.
+        is_empty: The update contains no parameter.
     """
 
     payload: bytes | memoryview
     trace_root: bytes = bytes(32)
-    local_root: bytes = bytes(32)
-    """Part of ``NodeLink.submit``, and not used."""
     fault: str = ""
-    """Why the member should abstain instead of submitting this; empty for a valid update."""
     is_empty: bool = False
-    """The update contains no parameter."""
 
 
 @contextmanager
-def own_defaults() -> Iterator[None]:
-    """PyTorch's first defaults, float32 on the CPU, while our code makes tensors: a training script
-    may have set others. Also a decorator."""
+def standard_tensor_defaults() -> Iterator[None]:
+    """Create tensors as float32 on the CPU, whatever defaults the training script has set.
+
+    Usable as a context manager or as a decorator.
+    """
     before = torch.get_default_dtype()
     torch.set_default_dtype(torch.float32)
     try:
@@ -83,22 +84,35 @@ def own_defaults() -> Iterator[None]:
         torch.set_default_dtype(before)
 
 
-@own_defaults()
+@standard_tensor_defaults()
 def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
-    """The state before round 0 with the values of ``model``; see ``AgreedState.initial``."""
+    """Return the state before round 0, with ``model``'s values. See ``AgreedState.initial``."""
     rule = UpdatePipeline.from_run(run).rule
     return AgreedState.initial(model, rule=rule, version=run.version, directory=directory)
 
 
 class LocalRound:
-    """A trainer's side of one round after another. ``begin``, ``batch_done`` …, ``finish``,
-    ``settle``; a round that ends without a contribution skips ``finish``.
+    """Turns the training steps of each round into a contribution.
 
-    ``traced`` False leaves out the commitments, for references that nobody audits. ``habits``: as
-    of ``InnerState``.
+    In each round call ``begin``, then ``batch_done`` after every batch, then ``finish``, then
+    ``settle``. A round that ends without a contribution skips ``finish``.
+
+    Args:
+        model: The model that is trained.
+        optimizers: Its inner optimizers.
+        schedulers: Their learning-rate schedulers.
+        run: The run's settings.
+        start: The state before round 0.
+        hook: Alters each update, to simulate an attacker.
+        traced: Commit to a transcript of each round.
+        cadence_path: See ``InnerState``.
+
+    Raises:
+        ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
+            run's payload limit.
     """
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def __init__(
         self,
         model: nn.Module,
@@ -109,36 +123,40 @@ class LocalRound:
         start: AgreedState,
         hook: TrainerHook | None = None,
         traced: bool = True,
-        habits: Path | None = None,
+        cadence_path: Path | None = None,
     ) -> None:
         training = run.training
         if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
             raise ConfigError(
                 f"contribution {training.contribution!r} needs inner_steps = 1,"
-                f" not {training.inner_steps}",
+                f" got {training.inner_steps}",
                 where="run file",
-                hint='with more inner steps the contribution is "pseudo_gradient"',
+                hint='use contribution = "pseudo_gradient" for more inner steps',
+                code="contribution-needs-one-step",
             )
-        recipe = UpdatePipeline.from_run(run)
-        self.model, self.codec = model, recipe.codec
+        pipeline = UpdatePipeline.from_run(run)
+        self.model, self.codec = model, pipeline.codec
         self._max_payload = run.transport.max_payload_bytes
         if reason := self._size_error(start.layout):
             raise ConfigError(
                 reason,
                 where="join",
                 hint="raise max_payload_bytes under [transport], or choose a smaller codec",
+                code="update-too-large",
             )
-        self._training, self._outer, self._hook = training, recipe.outer, hook
-        # Samples that the ledger deals are dealt once more, and a momentum holds what it was.
-        self._again = run.data.mode == "assigned" or training.contribution == "momentum"
+        self._training = training
+        self._hook = None if hook is None else HookRunner(hook, pipeline)
+        # A rejected update must not enter the residual if it will be sent again anyway: assigned
+        # samples are reassigned, and a momentum already includes earlier gradients.
+        self._drops_rejected = run.data.mode == "assigned" or training.contribution == "momentum"
         self._inner = InnerState(
             optimizers,
             schedulers,
             steps=training.inner_steps,
             reset=training.inner_state == "reset",
-            habits=habits,
+            cadence_path=cadence_path,
         )
-        self._watch = (
+        self._gradients = (
             None
             if training.contribution == "pseudo_gradient"
             else GradientWatch(optimizers, start.layout, model)
@@ -150,20 +168,14 @@ class LocalRound:
         self._residual: Residual | None = None
         self._momentum_D: Tensor | None = None
         self._pending: PendingResidual | None = None
-        self._trace: TrainingTranscript | None = None
+        self._transcript: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
-        self._history: list[tuple[Tensor, StateLayout]] = []
         self._warned: set[str] = set()
         self._suspended: dict[str, Tensor] = {}
 
-    @property
-    def residual(self) -> Residual:
-        """What earlier payloads left out of the tensors in the latest update."""
-        return self._residual or Residual.zero(self._sent)
-
-    @own_defaults()
+    @standard_tensor_defaults()
     def resume(self, state: AgreedState) -> None:
-        """Go on from a state that other processes reached."""
+        """Continue from an agreed state that this process did not help to compute."""
         self._state = state
         self._sync.load(state)
         self._inner.resume(state)
@@ -176,18 +188,19 @@ class LocalRound:
                 " updates are smaller than the others'"
             )
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
-        """Put the agreed weights into the model, discarding local progress."""
-        self._remember(state)
+        """Load the agreed weights into the model, discarding local progress."""
+        if self._hook is not None and state.round != self._state.round:
+            self._hook.record(self._state, state)
         if state is not self._state:  # the start state stays mapped, for its frozen tensors
             evict_tensor(self._state.parameters_D)
         self._state, self._suspended = state, {}
         self._sync.load(state)
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def suspend(self) -> None:
-        """Put the agreed weights into the model, and keep the round's progress aside."""
+        """Load the agreed weights into the model, and set the round's progress aside."""
         live, changed = self._state.layout.tensors_of(self.model), self._sync.changed(self._state)
         self._suspended |= {name: live[name].detach().to("cpu", copy=True) for name in changed}
         self._sync.load(self._state)
@@ -200,40 +213,42 @@ class LocalRound:
                 live[name].detach().copy_(values)
             self._suspended = {}
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
-        """Load the agreed state and put the inner optimizers where the round starts."""
+        """Load the agreed state, and prepare the optimizers and schedulers for the round."""
         self._round, self.batches, self._pending = start.round, 0, None
         self.load(start.state)
         self._inner.begin(start.state)
-        if self._watch is not None:
-            self._watch.clear()
-        self._trace = TrainingTranscript(start.round, start.state.root()) if self._traced else None
+        if self._gradients is not None:
+            self._gradients.clear()
+        self._transcript = (
+            TrainingTranscript(start.round, start.state.root()) if self._traced else None
+        )
 
     def batch_done(self) -> None:
-        """After each batch; commits every ``LEAF_STEPS`` inner steps."""
+        """Count a batch, and extend the transcript every ``LEAF_STEPS`` inner steps."""
         self.batches += 1
         step, rest = divmod(self.batches, self._training.accumulate)
-        if self._trace is not None and rest == 0 and step % LEAF_STEPS == 0:
-            with own_defaults():
-                self._trace.step(step, self._model_root(), inner_root(self._inner.optimizers))
+        if self._transcript is not None and rest == 0 and step % LEAF_STEPS == 0:
+            with standard_tensor_defaults():
+                self._transcript.step(step, self._model_root(), inner_root(self._inner.optimizers))
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def finish(self) -> Contribution:
-        """The contribution of the batches since ``begin``."""
+        """Return the contribution of the batches since ``begin``."""
         layout = self._select()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
         buffer = self._buffer_for(layout)
-        in_place = self.codec.lossless and self._residual is None and self._hook is None
-        update = self._update(self.codec.parameters_view(buffer, layout) if in_place else None)
+        is_in_place = self.codec.lossless and self._residual is None and self._hook is None
+        update = self._update(self.codec.parameters_view(buffer, layout) if is_in_place else None)
         if isinstance(update, bytes):
             return Contribution(update)
         payload: bytes | memoryview
         if self._hook is None:
             payload, pending = self.codec.encode_into(buffer, update, self._residual)
             if fault := update_error(replace(update, parameters_D=pending.sent_D), layout):
-                self._inner.reset()  # with inner_state = "keep" it would spoil the next round too
+                self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
                 return Contribution(b"", fault=fault)
             payload = bytes(payload) if self._buffer is None else payload
         else:
@@ -243,9 +258,9 @@ class LocalRound:
             payload, self._trace_root(payload, pending), is_empty=not layout.parameter_count
         )
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
-        """Take over the agreed state after the round, and what the residual becomes."""
+        """Load the state that the round ended with, and update the error-feedback residual."""
         if self._pending is not None:
             self._residual = self._residual_after(self._pending, outcome.accepted)
             self._pending = None
@@ -254,9 +269,9 @@ class LocalRound:
         if outcome.accepted:
             self._warn_of_discarded(outcome.state.layout)
 
-    @own_defaults()
+    @standard_tensor_defaults()
     def update(self) -> Update | bytes:
-        """The update of the batches since ``begin``, unencoded; call it in place of ``finish``."""
+        """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
         self._select()
         return self._update(None)
 
@@ -265,9 +280,9 @@ class LocalRound:
         before, layout = self._sent, self._state.layout
         if layout.version > 1:
             names = self._sync.changed(self._state)
-            if self._watch is not None:
+            if self._gradients is not None:
                 buffers = {name for name in names if layout.specs[name].kind != "parameter"}
-                names = buffers | self._watch.trainable()
+                names = buffers | self._gradients.trainable()
             layout = layout.select(names)
         self._sent = layout
         if self._residual is not None:
@@ -297,13 +312,11 @@ class LocalRound:
     def _update(self, out_D: Tensor | None) -> Update | bytes:
         layout = self._sent
         update = difference(self._state, self.model, layout, out_D)
-        if self._watch is not None:
-            update.parameters_D.copy_(self._with_momentum(self._watch.take(layout)))
+        if self._gradients is not None:
+            update.parameters_D.copy_(self._with_momentum(self._gradients.take(layout)))
         if self._hook is None:
             return update
-        history = tuple(layout.realign(values_D, own) for values_D, own in self._history)
-        made = self._hook.update(self._round, update, self.codec, layout, history)
-        return replace(made, layout=made.layout or layout) if isinstance(made, Update) else made
+        return self._hook.alter(self._round, update, layout)
 
     def _with_momentum(self, gradient_D: Tensor) -> Tensor:
         if self._training.contribution != "momentum" or not all_finite(gradient_D):
@@ -316,7 +329,9 @@ class LocalRound:
     def _residual_after(self, pending: PendingResidual, accepted: bool) -> Residual | None:
         if accepted and self.codec.lossless:
             return None
-        return self._residual if self._again and not accepted else pending.settled(accepted)
+        return (
+            self._residual if self._drops_rejected and not accepted else pending.settled(accepted)
+        )
 
     def _model_root(self) -> bytes:
         layout = self._state.layout
@@ -325,12 +340,12 @@ class LocalRound:
         return model_root({name: live[name] for name in names})
 
     def _trace_root(self, payload: bytes | memoryview, pending: PendingResidual) -> bytes:
-        if self._trace is None:
+        if self._transcript is None:
             return bytes(32)
         residuals = (self._residual, self._residual_after(pending, True))
         before, after = (residual_root(each.values_D if each else None) for each in residuals)
         end = self._model_root()
-        return self._trace.finish(self.batches, end, before, after, payload_root(payload))
+        return self._transcript.finish(self.batches, end, before, after, payload_root(payload))
 
     def _warn_of_discarded(self, agreed: StateLayout) -> None:
         sent = (spec.name for spec, _ in self._sent.group("parameter"))
@@ -343,14 +358,3 @@ class LocalRound:
                 names[0],
                 f" and {len(names) - 1} more" if names[1:] else "",
             )
-
-    def _remember(self, state: AgreedState) -> None:
-        """Keep the aggregate that led to ``state``, for a test hook."""
-        if self._hook is None or state.round == self._state.round:
-            return
-        before = self._state.select(state.layout.slices)
-        if self._outer.momentum == 0:
-            aggregate_D = (before.parameters_D - state.parameters_D) / self._outer.lr
-        else:
-            aggregate_D = state.outer_momentum_D - before.outer_momentum_D * self._outer.momentum
-        self._history = [*self._history, (aggregate_D, state.layout)][-HISTORY_ROUNDS:]

@@ -55,19 +55,21 @@ class MemberData:
         collate: Callable[[list[Any]], Batch] | None,
         workers: int,
     ) -> RoundReader:
-        """See ``Swarm.batches``."""
+        """Validate the arguments of ``Swarm.batches``, and return a reader for each round."""
         agreed = self._run.training.batch_size
         if batch_size not in (None, agreed):
             raise ConfigError(
-                f"batch_size {batch_size}, but the run's is {agreed}",
+                f"batch_size must be the run's, {agreed}, got {batch_size}",
                 where="swarm.batches",
-                hint="leave it out; a new run sets it with torchbft init --batch-size",
+                hint="omit it; for a new run, set it with torchbft init --batch-size",
+                code="batch-size-mismatch",
             )
         if not isinstance(workers, int) or workers < 0:
             raise ConfigError(
                 f"num_workers must be an integer of at least 0, got {workers!r}",
                 where="swarm.batches",
                 hint="0 reads the data in this process",
+                code="bad-num-workers",
             )
         if self._private and isinstance(source, Iterable) and not is_map_style(source):
             stream = self._stream(source, collate, workers)
@@ -97,7 +99,7 @@ class MemberData:
         return feed
 
     def positions(self, samples: int) -> Sequence[int]:
-        """This process's sample indices in the open round."""
+        """Return this process's sample indices in the open round."""
         start = self._cycle.start
         assert start is not None
         positions = start.positions

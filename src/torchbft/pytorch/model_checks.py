@@ -26,7 +26,7 @@ MAX_WATCHED_VALUES = 1 << 16
 _SUPPORTED_DTYPES = {*FLOAT_DTYPES.values(), *INT_DTYPES.values()}
 _IF_CONSTANT = "a buffer that never changes can be registered with persistent=False"
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 def check_model(
@@ -56,6 +56,7 @@ def check_model(
             where="join",
             hint="put all modules that train into one nn.ModuleDict; parameters that a member keeps"
             " to itself need a separate optimizer that is not passed to join",
+            code="foreign-parameters",
         )
     _check_values(tensors)
     for warning in (*_model_warnings(model), *_optimizer_warnings(optimizers, schedulers)):
@@ -79,17 +80,14 @@ def _shared_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def _check_kind(name: str, tensor: Tensor) -> None:
-    if is_lazy(tensor):
+    if (lazy := is_lazy(tensor)) or tensor.is_meta:
         raise MisuseError(
-            f"tensor {name!r} has no values yet: it belongs to a lazy module",
+            f"tensor {name!r} has no values yet: it is {'lazy' if lazy else 'on the meta device'}",
             where="join",
-            hint="run one batch through the model before you create the optimizer and join",
-        )
-    if tensor.is_meta:
-        raise MisuseError(
-            f"tensor {name!r} has no values yet: it is on the meta device",
-            where="join",
-            hint="load the weights onto a real device before join, without CPU or disk offloading",
+            hint="run one batch through the model before you create the optimizer and join"
+            if lazy
+            else "load the weights onto a real device before join, without CPU or disk offloading",
+            code="uninitialized-tensor",
         )
     if hasattr(tensor, "placements") or getattr(tensor, "_is_flat_param", False):
         raise ConfigError(
@@ -97,12 +95,14 @@ def _check_kind(name: str, tensor: Tensor) -> None:
             where="join",
             hint="each process needs the whole model: use DistributedDataParallel with"
             " process_group= instead of FSDP or tensor parallelism",
+            code="sharded-tensor",
         )
     if tensor.layout != torch.strided or tensor.is_nested:
         raise ConfigError(
             f"tensor {name!r} is not dense: its layout is {tensor.layout}",
             where="join",
             hint=f"store it with to_dense() (sparse gradients are supported); {_IF_CONSTANT}",
+            code="sparse-tensor",
         )
     if tensor.dtype not in _SUPPORTED_DTYPES:
         remedy = (
@@ -115,6 +115,7 @@ def _check_kind(name: str, tensor: Tensor) -> None:
             " cannot agree on",
             where="join",
             hint=f"{remedy}; {_IF_CONSTANT}",
+            code="unsupported-dtype",
         )
 
 
@@ -129,6 +130,7 @@ def _check_values(tensors: dict[str, Tensor]) -> None:
                 f"buffer {name!r} shares the memory of a parameter, but is averaged separately",
                 where="join",
                 hint="register a clone of it, or register it with persistent=False",
+                code="aliased-buffer",
             )
         if not max_abs(tensor) <= torch.finfo(torch.float32).max:
             raise ConfigError(
@@ -138,6 +140,7 @@ def _check_values(tensors: dict[str, Tensor]) -> None:
                 " initialise a running minimum or maximum"
                 if is_buffer
                 else "check the initialisation, or the checkpoint that the model was loaded from",
+                code="non-finite-tensor",
             )
 
 
@@ -162,6 +165,7 @@ def _require(value: object, role: str, attributes: Sequence[str]) -> None:
             f"the {role} is a {type(value).__name__}, which has no {', '.join(missing)}",
             where="join",
             hint=f"pass the torch.optim {role} itself: join(run, model, optimizer, scheduler)",
+            code="bad-optimizer",
         )
 
 

@@ -21,7 +21,7 @@ MODEL_CONFIG = "model_config.json"
 MAX_CONFIG_BYTES = 1 << 26
 _PEFT_PREFIX = "base_model.model."
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 ConfigName = Literal["config.json", "generation_config.json", "adapter_config.json"]
 

@@ -32,7 +32,7 @@ _REASONS = {
 }
 """Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class Notices:
@@ -42,15 +42,15 @@ class Notices:
         run: The run.
         peer: The member's name.
         folder: The member's directory. None if another display reports waits and the run's end.
-        patience: Seconds before a wait is reported; doubles after each report.
+        wait_seconds: Seconds before a wait is reported; doubles after each report.
         quiet: Log nothing about rounds, as on every DDP rank but the first.
     """
 
     def __init__(
-        self, run: RunSpec, peer: str, folder: Path | None, patience: float, *, quiet: bool
+        self, run: RunSpec, peer: str, folder: Path | None, wait_seconds: float, *, quiet: bool
     ) -> None:
         self._run, self._peer, self._folder = run, peer or "this member", folder
-        self._patience, self._quiet, self._waited = patience, quiet, False
+        self._wait_seconds, self._quiet, self._waited = wait_seconds, quiet, False
         self._counts: Counter[str] = Counter()
 
     def once(self, message: str) -> None:
@@ -60,17 +60,17 @@ class Notices:
             _log.warning("%s", message)
 
     def waiting(self) -> AbstractContextManager[None]:
-        """Report a block that waits long for the other members."""
+        """Return a context manager that logs a long wait for the other members."""
         if (folder := self._folder) is None:
             return nullcontext()
-        return warn_if_slow(self._patience, lambda: self._report_wait(folder))
+        return warn_if_slow(self._wait_seconds, lambda: self._report_wait(folder))
 
     def opened(self, round: int) -> None:
-        """Report the end of a wait that was reported."""
+        """Log that a wait is over, if its start was logged."""
         if self._waited:
             self._waited = False
             _log.warning(
-                "%s goes on: round %d of %d", self._peer, round + 1, self._run.training.rounds
+                "%s continues with round %d of %d", self._peer, round + 1, self._run.training.rounds
             )
 
     def resumed(self, done: int) -> None:
@@ -79,11 +79,11 @@ class Notices:
             return
         rounds = self._run.training.rounds
         if done < rounds:
-            _log.warning("%s goes on after round %d of %d", self._peer, done, rounds)
+            _log.warning("%s resumes after round %d of %d", self._peer, done, rounds)
         else:
             _log.warning(
-                "%s has finished this run: the model is its result, and nothing is trained. For"
-                " a new run change the run file (its seed, say) and sign it: torchbft admit",
+                "%s has already finished this run, so nothing is trained. For a new run, change the"
+                " run file (its seed, for example) and sign it with torchbft admit",
                 self._peer,
             )  # fmt: skip
 
@@ -123,15 +123,15 @@ class Notices:
             _log.warning("the run ended after %d of %d rounds: %s", done, rounds, over.reason)
         elif over.status != "finished":
             why = f" ({over.reason})" if over.reason else ""
-            again = ", and start again to go on" if over.status == "stopped" else ""
+            again = ", and start again to resume" if over.status == "stopped" else ""
             _log.warning(
-                "the run is not finished, but %s%s: the model is that after %d of %d rounds;"
+                "the run %s before it finished%s: the model has the weights after %d of %d rounds;"
                 " see %s%s",
                 over.status, why, done, self._run.training.rounds, self._folder / "node.log", again,
             )  # fmt: skip
 
     def left(self, done: int) -> None:
-        """Warn that the loop left a run that goes on."""
+        """Warn that the loop left a run that is still in progress."""
         if self._folder is not None:
             _log.warning(
                 "%s left the run after %d of %d rounds; the model holds the agreed weights. To end"
@@ -147,15 +147,15 @@ class Notices:
             _log.warning("%s%s", message, f" ({count} times so far)" if count > 1 else "")
 
     def _report_wait(self, folder: Path) -> None:
-        self._patience *= 2
+        self._wait_seconds *= 2
         self._waited = True
         if self._peer in {member.name for member in self._run.members}:
             _log.warning(
-                "%s waits for other members; who is missing: torchbft status %s",
+                "%s is waiting for other members; to see who is missing, run torchbft status %s",
                 self._peer, folder.parent.parent,
             )  # fmt: skip
         else:
             _log.warning(
-                "%s is not in the run file, and waits until the members vote it in. If the run has "
-                "not begun: stop this, and have it admitted (torchbft admit)", self._peer,
+                "%s is not in the run file, and is waiting to be voted in. If the run has not"
+                " started, stop this process and have it added with torchbft admit", self._peer,
             )  # fmt: skip

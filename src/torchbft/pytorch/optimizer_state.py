@@ -14,7 +14,7 @@ from torch.optim import SGD, Adagrad, Optimizer
 
 _ABSENT = object()
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 def optimizer_chain(optimizer: Optimizer) -> list[Optimizer]:
@@ -33,6 +33,11 @@ def hookable(optimizer: Optimizer) -> Optimizer | None:
     """
     chain = optimizer_chain(optimizer)
     return next((each for each in chain if "_optimizer_step_pre_hooks" in vars(each)), None)
+
+
+def has_closure(args: Any, kwargs: Any) -> bool:
+    """Return whether the arguments that a step hook receives include a closure."""
+    return any(map(callable, (*args[1:], kwargs.get("closure"))))
 
 
 def max_abs(tensor: Tensor) -> float:
@@ -86,7 +91,7 @@ class OptimizerState:
             )  # fmt: skip
 
     def is_finite(self) -> bool:
-        """Whether the per-parameter state is free of NaN and Inf."""
+        """Return whether the per-parameter state is free of NaN and Inf."""
         return all(
             math.isfinite(max_abs(value._values() if value.is_sparse else value))
             for owner, _ in self._initial
@@ -97,7 +102,7 @@ class OptimizerState:
         )
 
     def is_missing(self) -> bool:
-        """Whether the optimizer accumulates state, but has neither stepped nor loaded any."""
+        """Return whether the optimizer accumulates state, but has not stepped or loaded any."""
         owner = self._initial[-1][0]
         if type(owner) is SGD and not any(group["momentum"] for group in owner.param_groups):
             return False

@@ -23,7 +23,7 @@ from torchbft.storage.fsync import replace_file
 
 PLATEAU_FILE = "plateau.json"
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class SavedScheduler(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class SavedPlateaus(msgspec.Struct, frozen=True):
 
 
 def needs_metric(scheduler: LRScheduler) -> bool:
-    """Whether ``scheduler.step`` has a required argument."""
+    """Return whether ``scheduler.step`` has a required argument."""
     try:
         inspect.signature(scheduler.step).bind()
     except TypeError:
@@ -51,7 +51,7 @@ def needs_metric(scheduler: LRScheduler) -> bool:
 
 
 def save_plateaus(path: Path, inner_step: int, schedulers: Sequence[LRScheduler]) -> None:
-    """Replace the file atomically. A failure is logged, since training can go on without it."""
+    """Replace the file atomically. A failure is logged, since training can continue without it."""
     saved = [
         SavedScheduler(
             type(scheduler).__name__,

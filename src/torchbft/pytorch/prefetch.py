@@ -3,8 +3,8 @@
 The iterator takes a request for the next batch as proof that the last one was trained, and
 exchanges after a round's last batch. A wrapper that prefetches makes it exchange too early.
 
-Both prefetching and ``continue`` request a batch before the one before was trained. They differ in
-what happens next: a prefetched batch is still trained. So an error needs all of these:
+Both prefetching and ``continue`` request a batch before the previous one was trained. They differ
+in what happens next: a prefetched batch is still trained. So an error needs all of these:
 
 1. the loop starts with more untrained requests in a row than ever follow;
 2. the first forward pass reads such an earlier batch, or a wrapper kept one;
@@ -38,12 +38,13 @@ _Stack = tuple[tuple[CodeType, int], ...]
 
 
 def prefetch_error(by: str) -> MisuseError:
-    """The error for batches that are read ahead ``by`` something."""
+    """Return the error for batches that are read ahead ``by`` something."""
     return MisuseError(
         f"batches are read ahead of training by {by}, so updates would be exchanged at the wrong"
         " step",
         where="swarm.batches",
         hint=ALTERNATIVE,
+        code="prefetched-batches",
     )
 
 
@@ -55,7 +56,7 @@ def reject_worker_process() -> None:
 
 @dataclass(frozen=True)
 class _Request:
-    """Who asked for a batch, and the batch's tensors for as long as they are referenced."""
+    """The call stack that requested a batch, and weak references to the batch's tensors."""
 
     stack: _Stack
     tensors: tuple[weakref.ref[Tensor], ...]
@@ -92,7 +93,7 @@ class PrefetchGuard(TrainingObserver):
 
     @property
     def steps(self) -> int:
-        """The batches so far after which an optimizer stepped."""
+        """The number of batches so far after which an optimizer stepped."""
         return self._steps + self.stepped
 
     @property
@@ -149,15 +150,18 @@ class PrefetchGuard(TrainingObserver):
         return self._checked and not self._cleared
 
     def before_forward(self, inputs: object) -> None:
+        """Record that the current batch is being trained, and by which thread."""
         self._trainers.add(threading.get_ident())
         self._judge(inputs)
         self._active = self._forward = self._ever_forward = self._trained = True
 
     def on_backward(self) -> None:
+        """Record a backward pass, and warn if a batch was read since the forward pass."""
         self._check_order()
         self._active = self._trained = True
 
     def before_step(self, has_closure: bool) -> None:
+        """Record an optimizer step. Raises MisuseError if its batches were read ahead."""
         if self._closed and not self._checked:
             return
         if threading.get_ident() != self._thread:
@@ -229,12 +233,15 @@ class GuardedBatches(Generator[Batch, None, None]):
         return NotImplemented  # type: ignore[no-any-return]
 
     def send(self, value: None) -> Batch:
+        """Return the next batch."""
         return next(self)
 
     def throw(self, *error: object) -> Batch:
+        """Raise an exception inside the loop over the rounds."""
         return self._batches.throw(*error)  # type: ignore[call-overload]
 
     def close(self) -> None:
+        """End the loop, which leaves the run."""
         self._batches.close()
 
 

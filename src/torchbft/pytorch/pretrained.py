@@ -35,7 +35,7 @@ def resolve_model(name: str) -> str:
     if name and (path / "config.json").is_file():
         return str(path.resolve())
     if path.exists() or path.is_absolute() or name.startswith("."):
-        raise ConfigError("is not a directory with a config.json", where=_place(name), hint=_HINT)
+        raise _model_error(name, "is not a directory with a config.json")
     return name
 
 
@@ -55,7 +55,7 @@ def load_tokenizer(name: str) -> Any:
             raise _not_causal(name, config)
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
     if len(tokenizer) <= len(tokenizer.all_special_tokens):  # built from the config alone
-        raise ConfigError("has no tokenizer files", where=_place(name), hint=_HINT)
+        raise _model_error(name, "has no tokenizer files")
     return tokenizer
 
 
@@ -79,10 +79,8 @@ def load_causal_model(name: str) -> Any:
         if not _is_causal(model):
             raise _not_causal(name, model.config)
     if missing := sorted(report["missing_keys"]):
-        raise ConfigError(
-            f"lacks {len(missing)} of the weights of a {type(model).__name__}, first {missing[0]}",
-            where=_place(name),
-            hint=_HINT,
+        raise _model_error(
+            name, f"lacks {len(missing)} weights of a {type(model).__name__}, such as {missing[0]}"
         )
     return model
 
@@ -108,16 +106,12 @@ def _loading(name: str) -> Iterator[None]:
         yield
     except (OSError, ImportError, SafetensorError, StrictDataclassError, *INPUT_ERRORS) as error:
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
-        raise ConfigError(f"cannot be loaded: {reason}", where=_place(name), hint=_HINT) from error
+        raise _model_error(name, f"cannot be loaded: {reason}") from error
 
 
 def _not_causal(name: str, config: Any) -> ConfigError:
-    return ConfigError(
-        f"is a {config.model_type} model, not a causal language model",
-        where=_place(name),
-        hint=_HINT,
-    )
+    return _model_error(name, f"is a {config.model_type} model, not a causal language model")
 
 
-def _place(name: str) -> str:
-    return f"model {name!r}"
+def _model_error(name: str, problem: str) -> ConfigError:
+    return ConfigError(problem, where=f"model {name!r}", hint=_HINT, code="unusable-model")

@@ -23,7 +23,6 @@ class ScalarWriter(Protocol):
 
     def add_scalar(self, tag: str, value: float, step: int, /) -> object:
         """Record one value."""
-        ...
 
 
 Metrics: TypeAlias = ScalarWriter | Callable[[dict[str, float]], object] | str | os.PathLike[str]
@@ -41,6 +40,7 @@ class MetricsSink:
                 f"metrics must be a SummaryWriter, a directory or a callable, got {target!r}",
                 where="join",
                 hint='for example metrics="runs/first" or metrics=print',
+                code="bad-metrics-target",
             )
 
     def write(self, values: dict[str, float]) -> None:
@@ -70,12 +70,14 @@ def _open_writer(directory: Any) -> Any:
             f"metrics={os.fspath(directory)!r} needs TensorBoard ({error})",
             where="join",
             hint="pip install tensorboard, or pass a callable",
+            code="missing-dependency",
         ) from error
     except OSError as error:
         raise ConfigError(
             f"cannot write metrics to {os.fspath(directory)!r} ({error.strerror})",
             where="join",
             hint="pass a writable directory",
+            code="bad-metrics-target",
         ) from error
 
 

@@ -23,7 +23,7 @@ from torchbft.pytorch.randomness import RoundRandomness
 from torchbft.tensors.state import AgreedState
 
 Measured = float | tuple[float, float | None] | None
-"""What a function of ``on_round`` may return: nothing, a loss, or (loss, accuracy)."""
+"""What an ``on_round`` callback may return: nothing, a loss, or (loss, accuracy)."""
 
 Callback = Callable[[int], Measured]
 
@@ -49,7 +49,7 @@ class RoundCycle:
     Args:
         run: The run.
         link: The node, already started.
-        work: The model's side of a round.
+        work: Computes the model's update in each round.
         state: What ``link.start`` returned.
         reporters: Outputs for the user.
         rank: This process's rank in a DDP job; ranks draw different random numbers.
@@ -81,7 +81,7 @@ class RoundCycle:
         self.start: RoundStart | None = None
         self.over: RunOver | None = None
         self.left = False
-        self.round, self.ledger_round = self._done(), state.round
+        self.round, self.ledger_round = self._completed_rounds(), state.round
         self.callbacks: list[Callback] = []
         self.final_callbacks: list[Callback] = []
         self.losses: list[Tensor | float] = []
@@ -105,7 +105,7 @@ class RoundCycle:
             self._end(start)
             return None
         self.start, self.state, self.ledger_round = start, start.state, start.round
-        self.round = self._done() if self._run.version > 1 else start.round
+        self.round = self._completed_rounds() if self._run.version > 1 else start.round
         self._notices.opened(self.round)
         self._begin(start)
         return start
@@ -125,7 +125,7 @@ class RoundCycle:
             self.randomness.seed(self.start.seed, purpose, self._rank)
 
     def advance(self, batches: int) -> None:
-        """Count trained batches. Exchanges after the round's last, and notices an ended run."""
+        """Count trained batches. Exchange after a round's last one, and detect a finished run."""
         for _ in range(batches):
             self._work.batch_done()
         done = self._work.batches
@@ -137,12 +137,12 @@ class RoundCycle:
             self._end(over)
 
     def suspend(self) -> None:
-        """Load the agreed weights while no loop runs; ``LocalRound.unsuspend`` goes on training."""
+        """Load the agreed weights while no loop runs. ``LocalRound.unsuspend`` undoes this."""
         if self.start is not None:
             self._work.suspend()
 
     def is_at_last_batch(self) -> bool:
-        """Whether the batch in progress is the last one of the whole run."""
+        """Return whether the batch in progress is the last one of the whole run."""
         last_round = self.start is not None and self.round + 1 == self._run.training.rounds
         return last_round and self._work.batches + 1 == self.round_batches
 
@@ -168,22 +168,25 @@ class RoundCycle:
             self._report_round(values)
 
     def vote_stop(self) -> None:
-        """Vote to end the run. Raises MisuseError where the run or the link cannot."""
+        """Vote to end the run. See ``Swarm.stop``."""
         if self._run.version == 1 or self.control is None:
-            old = self._run.version == 1
+            reason = (
+                "the run file has version 1"
+                if self._run.version == 1
+                else f"{type(self._link).__name__} does not implement ControlLink"
+            )
             raise MisuseError(
-                "a version 1 run cannot be stopped by vote"
-                if old
-                else f"{type(self._link).__name__} does not implement ControlLink",
+                f"this run cannot be stopped by vote: {reason}",
                 where="swarm.stop",
-                hint="leave the loop with break at every member; "
-                + ("new run files from torchbft init support it" if old else "or add vote_stop"),
+                hint="leave the loop with break at every member",
+                code="stop-unsupported",
             )
         if self.over is None and self.left:
             raise MisuseError(
                 "this member has left the run and cannot vote",
                 where="swarm.stop",
                 hint="call swarm.stop() before break or leave()",
+                code="left-run",
             )
         if self.over is None and not self._voted:
             self._voted = True
@@ -205,10 +208,10 @@ class RoundCycle:
             if self._voted and self.over is None and not self._submitted:
                 self._await_stop()
             elif self._trained:
-                self._notices.left(self._done())
+                self._notices.left(self._completed_rounds())
 
-    def _done(self) -> int:
-        """Rounds that have changed the agreed model."""
+    def _completed_rounds(self) -> int:
+        """Return the number of rounds that have changed the agreed model."""
         if self._run.version == 1:
             return self.state.round
         return self.state.inner_step // self._run.training.inner_steps
@@ -222,21 +225,21 @@ class RoundCycle:
 
     def _submit(self, seconds: float) -> bool:
         """Hand the round's contribution to the node; returns whether the member abstained."""
-        made = self._work.finish()
+        contribution = self._work.finish()
         self._submitted = True
-        if made.fault:
-            self._notices.abstained(self.round, made.fault)
-        if made.is_empty:
+        if contribution.fault:
+            self._notices.abstained(self.round, contribution.fault)
+        if contribution.is_empty:
             self._notices.once(
                 "no parameter changed in a round, so this member trains nothing; check"
                 " optimizer.step(), the learning rate and requires_grad"
             )
-        if made.fault and self.control is not None:
-            self.control.abstain(self.ledger_round, made.fault)
+        if contribution.fault and self.control is not None:
+            self.control.abstain(self.ledger_round, contribution.fault)
         else:  # without ``abstain``, a faulty update goes out as an empty payload
-            roots = (made.trace_root, made.local_root)
-            self._link.submit(self.ledger_round, made.payload, *roots, seconds)
-        return bool(made.fault)
+            payload, trace_root = contribution.payload, contribution.trace_root
+            self._link.submit(self.ledger_round, payload, trace_root, bytes(32), seconds)
+        return bool(contribution.fault)
 
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
@@ -249,8 +252,8 @@ class RoundCycle:
             self._end(over)
             return
         self._notices.once(
-            f"fewer than {needed} members voted to stop, so the run goes on without this member;"
-            f" the model holds the agreed weights after {self._done()} rounds"
+            f"fewer than {needed} members voted to stop, so the run continues without this member;"
+            f" the model holds the agreed weights after {self._completed_rounds()} rounds"
         )
 
     def _end(self, over: RunOver) -> None:
@@ -262,12 +265,12 @@ class RoundCycle:
                 self.ledger_round = over.state.round - 1
             if over.state.inner_step > self._reported_step:  # the run ended ahead of this member
                 self._report_round({"accepted": 0.0})
-            self._evaluate(self.final_callbacks, self._done() - 1, None)
-        self._notices.ended(over, self._done())
+            self._evaluate(self.final_callbacks, self._completed_rounds() - 1, None)
+        self._notices.ended(over, self._completed_rounds())
 
     def _report_round(self, values: dict[str, float]) -> None:
         """Run the callbacks on a new agreed model, then update the metrics and the bar."""
-        round = self._done() - 1 if self._run.version > 1 else self.ledger_round
+        round = self._completed_rounds() - 1 if self._run.version > 1 else self.ledger_round
         self._reported_step = self.state.inner_step
         train_loss = sum(map(float, self.losses)) / len(self.losses) if self.losses else None
         values = {"round": round, **values, **self._evaluate(self.callbacks, round, train_loss)}
@@ -294,15 +297,16 @@ class RoundCycle:
             seconds = time.perf_counter() - began
             if isinstance(measured, Mapping):
                 raise MisuseError(
-                    f"it returned a {type(measured).__name__}",
+                    f"the callback returned a {type(measured).__name__}",
                     where="swarm.on_round",
                     hint='return a loss such as metrics["eval_loss"], (loss, accuracy), or None',
+                    code="bad-callback-result",
                 )
             if measured is not None:
                 loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
-                share = None if accuracy is None else float(accuracy)
-                self._link.report(self.ledger_round, float(loss), share, train_loss, seconds)
-                values |= {"loss": float(loss)} | ({} if share is None else {"accuracy": share})
+                score = None if accuracy is None else float(accuracy)
+                self._link.report(self.ledger_round, float(loss), score, train_loss, seconds)
+                values |= {"loss": float(loss)} | ({} if score is None else {"accuracy": score})
         for module, training in modes:
             module.training = training
         self.randomness.restore()

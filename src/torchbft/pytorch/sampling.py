@@ -62,6 +62,7 @@ class RoundBatchSampler(Sampler[list[int]]):
                 f"{self._whole_passes} passes over the batch sampler ended without a step",
                 where="swarm.batch_sampler",
                 hint="call swarm.step() after every optimizer.step()",
+                code="missing-step",
             )
 
     def _pass(self, round: int) -> Iterator[list[int]]:
@@ -79,6 +80,7 @@ class RoundBatchSampler(Sampler[list[int]]):
                     where="swarm.batch_sampler",
                     hint="call swarm.step() once per optimizer step, that is after every"
                     " training.accumulate batches",
+                    code="too-many-steps",
                 )
             yield batch
         self._whole_passes += self.served == round

@@ -1,16 +1,17 @@
-"""``join``: a plain training loop becomes a member of a run. See ``docs/training.md``.
+"""``join`` and ``Swarm``: make a plain training loop a member of a run.
 
-A loop takes its batches from the swarm, and the exchange runs inside the iterator:
+A loop either takes its batches from the swarm, which exchanges updates inside the iterator::
 
     swarm = torchbft.join("run.toml", model, optimizer, scheduler=scheduler)
     for x, y in swarm.batches(train_set):
-        ...                                    # the loop's body stays as it is
+        ...  # the loop's body is unchanged
 
-Or it keeps its own DataLoader, and calls ``swarm.step()`` after each optimizer step.
+or keeps its own DataLoader and calls ``swarm.step()`` after each optimizer step.
 
-A round is H × ``accumulate`` batches. The exchange never runs in an optimizer hook, so mixed
-precision (a skipped step counts), accumulation, several optimizers and ``torch.compile`` work
-unchanged. Such a loop is arbitrary code, so an audit cannot replay it; a ``Task`` can be.
+A round is ``inner_steps`` × ``accumulate`` batches. The exchange never runs in an optimizer hook,
+so mixed precision (a skipped step counts), gradient accumulation, several optimizers and
+``torch.compile`` work unchanged. Such a loop is arbitrary code, so unlike a ``Task`` it cannot be
+replayed. See ``docs/guides/training-loop.md``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Literal
 
 import torch
@@ -36,8 +36,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
-from torchbft.pytorch.links import connect as connection
-from torchbft.pytorch.links import ddp as group
+from torchbft.pytorch.links import connect, ddp
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.member_data import MemberData, RoundReader
@@ -52,31 +51,72 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 WAIT_SECONDS = 10.0
-"""A plain loop that waits longer for the other members logs a warning, or it would seem to hang."""
+"""A longer wait for the other members is logged, so that the loop does not seem to hang."""
 
 SCHEDULER_CADENCE_FILE = "schedulers.json"
-"""In the peer's folder: how often each scheduler is stepped in a round."""
+"""File in the member's directory that records how often each scheduler steps per round."""
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class Swarm:
-    """A member's session in a run. Made by ``join``; as a context manager it leaves on exit.
+    """A member's session in a run. Create it with ``torchbft.join``.
+
+    Drive it with either ``batches`` or ``step``. Whenever a loop ends, normally or by an exception,
+    the model holds the latest agreed weights. As a context manager, it leaves the run on exit. A
+    run that halts raises no exception: the loop ends, a warning is logged, and ``over`` has the
+    reason.
 
     Args:
-        run: The run.
-        link: The node, or a function that connects to it once the model has been validated.
+        run: The run's settings.
+        link: The connection to the node, or a function that opens it once the model is validated.
         model: The model, or its DDP wrapper.
         optimizers: The inner optimizers.
         schedulers: Their learning-rate schedulers.
-        private: Whether the member trains on its own data.
+        private: Whether the member trains on its own data. Must match the run's data mode.
         peer: The member's name.
-        hook: A demonstration's attack.
+        hook: Alters batches and updates, to simulate an attacker.
         share: (rank, world size) of this process within the member.
-        folder: The member's directory, if this loop is the only display of how the run goes.
-        progress: See ``join``.
-        metrics: See ``join``.
-        replayable: The loop runs a ``Task``: commit to a trace and leave seeding to the task.
+        folder: The member's directory, where scheduler state is saved. If it is None, waits and the
+            end of the run are not logged, since the caller is assumed to display them.
+        progress: As for ``join``.
+        metrics: As for ``join``.
+        replayable: The loop runs a ``Task``. Commit to a transcript of each round, and leave
+            seeding to the task.
+
+    Attributes:
+        run: The run's settings.
+        model: The model, without its DDP wrapper.
+        peer: The member's name.
+        private: Whether the member trains on its own data.
+
+    Raises:
+        ConfigError: The model, optimizers or data mode do not fit the run.
+        MisuseError: The model has lazy, meta or unsupported tensors.
+
+    Example:
+        A loop that keeps its own DataLoader, in a run of one member inside this process:
+
+        >>> import torch, torchbft
+        >>> from torch.utils.data import DataLoader, TensorDataset
+        >>> from torchbft.pytorch.solo import SoloNode, local_run
+        >>> data = TensorDataset(torch.randn(64, 4), torch.randn(64, 1))
+        >>> run = local_run(training={"rounds": 2, "inner_steps": 3}, data={"samples": 64})
+        >>> model = torch.nn.Linear(4, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with torchbft.join(run, model, optimizer, link=SoloNode(run)) as swarm:
+        ...     _ = swarm.on_round(lambda round: print("agreed on round", round))
+        ...     loader = DataLoader(data, batch_sampler=swarm.batch_sampler(data))
+        ...     while not swarm.over:
+        ...         for x, y in loader:
+        ...             optimizer.zero_grad()
+        ...             loss = torch.nn.functional.mse_loss(model(x), y)
+        ...             loss.backward()
+        ...             optimizer.step()
+        ...             if not swarm.step(loss):
+        ...                 break
+        agreed on round 0
+        agreed on round 1
     """
 
     def __init__(
@@ -99,22 +139,22 @@ class Swarm:
         self.run, self.peer, self.private = run, peer, private
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
         self._hook, self._share = hook, share
-        self._loop: Literal["", "batches", "step"] = ""
+        self._loop_style: Literal["", "batches", "step"] = ""
         self._looping, self._thread = False, threading.get_ident()
         self._sampler: RoundBatchSampler | None = None
-        first = share[0] == 0
-        self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not first)
-        with ExitStack() as failed:
+        is_first = share[0] == 0
+        self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
+        with ExitStack() as on_failure:
             if not callable(link):
-                failed.callback(link.leave)
-            _check_mode(run, private)
+                on_failure.callback(link.leave)
+            _check_data_mode(run, private)
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
             check_model(self.model, optimizers, schedulers)
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
             # Before RoundWork: the round must open before its optimizer hooks read gradients.
-            self._opener = _FirstStep(self._open, self.model, self._notices.once)
+            self._opener = _RoundOpener(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
-            failed.callback(self._hooks.remove)
+            on_failure.callback(self._hooks.remove)
             self._work = LocalRound(
                 self.model,
                 optimizers,
@@ -123,26 +163,25 @@ class Swarm:
                 start=initial,
                 hook=hook,
                 traced=replayable,
-                # Ranks must take equal scheduler steps, so none may know more than the others.
-                habits=folder / SCHEDULER_CADENCE_FILE
-                if folder is not None and share == (0, 1)
+                # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
+                cadence_path=folder / SCHEDULER_CADENCE_FILE
+                if folder and share == (0, 1)
                 else None,
             )
-            sink = MetricsSink(metrics if first else None)
-            failed.callback(sink.close)
+            sink = MetricsSink(metrics if is_first else None)
+            on_failure.callback(sink.close)
             if callable(link):
                 link = link(initial.layout)
-                failed.callback(link.leave)
-            self._link = link
+                on_failure.callback(link.leave)
             with self._notices.waiting():
                 state = link.start(initial)
             del initial
-            bar = ProgressBar(run.training.rounds, progress if first else False)
+            bar = ProgressBar(run.training.rounds, progress if is_first else False)
             reporters = Reporters(self._notices, bar, sink)
             self._cycle = self._opener.cycle = RoundCycle(
                 run, link, self._work, state, reporters, rank=share[0], seeded=not replayable
             )
-            failed.pop_all()
+            on_failure.pop_all()
         self._data = MemberData(run, self._cycle, self._notices, peer=peer, share=share)
         atexit.register(self.leave)
 
@@ -163,12 +202,12 @@ class Swarm:
 
     @property
     def over(self) -> RunOver | None:
-        """How the run ended, or None while it goes on."""
+        """How the run ended, or None while it is in progress."""
         return self._cycle.over
 
     @property
     def batch_index(self) -> int:
-        """Batches of this round that the loop has finished."""
+        """The number of batches that the loop has finished in this round."""
         return self._work.batches
 
     def batches(
@@ -181,27 +220,27 @@ class Swarm:
     ) -> Iterator[Batch]:
         """Yield the batches of all remaining rounds, and exchange updates between rounds.
 
-        One loop runs through the whole run, so what belongs to an epoch goes into ``on_round``.
-        Leaving the loop (``break`` or an exception) leaves the run and loads the agreed weights.
+        A single loop covers the whole run, so put per-epoch work into ``on_round``. Leaving the
+        loop early, by ``break`` or an exception, leaves the run and loads the agreed weights.
+        ``join`` has an example.
 
         Args:
             train_set: A map-style dataset. With private data also a DataLoader, whose batches are
                 used as they are, or any re-iterable of samples, such as an ``IterableDataset``.
-            batch_size: If given, it must be the run file's.
+            batch_size: If given, it must equal the run file's.
             collate_fn: As for a DataLoader.
             num_workers: As for a DataLoader.
 
+        Returns:
+            An iterator of batches. Do not wrap it in anything that prefetches.
+
         Raises:
-            ConfigError: The dataset is empty or is not the run's.
+            ConfigError: The dataset is empty, or the dataset or batch size is not the run's.
             MisuseError: The data has no indices although the run assigns them, the session uses
                 ``step``, an earlier loop left the run, or a wrapper reads batches ahead.
-
-        Example:
-            >>> for x, y in swarm.batches(train_set, num_workers=2):
-            ...     swarm.record(train_step(x, y))
         """
         reject_worker_process()
-        self._choose("batches")
+        self._set_loop_style("batches")
         with self._leaving_on_error():
             read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
@@ -220,7 +259,7 @@ class Swarm:
         Raises:
             MisuseError: The session uses ``batches``.
         """
-        self._choose("step")
+        self._set_loop_style("step")
         self._hooks.observer = TrainingObserver()
         self._hooks.reduce()
         self._cycle.randomness.resume()
@@ -231,7 +270,7 @@ class Swarm:
 
         Every ``training.inner_steps``-th call exchanges updates with the other members, loads the
         agreed model, runs the ``on_round`` callbacks and opens the next round. Call it also for a
-        step that a ``GradScaler`` skipped.
+        step that a ``GradScaler`` skipped. ``Swarm`` has an example.
 
         Args:
             loss: The step's training loss, as for ``record``.
@@ -242,13 +281,6 @@ class Swarm:
 
         Raises:
             MisuseError: The session uses ``batches``.
-
-        Example:
-            >>> while not swarm.over:
-            ...     for x, y in loader:
-            ...         loss = train_step(x, y)
-            ...         if not swarm.step(loss):
-            ...             break
         """
         cycle = self._cycle
         unopened = cycle.start is None
@@ -287,11 +319,8 @@ class Swarm:
         Raises:
             ConfigError: The dataset is empty or is not the run's.
             MisuseError: The dataset is not map-style, or the session uses ``batches``.
-
-        Example:
-            >>> loader = DataLoader(data, batch_sampler=swarm.batch_sampler(data), num_workers=2)
         """
-        self._choose("step")
+        self._set_loop_style("step")
         with self._leaving_on_error():
             feed = self._data.feed(dataset)
         self._sampler = RoundBatchSampler(
@@ -304,21 +333,40 @@ class Swarm:
         return self._sampler
 
     def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
-        """Call ``function(round)`` after each round that counted, with the agreed model loaded.
+        """Register a callback for the end of each round that is not void.
 
-        Evaluate and save there; a loss, or (loss, accuracy), that it returns goes to the report
-        and the metrics. It draws the same random numbers at every member. Usable as a decorator.
+        It runs with the agreed model loaded, so it is the place to evaluate and save. It draws the
+        same random numbers at every member, and the model's train or eval mode is restored
+        afterwards.
+
+        Args:
+            function: Takes the round's number, from 0. It may return a loss or (loss, accuracy),
+                which goes to the report and the metrics.
+
+        Returns:
+            ``function``, so that this method can be used as a decorator.
         """
         self._cycle.callbacks.append(function)
         return function
 
     def on_finish(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
-        """Like ``on_round``, but called once, with the final model of a finished run."""
+        """Register a callback that runs once, with the final model of a finished run.
+
+        Args:
+            function: As for ``on_round``. It is not called if the run halts or this member leaves.
+
+        Returns:
+            ``function``, so that this method can be used as a decorator.
+        """
         self._cycle.final_callbacks.append(function)
         return function
 
     def record(self, loss: Tensor | float) -> None:
-        """Note one batch's training loss; the mean over the round goes to the report."""
+        """Record one batch's training loss. The mean over the round is reported.
+
+        Args:
+            loss: A number or a scalar tensor. A tensor is detached, and not synchronized here.
+        """
         self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
     def stop(self) -> None:
@@ -334,7 +382,10 @@ class Swarm:
         self._cycle.vote_stop()
 
     def leave(self) -> None:
-        """Load the agreed weights and take no further part. May be called more than once."""
+        """Load the agreed weights and leave the run, which continues without this member.
+
+        Progress in an unfinished round is discarded. Further calls do nothing.
+        """
         if get_worker_info() is None:  # a forked worker must not close its parent's link
             atexit.unregister(self.leave)
             if self._looping:  # its guard may have to reject a later optimizer step
@@ -346,12 +397,7 @@ class Swarm:
     def __enter__(self) -> Swarm:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.leave()
 
     @contextmanager
@@ -361,15 +407,16 @@ class Swarm:
             yield
             failed.pop_all()
 
-    def _choose(self, loop: Literal["batches", "step"]) -> None:
-        if self._loop not in ("", loop):
+    def _set_loop_style(self, loop: Literal["batches", "step"]) -> None:
+        if self._loop_style not in ("", loop):
             raise MisuseError(
                 "swarm.batches() cannot be mixed with swarm.step(), begin() or batch_sampler()",
                 where=f"swarm.{loop}",
                 hint="batches() exchanges by itself: remove swarm.step(), or keep it and loop over"
                 " your own DataLoader",
+                code="mixed-loop-styles",
             )
-        self._loop = loop
+        self._loop_style = loop
 
     def _open(self) -> bool:
         """Make sure that a round is open; leaves and returns False once the run is over."""
@@ -378,7 +425,7 @@ class Swarm:
         with self._leaving_on_error():
             if self._cycle.open() is not None:
                 return True
-        if self._loop:
+        if self._loop_style:
             self.leave()
         return False
 
@@ -391,7 +438,7 @@ class Swarm:
             while self._open():
                 for batch in read():
                     hooks.observer = guard
-                    yield self._seen(batch)
+                    yield self._hooked_batch(batch)
                     self._work.unsuspend()
                     hooks.observer = TrainingObserver()
                     if cycle.left:  # the loop's body called leave()
@@ -419,28 +466,29 @@ class Swarm:
             self.leave()
 
     def _check_only_loop(self) -> None:
-        """Two loops would wait for each other's batches."""
+        """Reject a second loop, which would wait forever for the first one's batches."""
         if self.over is not None and self._looping:
             _log.warning(
-                "the run is over: one loop over batches() runs through all rounds; evaluate, and"
-                " step schedulers by the epoch, in swarm.on_round"
+                "the run is over: one loop over batches() runs through all rounds. Move per-epoch"
+                " work, such as evaluation and scheduler steps, into swarm.on_round"
             )
         elif self.over is None and (self._looping or self._cycle.left):
             self.leave()
             raise MisuseError(
-                "an earlier loop over batches() was not finished, which left the run",
+                "an earlier loop over batches() ended early, so this member has left the run",
                 where="swarm.batches",
-                hint="one loop runs through all rounds; to go on call torchbft.join again",
+                hint="one loop runs through all rounds; to continue, call torchbft.join again",
+                code="left-run",
             )
         self._looping = True
 
-    def _seen(self, batch: Batch) -> Batch:
+    def _hooked_batch(self, batch: Batch) -> Batch:
         if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
             return self._hook.batch(*batch)
         return batch
 
 
-class _FirstStep(TrainingObserver):
+class _RoundOpener(TrainingObserver):
     """Opens the first round when a loop starts to train without ``Swarm.begin``.
 
     A forward pass alone may be a shape check before ``random_split``, so the round's generators
@@ -498,87 +546,108 @@ def join(
     progress: bool | None = None,
     metrics: Metrics | None = None,
 ) -> Swarm:
-    """Join a run, start this member's node and load the agreed weights into ``model``.
+    """Join a run: start this member's node and load the agreed weights into ``model``.
 
-    The node resumes from what it finds in the member's directory. If joining fails, no node is
-    left running.
+    The node is a separate process that holds the keys and talks to the other members. It resumes
+    from the member's directory, so after a crash, run the same script again. If joining fails, no
+    node is left running.
 
     Args:
-        run: Path of the run file. With ``link``, also a RunSpec.
-        model: The model, or its ``DistributedDataParallel`` wrapper.
+        run: Path of the run file. With ``link``, also a ``RunSpec``.
+        model: The model, or its ``DistributedDataParallel`` wrapper. Its architecture must be the
+            same at every member.
         optimizer: The inner optimizer, or several.
-        scheduler: Learning-rate schedulers; they are set from the agreed step.
+        scheduler: A learning-rate scheduler, or several. They are advanced to the agreed step.
         private: Train on this member's own data. Must match the run file's data mode.
         process_group: Makes a DDP job one member. Every rank calls ``join``.
-        link: A node that is already running.
+        link: A node to use instead of starting one, such as a ``SoloNode``.
         folder: The member's directory; by default the one in ``peers`` beside the run file.
         name: The member's name, if ``peers`` holds several.
         progress: Show a progress bar on stderr. By default only on a terminal.
-        metrics: Receives each round's metrics: a TensorBoard ``SummaryWriter``, a log directory,
-            or a callable that takes a dict.
+        metrics: Receives each round's metrics: a TensorBoard ``SummaryWriter``, a log directory, or
+            a callable that takes a dict.
+
+    Returns:
+        The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
 
     Raises:
         ConfigError: The run file, keys, port, model or optimizer do not fit.
+        MisuseError: ``model`` is not a module, or has lazy, meta or unsupported tensors.
         StorageError: Another node uses the member's directory.
+        HaltError: The node exited before it joined.
 
     Example:
-        >>> swarm = torchbft.join("run.toml", model, optimizer)
-        >>> for x, y in swarm.batches(train_set):
-        ...     train_step(x, y)
+        This runs one member inside the process. In a real run, pass ``"run.toml"`` and no ``link``.
+
+        >>> import torch, torchbft
+        >>> from torchbft.pytorch.solo import SoloNode, local_run
+        >>> data = torch.utils.data.TensorDataset(torch.randn(64, 4), torch.randn(64, 1))
+        >>> run = local_run(training={"rounds": 2, "inner_steps": 3}, data={"samples": 64})
+        >>> model = torch.nn.Linear(4, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
+        >>> for x, y in swarm.batches(data):
+        ...     optimizer.zero_grad()
+        ...     torch.nn.functional.mse_loss(model(x), y).backward()
+        ...     optimizer.step()
+        >>> swarm.over.status, swarm.state.inner_step
+        ('finished', 6)
     """
     if not isinstance(model, nn.Module):
         raise MisuseError(
-            f"the model is a {type(model).__name__}, not an nn.Module",
+            f"model must be an nn.Module, got a {type(model).__name__}",
             where="join",
             hint="put several modules into one nn.ModuleDict",
+            code="not-a-module",
         )
     spec = run if isinstance(run, RunSpec) else load_run(Path(run))
-    spawns = link is None and group.is_first(process_group)
-    own = connection.member_directory(run, folder, name) if spawns else None
+    spawns = link is None and ddp.is_first(process_group)
+    directory = connect.member_directory(run, folder, name) if spawns else None
 
-    def connect(layout: StateLayout) -> NodeLink:
+    def open_link(layout: StateLayout) -> NodeLink:
         node = link
-        if own is not None:
-            connection.check_member(spec, own)
-            node = connection.connect(run, own)
-            failed.callback(connection.stop_node, node)
+        if directory is not None:
+            connect.check_member(spec, directory)
+            node = connect.connect(run, directory)
+            on_failure.callback(connect.stop_node, node)
         if process_group is not None:
-            return group.DdpLink(node, process_group, layout)
+            return ddp.DdpLink(node, process_group, layout)
         assert node is not None
         return node
 
-    with ExitStack() as failed:
+    with ExitStack() as on_failure:
         if link is not None:
-            failed.callback(link.leave)
+            on_failure.callback(link.leave)
         swarm = Swarm(
             spec,
-            connect,
+            open_link,
             model,
-            _several(optimizer),
-            _several(scheduler),
+            _as_tuple(optimizer),
+            _as_tuple(scheduler),
             private=private,
-            peer=own.name if own is not None else name or "",
+            peer=directory.name if directory is not None else name or "",
             share=(0, 1) if process_group is None else (process_group.rank(), process_group.size()),
-            folder=own,
+            folder=directory,
             progress=progress,
             metrics=metrics,
         )
-        failed.pop_all()
-    if own is not None:
-        save_model_config(swarm.model, own)
+        on_failure.pop_all()
+    if directory is not None:
+        save_model_config(swarm.model, directory)
     return swarm
 
 
-def _several(one: Any) -> tuple[Any, ...]:
-    if one is None:
+def _as_tuple(value: Any) -> tuple[Any, ...]:
+    if value is None:
         return ()
-    return tuple(one) if isinstance(one, list | tuple) else (one,)
+    return tuple(value) if isinstance(value, list | tuple) else (value,)
 
 
-def _check_mode(run: RunSpec, private: bool) -> None:
+def _check_data_mode(run: RunSpec, private: bool) -> None:
     if private != (run.data.mode == "private"):
         raise ConfigError(
             f"the run's data mode is {run.data.mode!r}, but private={private}",
             where="join",
-            hint="private=True is for runs in which each peer trains on its own shard",
+            hint="pass private=True only in runs where each member trains on its own data",
+            code="data-mode-mismatch",
         )

@@ -1,8 +1,8 @@
-"""Nodes in this process: real codec, real ``advance``, no network and no faults but asked for.
+"""In-process nodes, for tests and first experiments.
 
-``SoloNode`` is a whole swarm of one peer. ``LocalSwarm`` joins several trainers that run in
-threads of one process. Both follow the rounds of a real node; tests and first experiments use
-them: ``torchbft.join(run, model, optimizer, link=SoloNode(run))``.
+They use the real codec and aggregation, but no network, ledger or signatures. ``SoloNode`` runs a
+single member: ``torchbft.join(run, model, optimizer, link=SoloNode(run))``. ``LocalSwarm`` connects
+several members that train in threads.
 """
 
 from __future__ import annotations
@@ -29,15 +29,31 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 LONGEST_WAIT_S = 120.0
-"""A trainer in a thread waits at most so long for the others: a test then fails, not hangs."""
+"""Seconds that a trainer waits for the other threads, so that a test fails instead of hanging."""
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
-    """An unsigned run file of ``peers`` members with keys that nobody keeps.
+    """Create the settings of an in-process run, for ``SoloNode`` or ``LocalSwarm``.
 
-    ``tables``: fields of RunSpec, tables as dictionaries: ``training={"inner_steps": 4}``.
+    The run is unsigned and its private keys are discarded, so no real node can join it.
+
+    Args:
+        peers: The number of members. They are named ``peer-00``, ``peer-01`` and so on.
+        seed: Determines the run's seed.
+        **tables: Fields of the run file, with each table as a dict. See
+            ``docs/reference/run-file.md``.
+
+    Raises:
+        msgspec.ValidationError: A field is unknown or has the wrong type.
+
+    Example:
+        >>> run = local_run(4, training={"rounds": 10}, aggregation={"rule": "median"})
+        >>> [member.name for member in run.members]
+        ['peer-00', 'peer-01', 'peer-02', 'peer-03']
+        >>> run.training.rounds, run.contributor_faults.f
+        (10, 1)
     """
     members = tuple(
         new_member(f"peer-{index:02d}", SigningKey.generate(), SigningKey.generate())
@@ -53,7 +69,16 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
 
 
 class Slices:
-    """Who trains on what: one permutation a pass, cut into slices in order of peer."""
+    """Assigns samples to members: one permutation per pass, cut into slices in member order.
+
+    Args:
+        run: The run's settings.
+        samples: The size of the dataset.
+
+    Attributes:
+        count: Samples per member and round.
+        passes: Passes over the dataset that have begun.
+    """
 
     def __init__(self, run: RunSpec, samples: int) -> None:
         self.count = round_samples(run)
@@ -63,11 +88,11 @@ class Slices:
 
     @property
     def cursor(self) -> int:
-        """Positions of the last begun pass that are used."""
+        """The number of samples used from the current pass."""
         return self._samples - len(self._order) if self._samples else 0
 
     def take(self, peers: int) -> list[list[int]]:
-        """The next ``peers`` slices of H × accumulate × batch_size positions."""
+        """Return the next ``count`` indices for each of ``peers`` members."""
         while len(self._order) < peers * self.count:
             self._order += permutation(self._samples, self._seed, self.passes)
             self.passes += 1
@@ -76,11 +101,20 @@ class Slices:
 
 
 class LocalSwarm:
-    """The rounds of a run for trainers in threads of this process.
+    """Runs the rounds for several trainers in threads of this process.
 
-    ``samples``: of the assigned data set, by default the run file's. ``void``: rounds that end
-    without effect. ``refused``: (round, peer) whose contribution is not accepted. The agreed start
-    is the initial state of the first peer in order, or ``resume``.
+    Args:
+        run: The run's settings, usually from ``local_run``.
+        samples: The size of the assigned dataset; by default the run's.
+        void: Rounds to make void.
+        refused: (round, member) pairs whose updates to reject.
+        resume: The state to start from; by default the initial state of the first member by name.
+
+    Attributes:
+        peers: The members' names.
+        payloads: The submitted updates, by (round, member).
+        reports: (round, member, loss, accuracy, training loss) for each evaluation.
+        changed: Guards all state. Hold it while calling any method but ``link``.
     """
 
     def __init__(
@@ -95,14 +129,13 @@ class LocalSwarm:
         self.run, self.peers = run, tuple(PeerId(m.name) for m in run.contributors)
         self.reports: list[tuple[int, PeerId, float, float | None, float | None]] = []
         self.payloads: dict[tuple[int, PeerId], bytes] = {}
-        self.roots: dict[tuple[int, PeerId], tuple[bytes, bytes]] = {}
         self.changed = threading.Condition()
         self.active = set(self.peers)
         self.abstentions: dict[tuple[int, PeerId], str] = {}
         self.stop_votes: set[PeerId] = set()
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
-        self._recipe = UpdatePipeline.from_run(run)
+        self._pipeline = UpdatePipeline.from_run(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
         self._initial: dict[PeerId, AgreedState] = {}
@@ -111,23 +144,29 @@ class LocalSwarm:
         self._outcomes: dict[int, dict[PeerId, RoundOutcome]] = {}
 
     def link(self, peer: str) -> LocalNode:
-        """The node of one member, for one trainer."""
+        """Return the link to pass to one member's ``join``.
+
+        Raises:
+            MisuseError: ``peer`` is not a contributor of the run.
+        """
         if peer not in self.peers:
-            raise MisuseError(f"{peer!r} is not a contributor of this run", where="LocalSwarm")
+            raise MisuseError(f"{peer!r} is not a contributor of this run", code="unknown-member")
         return LocalNode(self, PeerId(peer))
 
     def started(self, peer: PeerId, initial: AgreedState) -> AgreedState:
-        """See NodeLink.start; waits until every member has started."""
+        """Implement ``NodeLink.start``: wait until every member has started."""
         self._initial[peer] = initial
         self._wait(lambda: self.active <= self._initial.keys())
         if self._state is None:
             self._state = self._initial[min(self._initial)]
         if self._state.layout.architecture != initial.layout.architecture:
-            raise MisuseError(f"the model of {peer} has another layout", where="LocalSwarm")
+            raise MisuseError(
+                f"the model of {peer} differs from the others'", code="model-mismatch"
+            )
         return self._state
 
     def opened(self, peer: PeerId) -> RoundStart | RunOver:
-        """See NodeLink.next_round."""
+        """Implement ``NodeLink.next_round``."""
         over = self.over(peer)
         if over is not None:
             return over
@@ -136,13 +175,13 @@ class LocalSwarm:
         return self._starts[peer]
 
     def closed(self, round: int, peer: PeerId) -> RoundOutcome | RunOver:
-        """See NodeLink.outcome; waits for the other members' contributions."""
+        """Implement ``NodeLink.outcome``: wait for the other members' updates."""
 
         def is_over() -> bool:
-            heard = {
+            finished = {
                 name for number, name in (*self.payloads, *self.abstentions) if number == round
             }
-            if round == self._round and self.active <= heard and not self._is_stopped():
+            if round == self._round and self.active <= finished and not self._is_stopped():
                 self._close()
             return round in self._outcomes or self._is_stopped()
 
@@ -150,7 +189,7 @@ class LocalSwarm:
         return self._outcomes[round][peer] if round in self._outcomes else self._finished()
 
     def announced(self, peer: PeerId, digest: bytes) -> None:
-        """See ControlLink.announce_data; warns once every member has announced its digest."""
+        """Implement ``ControlLink.announce_data``: compare the digests once all are known."""
         self._data_digests[peer] = digest
         if self.active <= self._data_digests.keys():
             for name in sorted(self.active):
@@ -166,14 +205,14 @@ class LocalSwarm:
             return RunOver("halted", "no round was completed, so nothing was trained", state)
         return RunOver("finished", "stopped early by vote" if self._is_stopped() else "", state)
 
-    def _wait(self, holds: Callable[[], bool]) -> None:
+    def _wait(self, condition: Callable[[], bool]) -> None:
         self.changed.notify_all()
-        if not self.changed.wait_for(holds, LONGEST_WAIT_S):
-            raise HaltError("the other trainers of this process did not come", where="LocalSwarm")
+        if not self.changed.wait_for(condition, LONGEST_WAIT_S):
+            raise HaltError("timed out waiting for the other trainer threads", code="local-timeout")
         self.changed.notify_all()
 
     def over(self, peer: PeerId) -> RunOver | None:
-        """How the run ended for a member, or None while it goes on."""
+        """Return how the run ended for a member, or None while it is in progress."""
         state, training = self._agreed(), self.run.training
         if peer not in self.active:
             return RunOver("stopped", "this peer left", state)
@@ -183,7 +222,7 @@ class LocalSwarm:
         if self.run.version > 1 and self._void_streak >= MAX_VOID_STREAK:
             return RunOver("halted", f"{self._void_streak} rounds in a row are void", state)
         if len(self.active) < self.run.m_min:
-            reason = f"{len(self.active)} of the {self.run.m_min} peers that a round needs"
+            reason = f"a round needs {self.run.m_min} members, but {len(self.active)} remain"
             return RunOver("halted", reason, state)
         return None
 
@@ -192,8 +231,8 @@ class LocalSwarm:
         if self.run.data.mode == "assigned":
             positions = [*self._slices.take(len(self.peers))]
         self._starts = {
-            peer: RoundStart(self._round, mine, self._agreed(), self.peers, self._seed(peer))
-            for peer, mine in zip(self.peers, positions, strict=True)
+            peer: RoundStart(self._round, indices, self._agreed(), self.peers, self._seed(peer))
+            for peer, indices in zip(self.peers, positions, strict=True)
         }
 
     def _seed(self, peer: PeerId) -> bytes:
@@ -201,29 +240,29 @@ class LocalSwarm:
         number = self._round.to_bytes(8, "big")
         return sha256("local/round-seed", bytes.fromhex(self.run.seed), peer.encode(), number)
 
-    def _offered(self, round: int) -> dict[PeerId, bytes]:
+    def _submitted(self, round: int) -> dict[PeerId, bytes]:
         return {peer: data for (number, peer), data in self.payloads.items() if number == round}
 
     def _close(self) -> None:
-        """Decode what was offered, apply it, and tell everyone."""
+        """Decode and aggregate the submitted updates, and record every member's outcome."""
         number, before = self._round, self._agreed()
         decoded: dict[PeerId, Update] = {}
         reasons = {
             peer: "abstained" if (number, peer) in self.abstentions else "absent"
             for peer in self.peers
         }
-        for peer, payload in self._offered(number).items():
+        for peer, payload in self._submitted(number).items():
             if (number, peer) in self._refused:
                 reasons[peer] = "refused"
                 continue
             try:
-                decoded[peer] = self._recipe.codec.decode(payload, before.layout)
+                decoded[peer] = self._pipeline.codec.decode(payload, before.layout)
             except DecodeError as error:
                 reasons[peer] = f"malformed: {error}"
         void = number in self._void or len(decoded) < self.run.m_min
         self._void_streak = self._void_streak + 1 if void else 0
         if not void:
-            self._state = self._advanced(before, decoded)
+            self._state = self._aggregate(before, decoded)
         self._outcomes[number] = {
             peer: RoundOutcome(
                 number,
@@ -237,13 +276,13 @@ class LocalSwarm:
         }
         self._round, self._starts = number + 1, {}
 
-    def _advanced(self, before: AgreedState, decoded: dict[PeerId, Update]) -> AgreedState:
+    def _aggregate(self, before: AgreedState, decoded: dict[PeerId, Update]) -> AgreedState:
         after, _ = advance(
             before,
             tuple(decoded.items()),
-            rule=self._recipe.rule,
+            rule=self._pipeline.rule,
             f=self.run.contributor_faults.f,
-            outer=self._recipe.outer,
+            outer=self._pipeline.outer,
             ledger=LedgerFields(
                 round=before.round + 1 if self.run.version == 1 else self._round + 1,
                 inner_step=before.inner_step + self.run.training.inner_steps,
@@ -257,21 +296,23 @@ class LocalSwarm:
 
     def _agreed(self) -> AgreedState:
         if self._state is None:
-            raise MisuseError("start comes first", where="LocalSwarm")
+            raise MisuseError("call start() first", where="LocalSwarm", code="not-started")
         return self._state
 
 
 class LocalNode:
-    """One member's end of a ``LocalSwarm``: a NodeLink and ControlLink."""
+    """One member's link to a ``LocalSwarm``. Implements ``NodeLink`` and ``ControlLink``."""
 
     def __init__(self, swarm: LocalSwarm, peer: PeerId) -> None:
         self._swarm, self.peer = swarm, peer
 
     def start(self, initial: AgreedState) -> AgreedState:
+        """See ``NodeLink.start``."""
         with self._swarm.changed:
             return self._swarm.started(self.peer, initial)
 
     def next_round(self) -> RoundStart | RunOver:
+        """See ``NodeLink.next_round``."""
         with self._swarm.changed:
             return self._swarm.opened(self.peer)
 
@@ -283,11 +324,12 @@ class LocalNode:
         local_root: bytes,
         seconds: float = 0.0,
     ) -> None:
+        """See ``NodeLink.submit``."""
         with self._swarm.changed:
             self._swarm.payloads[round, self.peer] = bytes(payload)
-            self._swarm.roots[round, self.peer] = (trace_root, local_root)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
+        """See ``NodeLink.outcome``."""
         with self._swarm.changed:
             return self._swarm.closed(round, self.peer)
 
@@ -299,37 +341,54 @@ class LocalNode:
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
+        """See ``NodeLink.report``."""
         with self._swarm.changed:
             self._swarm.reports.append((round, self.peer, loss, accuracy, train_loss))
 
     def abstain(self, round: int, reason: str) -> None:
+        """See ``ControlLink.abstain``."""
         with self._swarm.changed:
             self._swarm.abstentions[round, self.peer] = reason
 
     def vote_stop(self) -> None:
+        """See ``ControlLink.vote_stop``."""
         with self._swarm.changed:
             self._swarm.stop_votes.add(self.peer)
             self._swarm.changed.notify_all()
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """See ``ControlLink.poll``."""
         with self._swarm.changed:
             return self._swarm.changed.wait_for(lambda: self._swarm.over(self.peer), timeout)
 
     def announce_data(self, digest: bytes) -> None:
+        """See ``ControlLink.announce_data``."""
         with self._swarm.changed:
             self._swarm.announced(self.peer, digest)
 
     def leave(self) -> None:
+        """See ``NodeLink.leave``."""
         with self._swarm.changed:
             self._swarm.active.discard(self.peer)
             self._swarm.changed.notify_all()
 
 
 class SoloNode(LocalNode):
-    """A swarm of one. ``swarm`` shows what was submitted and reported."""
+    """The in-process node of a run with one member. Pass it to ``join`` as ``link``.
+
+    Args:
+        run: The run's settings, usually from ``local_run()``.
+        **options: Keyword arguments of ``LocalSwarm``.
+
+    Attributes:
+        swarm: Records what was submitted and reported.
+
+    Raises:
+        MisuseError: The run has more than one contributor.
+    """
 
     def __init__(self, run: RunSpec, **options: Any) -> None:
         self.swarm = LocalSwarm(run, **options)
         if len(self.swarm.peers) != 1:
-            raise MisuseError(f"a solo node for {len(self.swarm.peers)} members", where="SoloNode")
+            raise MisuseError(f"SoloNode needs a run of one member, got {len(self.swarm.peers)}")
         super().__init__(self.swarm, self.swarm.peers[0])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -13,7 +13,7 @@ from torchbft.pytorch.data import Batch
 
 
 def is_loader(source: object) -> bool:
-    """Whether ``source`` yields batches instead of samples."""
+    """Return whether ``source`` yields batches instead of samples."""
     duck_typed = hasattr(source, "batch_size") and not isinstance(source, IterableDataset)
     return isinstance(source, DataLoader) or duck_typed
 
@@ -43,14 +43,17 @@ def stream_batches(
     """
     if not is_loader(source):
         samples = _Samples(source, share, first_epoch)
-        return _unending(DataLoader(samples, batch_size, collate_fn=collate, num_workers=workers))
+        return fail_when_exhausted(
+            DataLoader(samples, batch_size, collate_fn=collate, num_workers=workers)
+        )
     if collate is not None or workers:
         raise MisuseError(
             f"collate_fn and num_workers do not apply to a {type(source).__name__}",
             where="swarm.batches",
             hint="set them on the loader itself",
+            code="loader-options-ignored",
         )
-    return _unending(_passes(source, first_epoch))
+    return fail_when_exhausted(_passes(source, first_epoch))
 
 
 class _Samples(IterableDataset[Any]):
@@ -68,10 +71,13 @@ class _Samples(IterableDataset[Any]):
         return itertools.islice(_passes(self._source, self._first_epoch), rank, None, ranks)
 
 
-def _passes(source: Iterable[Any], first_epoch: int) -> Iterator[Any]:
-    """Yield the items of one pass after another, until a pass is empty."""
-    parts = [source, *(getattr(source, name, None) for name in ("sampler", "batch_sampler"))]
-    parts += [source.dataset] if isinstance(source, DataLoader) else []
+def repeat_passes(
+    source: Iterable[Any], first_epoch: int, parts: Iterable[object]
+) -> Iterator[Any]:
+    """Yield the items of ``source`` pass after pass, until a pass is empty.
+
+    Before each pass, ``set_epoch`` is called on those of ``parts`` that have it.
+    """
     for epoch in itertools.count(first_epoch):
         for part in parts:
             if callable(set_epoch := getattr(part, "set_epoch", None)):
@@ -84,11 +90,19 @@ def _passes(source: Iterable[Any], first_epoch: int) -> Iterator[Any]:
             return
 
 
-def _unending(batches: Iterable[Batch]) -> Iterator[Batch]:
+def _passes(source: Iterable[Any], first_epoch: int) -> Iterator[Any]:
+    parts = [source, *(getattr(source, name, None) for name in ("sampler", "batch_sampler"))]
+    parts += [source.dataset] if isinstance(source, DataLoader) else []
+    return repeat_passes(source, first_epoch, parts)
+
+
+def fail_when_exhausted(batches: Iterable[Batch]) -> Generator[Batch, None, None]:
+    """Yield from a stream that should be endless, and raise ConfigError if it ends."""
     yield from batches
     raise ConfigError(
-        "no data: a pass over the train set yielded nothing",
-        where="swarm.batches",
+        "no data: a pass over the training data yielded no batch",
+        where="train_set",
         hint="check the path or the shard. A generator can be read only once: pass a DataLoader or"
         " an object whose __iter__ starts over",
+        code="empty-dataset",
     )

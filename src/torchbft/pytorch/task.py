@@ -1,7 +1,8 @@
-"""A replayable task: everything that decides an inner step, as one class in one source file.
+"""``Task``: everything that determines a training step, as one class in one source file.
 
-The run file holds the sha256 of that file and the root of the start state, so that peers (and
-later auditors) run the same code from the same place. The swarm never ships code.
+The run file pins the SHA-256 of that file and the root of the initial state, so every member runs
+the same code from the same weights, and a step can be replayed. torchbft never sends code between
+members.
 """
 
 from __future__ import annotations
@@ -24,76 +25,134 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.tasks import get_task
 from torchbft.tensors.state import AgreedState
 
 
 class Task(ABC):
-    """What to train and how. Subclass it in a file of its own.
+    """Defines what to train and how, so that every step can be replayed.
 
-    ``train_set`` is a map-style data set, the same on every peer unless data is private. A task
-    draws its randomness from ``rng`` or from torch's own generator, which is seeded before each
-    batch; it holds no state that an inner step changes.
+    Subclass it in a file of its own, and run it with ``torchbft.train`` or ``torchbft join``. A
+    task must not keep state that training changes. It takes randomness only from the ``rng``
+    argument of ``loss`` or from torch's global generator, both of which are seeded before each
+    batch.
+
+    Attributes:
+        train_set: A map-style dataset. It must be the same at every member, unless the run uses
+            private data.
+
+    Example:
+        >>> import torch, torchbft
+        >>> class Regression(torchbft.Task):
+        ...     x = torch.linspace(-1, 1, 64)[:, None]
+        ...     train_set = torch.utils.data.TensorDataset(x, 2 * x)
+        ...
+        ...     def build_model(self):
+        ...         return torch.nn.Linear(1, 1)
+        ...
+        ...     def build_optimizer(self, model):
+        ...         return torch.optim.SGD(model.parameters(), lr=0.3)
+        ...
+        ...     def loss(self, model, batch, rng):
+        ...         return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+        ...
+        ...     def evaluate(self, model):
+        ...         return self.loss(model, self.train_set.tensors, None).item(), None
+
+        Try it with one member in this process:
+
+        >>> from torchbft.pytorch.solo import SoloNode, local_run
+        >>> from torchbft.pytorch.train import train_with
+        >>> run = local_run(training={"rounds": 3}, data={"samples": 64})
+        >>> train_with(Regression(), SoloNode(run), run, peer="peer-00").status
+        'finished'
     """
 
     train_set: MapStyle
     classes: int | None = None
-    """Number of labels, where the task is a classification."""
+    """The number of classes, if the task is a classification."""
 
     @abstractmethod
     def build_model(self) -> nn.Module:
-        """A fresh model; called once with torch's generator seeded from the run file."""
+        """Return a new model. torch's generator is seeded from the run file beforehand."""
 
     @abstractmethod
     def build_optimizer(self, model: nn.Module) -> Optimizer:
-        """The inner optimizer of ``model``."""
+        """Return the inner optimizer for ``model``."""
 
     def learning_rate(self, step: int) -> float | None:
-        """The inner learning rate of a step, counted from the start of the run; None leaves the
-        optimizer's own."""
+        """Return the inner learning rate for a step, or None to keep the optimizer's.
+
+        Args:
+            step: The number of optimizer steps since the start of the run.
+        """
         return None
 
     @abstractmethod
     def loss(self, model: nn.Module, batch: Batch, rng: torch.Generator) -> Tensor:
-        """The mean loss of a batch, a scalar with a gradient."""
+        """Return the mean loss of a batch, as a scalar tensor with a gradient.
+
+        Args:
+            model: The model from ``build_model``.
+            batch: Collated samples of ``train_set``.
+            rng: A CPU generator that is seeded for this batch.
+        """
 
     @abstractmethod
     def evaluate(self, model: nn.Module) -> tuple[float, float | None]:
-        """(loss, accuracy in 0 … 1 or None) on held-out data; the model is in eval mode."""
+        """Return (loss, accuracy) on held-out data. Accuracy is between 0 and 1, or None.
+
+        Args:
+            model: The agreed model, in eval mode. Gradients are disabled.
+        """
 
 
 def source_digest(task: Task) -> str:
-    """Hex sha256 of the task's source file, as ``sha256sum`` prints it."""
-    found = inspect.getsourcefile(type(task))
-    if found is None or not Path(found).is_file():
+    """Return the SHA-256 of the task's source file in hex, as ``sha256sum`` prints it.
+
+    Raises:
+        ConfigError: The task was not defined in a file.
+    """
+    file = inspect.getsourcefile(type(task))
+    if file is None or not Path(file).is_file():
         raise ConfigError(
-            f"the source of {type(task).__name__} is not a file",
+            f"{type(task).__name__} is not defined in a source file",
             where="task",
-            hint="a replayable task lives in a file of its own, not in a console",
+            hint="move the class from the console or notebook into a file of its own",
+            code="task-without-file",
         )
-    return hashlib.sha256(Path(found).read_bytes()).hexdigest()
+    return hashlib.sha256(Path(file).read_bytes()).hexdigest()
 
 
 def derive_seed(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> int:
-    """A 63-bit seed that every peer computes alike, from the run's seed and what it is for."""
-    place = b"".join(number.to_bytes(8, "big") for number in numbers)
-    digest = sha256("task/seed", bytes.fromhex(run.seed), purpose.encode(), peer.encode(), place)
+    """Derive a 63-bit seed from the run's seed and the arguments, equally at every member."""
+    counters = b"".join(number.to_bytes(8, "big") for number in numbers)
+    digest = sha256("task/seed", bytes.fromhex(run.seed), purpose.encode(), peer.encode(), counters)
     return int.from_bytes(digest[:8], "big") >> 1
 
 
 def build_model(task: Task, run: RunSpec) -> nn.Module:
-    """The task's model with start values from the run's seed; torch's generator is left alone."""
+    """Build the task's model from the run's seed, leaving torch's generator unchanged."""
     with torch.random.fork_rng():
         torch.manual_seed(derive_seed(run, "model"))
         return task.build_model()
 
 
 def start_state(task: Task, run: RunSpec) -> AgreedState:
-    """The state before round 0. Its root stands in the run file (``task.start_root``)."""
+    """Return the state before round 0, whose root the run file pins as ``task.start_root``."""
     return initial_state(build_model(task, run), run)
 
 
 class TaskStep:
-    """Runs a task's inner steps for one peer. The same arguments give the same step."""
+    """Runs a task's training steps for one member, deterministically.
+
+    Args:
+        task: The task.
+        model: Its model.
+        optimizer: The model's optimizer.
+        run: The run's settings.
+        peer: The member's name, which enters each batch's seed.
+    """
 
     def __init__(
         self, task: Task, model: nn.Module, optimizer: Optimizer, run: RunSpec, peer: str
@@ -103,7 +162,7 @@ class TaskStep:
         self._rng = torch.Generator()
 
     def __call__(self, batch: Batch, *, round: int, index: int, base: int) -> Tensor:
-        """Train on batch ``index`` of a round that began at inner step ``base``; its loss."""
+        """Train on batch ``index`` of a round that began at step ``base``; return its loss."""
         accumulate = self._run.training.accumulate
         step, part = divmod(index, accumulate)
         if part == 0:
@@ -125,14 +184,14 @@ class TaskStep:
 
 
 def _seed_torch(seed: int) -> None:
-    """As ``torch.manual_seed``, which costs a millisecond where CUDA was never used."""
+    """Like ``torch.manual_seed``, but without its millisecond of overhead when CUDA is unused."""
     torch.default_generator.manual_seed(seed)
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.manual_seed_all(seed)
 
 
 def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
-    """The task's own evaluation, without gradients, in eval mode; modes are put back after."""
+    """Call ``task.evaluate`` in eval mode without gradients, then restore the modes."""
     modes = [(module, module.training) for module in model.modules()]
     model.eval()
     with torch.no_grad():
@@ -143,10 +202,13 @@ def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
 
 
 def dry_run(task: Task, run: RunSpec) -> None:
-    """Do once what every peer will do in each round: the loss of a batch, and an evaluation.
+    """Compute one batch's loss and one evaluation, to find a broken task before a run starts.
 
-    Raises ConfigError if they are of the wrong kind, and whatever the task's code raises. Nothing
-    goes backward: a process that did so on a machine with accelerators can fork no trainers.
+    There is no backward pass: on a machine with accelerators, a process that has run one can no
+    longer fork trainers. Exceptions from the task's own code propagate.
+
+    Raises:
+        ConfigError: ``loss`` or ``evaluate`` returns the wrong type.
     """
     with torch.random.fork_rng():
         model = build_model(task, run)
@@ -155,29 +217,30 @@ def dry_run(task: Task, run: RunSpec) -> None:
         batch = next(Feed(task.train_set, len(first)).batches(first))
         loss = task.loss(model, batch, torch.Generator().manual_seed(0))
         if not isinstance(loss, Tensor) or loss.ndim or not loss.requires_grad:
-            raise _of_wrong_kind(task, "loss", "a scalar tensor with a gradient", loss)
+            raise _return_type_error(task, "loss", "a scalar tensor with a gradient", loss)
         measured: object = evaluate(task, model)
-        if not _is_measured(measured):
-            raise _of_wrong_kind(task, "evaluate", "numbers (loss, accuracy or None)", measured)
+        if not _is_evaluation(measured):
+            raise _return_type_error(task, "evaluate", "numbers (loss, accuracy or None)", measured)
 
 
-def _is_measured(value: object) -> bool:
+def _is_evaluation(value: object) -> bool:
     if not isinstance(value, tuple) or len(value) != 2:
         return False
     return isinstance(value[0], int | float) and isinstance(value[1], int | float | None)
 
 
-def _of_wrong_kind(task: Task, method: str, wanted: str, got: object) -> ConfigError:
+def _return_type_error(task: Task, method: str, expected: str, got: object) -> ConfigError:
     shape = f" of shape {tuple(got.shape)}" if isinstance(got, Tensor) else ""
     return ConfigError(
-        f"it returned a {type(got).__name__}{shape}",
+        f"returned a {type(got).__name__}{shape}",
         where=f"{type(task).__name__}.{method}",
-        hint=f"return {wanted}",
+        hint=f"return {expected}",
+        code="bad-task-result",
     )
 
 
-class _Checked(SourceLoader):
-    """Imports exactly the bytes that were hashed."""
+class _PinnedSourceLoader(SourceLoader):
+    """Imports exactly the bytes that were hashed, even if the file has changed since."""
 
     def __init__(self, path: Path, source: bytes) -> None:
         self._path, self._source = path, source
@@ -190,56 +253,62 @@ class _Checked(SourceLoader):
 
 
 def load_task(spec: str, digest: str = "") -> Task:
-    """The task of ``file.py:Class`` or of a name that torchbft ships.
+    """Create a task from a user's file, or a built-in one.
 
-    ``digest``: sha256 that the source file must have (the run file's), or empty. Raises
-    ConfigError before any of the file's code runs when it differs.
+    Args:
+        spec: ``path/to/file.py:ClassName``, or the name of a built-in task.
+        digest: The SHA-256 that the source file must have, or empty to accept any. A user's file is
+            checked before any of its code runs.
+
+    Raises:
+        ConfigError: The file is unreadable, has another digest, or defines no such task.
     """
-    from torchbft.pytorch.tasks import get_task
-
     if ".py:" not in spec:
         task = get_task(spec)
-        _check_digest(source_digest(task), digest, spec)
+        check_source_digest(source_digest(task), digest, spec)
         return task
     file, _, name = spec.rpartition(":")
     path = Path(file).resolve()
     try:
         source = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"cannot be read ({error.strerror})", where=str(path)) from None
-    _check_digest(hashlib.sha256(source).hexdigest(), digest, str(path))
-    return _class_of(import_source(path, source), name, path)()
+        raise ConfigError(f"cannot read {path} ({error.strerror})", code="bad-task-file") from None
+    check_source_digest(hashlib.sha256(source).hexdigest(), digest, str(path))
+    return _find_task_class(import_source(path, source), name, path)()
 
 
-def _class_of(module: ModuleType, name: str, path: Path) -> type[Task]:
-    """The class of this name. Raises ConfigError that says what it lacks to be a task."""
-    kinds = {key: kind for key, kind in vars(module).items() if isinstance(kind, type)}
-    tasks = {key: kind for key, kind in kinds.items() if issubclass(kind, Task)}
+def _find_task_class(module: ModuleType, name: str, path: Path) -> type[Task]:
+    classes = {key: value for key, value in vars(module).items() if isinstance(value, type)}
+    tasks = {key: value for key, value in classes.items() if issubclass(value, Task)}
     tasks.pop("Task", None)
-    found = tasks.get(name)
-    if found is None:
+    if name not in tasks:
+        hint = f"its tasks are {', '.join(tasks)}; choose one with --task file.py:Class"
+        if name in classes or not tasks:
+            hint = f"write class {name}(torchbft.Task)"
+        raise ConfigError(f"{path} has no Task named {name!r}", hint=hint, code="unknown-task")
+    if missing := tasks[name].__abstractmethods__:
         raise ConfigError(
-            f"has no Task named {name!r}",
+            f"{name} lacks {', '.join(sorted(missing))}",
             where=str(path),
-            hint=f"write class {name}(torchbft.Task)"
-            if name in kinds or not tasks
-            else f"it has {', '.join(tasks)}; --task file.py:Class",
+            hint="a task must define build_model, build_optimizer, loss and evaluate",
+            code="incomplete-task",
         )
-    if lacking := getattr(found, "__abstractmethods__", None):
-        raise ConfigError(
-            f"{name} lacks {', '.join(sorted(lacking))}",
-            where=str(path),
-            hint="a task has build_model, build_optimizer, loss and evaluate",
-        )
-    return found
+    return tasks[name]
 
 
 def import_source(path: Path, source: bytes) -> ModuleType:
-    """Run these bytes of a user's file as a module."""
+    """Execute ``source`` as a module, and return it.
+
+    Args:
+        path: The file that the bytes were read from, for tracebacks and ``inspect``.
+        source: The file's content.
+    """
     name = f"torchbft_task_{hashlib.sha256(source).hexdigest()[:16]}"
-    spec = importlib.util.spec_from_loader(name, _Checked(path, source), origin=str(path))
+    spec = importlib.util.spec_from_loader(
+        name, _PinnedSourceLoader(path, source), origin=str(path)
+    )
     if spec is None or spec.loader is None:
-        raise ConfigError("cannot be imported", where=str(path))
+        raise ConfigError("cannot be imported", where=str(path), code="bad-task-file")
     module = importlib.util.module_from_spec(spec)
     module.__file__ = str(path)
     sys.modules[name] = module  # where inspect and dataclasses look for the class's source
@@ -247,10 +316,12 @@ def import_source(path: Path, source: bytes) -> ModuleType:
     return module
 
 
-def _check_digest(found: str, wanted: str, where: str) -> None:
-    if wanted and found != wanted:
+def check_source_digest(actual: str, pinned: str, where: str) -> None:
+    """Raise ConfigError if a task's source digest differs from a non-empty ``pinned`` one."""
+    if pinned and actual != pinned:
         raise ConfigError(
-            f"its sha256 is {found[:16]}…, but the run file names {wanted[:16]}…",
+            f"its source has SHA-256 {actual[:16]}…, but the run file pins {pinned[:16]}…",
             where=where,
-            hint="run the task file that the members signed; the swarm never ships code",
+            hint="get the task file that the members signed from one of them",
+            code="task-digest-mismatch",
         )

@@ -35,22 +35,22 @@ def read_text(path: Path) -> str:
     data = _read_bounded(path)
     encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "utf-8")
     if _BINARY.search(data.decode(encoding, errors="replace")):
-        raise ConfigError(
-            "is a binary file, or UTF-16 without a byte order mark",
-            where=str(path),
-            hint=_SAVE_AS_TEXT,
-        )
+        raise _file_error(path, "is a binary file, or UTF-16 without a byte order mark")
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data[: error.start].decode(encoding, errors="replace").count("\n") + 1
-        raise ConfigError(
+        raise _file_error(
+            path,
             f"byte 0x{data[error.start]:02x} in line {line} is not valid {encoding.upper()}",
-            where=str(path),
-            hint=f"{_SAVE_AS_TEXT}, for example: iconv -f WINDOWS-1252 -t UTF-8",
+            f"{_SAVE_AS_TEXT}, for example: iconv -f WINDOWS-1252 -t UTF-8",
         ) from None
     text = re.sub(r"\r+\n|\r", "\n", text.replace("\ufeff", ""))
     return unicodedata.normalize("NFC", text).removesuffix("\x1a").strip()
+
+
+def _file_error(path: Path, problem: str, hint: str = _SAVE_AS_TEXT) -> ConfigError:
+    return ConfigError(problem, where=str(path), hint=hint, code="unusable-text-file")
 
 
 def _read_bounded(path: Path) -> bytes:
@@ -58,13 +58,13 @@ def _read_bounded(path: Path) -> bytes:
         with path.open("rb") as file:
             data = file.read(MAX_TEXT_BYTES + 1)
     except OSError as error:
-        raise ConfigError(
-            f"cannot be read ({error.strerror})", where=str(path), hint="name one text file"
+        raise _file_error(
+            path, f"cannot be read ({error.strerror})", "name one text file"
         ) from None
     if len(data) > MAX_TEXT_BYTES:
-        raise ConfigError(
+        raise _file_error(
+            path,
             f"is larger than {MAX_TEXT_BYTES // 2**20} MiB",
-            where=str(path),
-            hint="use an excerpt; a larger corpus needs your own loop (examples/finetune_lora.py)",
+            "use an excerpt; a larger corpus needs your own loop (examples/finetune_lora.py)",
         )
     return data

@@ -1,4 +1,4 @@
-"""``train``: run a replayable task as a peer."""
+"""``train``: take part in a run with a replayable ``Task``."""
 
 from __future__ import annotations
 
@@ -7,18 +7,27 @@ from pathlib import Path
 
 import torch
 
-from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.links import connect as connection
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.links.connect import check_member, connect, member_directory
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.session import Swarm
-from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate, source_digest
+from torchbft.pytorch.task import (
+    Task,
+    TaskStep,
+    build_model,
+    check_source_digest,
+    evaluate,
+    source_digest,
+)
 
 PEER_THREADS = 1
-"""Torch threads of a peer: several peers of one machine share its cores, and replays of an inner
-step give the same bits only with the same number of threads."""
+"""Default number of torch threads.
+
+Several members may share a machine's cores, and a replayed step is bitwise identical only with the
+same number of threads.
+"""
 
 
 def train(
@@ -31,25 +40,49 @@ def train(
     threads: int = PEER_THREADS,
     evaluate_every: int = 1,
 ) -> RunOver:
-    """Take part in a run with a task, until it is over; returns how it ended.
+    """Start this member's node and train a task until the run is over.
 
-    ``run``: path of the run file; the node is started from ``folder`` as by ``join``.
-    ``train_set``: this peer's own shard, in a run with private data. Raises ConfigError when the
-    task's source or the data set is not the one that the run file names.
+    After a crash, call it again: the node resumes from the member's directory. To try a task
+    without keys or a run file, see the example under ``Task``.
+
+    Args:
+        task: The task that the run file pins.
+        run: Path of the run file.
+        folder: The member's directory; by default the one in ``peers`` beside the run file.
+        name: The member's name, if ``peers`` holds several.
+        train_set: This member's own data, in a run with private data. By default
+            ``task.train_set``.
+        threads: Passed to ``torch.set_num_threads``.
+        evaluate_every: Rounds between calls of ``task.evaluate``. The last round is always
+            evaluated, unless this is 0, which disables evaluation.
+
+    Returns:
+        How the run ended, with the last agreed state. A run that halts raises no exception, so
+        check ``status``.
+
+    Raises:
+        ConfigError: The task's source or the dataset is not the one that the run file pins, or the
+            run file, keys or port do not fit.
+        StorageError: Another node uses the member's directory.
+        HaltError: The node exited before it joined.
+
+    Example:
+        >>> over = torchbft.train(MyTask(), "run.toml", name="clinic-a")  # doctest: +SKIP
+        >>> over.state.load_into(model)  # doctest: +SKIP
     """
     spec = load_run(Path(run))
     check_task(task, spec)
-    place = connection.member_directory(run, folder, name)
-    connection.check_member(spec, place)
+    directory = member_directory(run, folder, name)
+    check_member(spec, directory)
     return train_with(
         task,
-        connection.connect(run, place),
+        connect(run, directory),
         spec,
-        peer=place.name,
+        peer=directory.name,
         train_set=train_set,
         threads=threads,
         evaluate_every=evaluate_every,
-        folder=place,
+        folder=directory,
     )
 
 
@@ -65,11 +98,21 @@ def train_with(
     evaluate_every: int = 1,
     folder: Path | None = None,
 ) -> RunOver:
-    """``train`` over a link that is already there. ``adversary``: a demonstration's test hook.
+    """Like ``train``, but with a node that is already running.
 
-    ``evaluate_every``: rounds between evaluations of the agreed model; 0 never evaluates, and the
-    last round is always evaluated otherwise. ``folder``: the member's directory, in which the
-    model's config is stored for ``torchbft export``.
+    Args:
+        task: The task to train.
+        link: The link to the node. It is closed on return.
+        run: The run's settings.
+        peer: The member's name.
+        adversary: Alters batches and updates, to simulate an attacker.
+        train_set: As for ``train``.
+        threads: As for ``train``.
+        evaluate_every: As for ``train``.
+        folder: The member's directory, where the model's config is stored for ``torchbft export``.
+
+    Returns:
+        How the run ended.
     """
     with ExitStack() as failed:
         failed.callback(link.leave)
@@ -101,17 +144,10 @@ def train_with(
         for batch in swarm.batches(task.train_set if train_set is None else train_set):
             base, index = swarm.state.inner_step, swarm.batch_index
             swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))
-    if swarm.over is None:
-        raise ConfigError("the run did not end", where="train")
+    assert swarm.over is not None  # batches() is exhausted only once the run is over
     return swarm.over
 
 
 def check_task(task: Task, run: RunSpec) -> None:
-    """Raise ConfigError unless the run file names this task's source, or none."""
-    found = source_digest(task)
-    if run.task.digest not in ("", found):
-        raise ConfigError(
-            f"its source has sha256 {found[:16]}…, but the run file names {run.task.digest[:16]}…",
-            where=f"task {type(task).__name__}",
-            hint="run the task file that the members signed; the swarm never ships code",
-        )
+    """Raise ConfigError if the run file pins another source file than the task's."""
+    check_source_digest(source_digest(task), run.task.digest, f"task {type(task).__name__}")

@@ -184,4 +184,4 @@ def test_a_model_with_two_adapters_gets_a_warning_instead_of_a_config(
     model.add_adapter("second", peft.LoraConfig())
     save_model_config(model, tmp_path)
     assert load_model_config(tmp_path) is None
-    assert [r.levelno for r in caplog.records if r.name == "torchbft"] == [logging.WARNING]
+    assert [r.levelno for r in caplog.records if r.name.startswith("torchbft")] == [logging.WARNING]

@@ -17,7 +17,7 @@ from torchbft.pytorch.tasks.lora import LoraFineTuning
 EXAMPLE = Path(__file__).parents[3] / "examples" / "finetune_lora.py"
 TIMEOUT = 3000
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 
 def python(*arguments):
@@ -55,7 +55,6 @@ def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, t
     check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), *options)
 
 
-@pytest.mark.slow
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
     check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL)
 

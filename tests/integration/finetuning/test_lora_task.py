@@ -13,8 +13,8 @@ from torchbft.cli import demo
 from torchbft.cli.finetuning import (
     LORA_DEFAULTS,
     add_final_evaluation,
-    finetuning_summary,
     finite_loss,
+    format_loss,
 )
 from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.primitives.telemetry import RoundEnded
@@ -63,6 +63,7 @@ def test_held_out_windows_are_not_trained_on(task):
     assert not trained & {tuple(row) for row in task.held_out.tensors[0].tolist()}
 
 
+@pytest.mark.slow
 def test_a_windows_text_file_gives_the_same_samples(task, tiny_gpt2, tmp_path):
     path = tmp_path / "windows.txt"
     path.write_text(DEFAULT_TEXT.read_text(), encoding="utf-16", newline="\r\n")
@@ -84,17 +85,20 @@ def rejected(torchbft, tmp_path):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"Too short to hold anything out.", b"\0\1\2" * 9000])
 def test_an_unusable_text_is_rejected(rejected, tiny_gpt2, tmp_path, content):
     (tmp_path / "mine.txt").write_bytes(content)
     assert "mine.txt" in rejected("--model", tiny_gpt2, "--text", tmp_path / "mine.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["./no-such-directory", "not/a/hub name", ""])
 def test_an_unknown_model_is_rejected(rejected, peft, name):
     assert repr(name) in rejected("--model", name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "auto"), [("bert", "AutoModelForMaskedLM"), ("distilbert", "AutoModel")]
 )
@@ -106,12 +110,14 @@ def test_a_model_without_its_output_layer_is_rejected(rejected, save_model, tran
     assert "lm_head" in rejected("--model", save_model("llama", transformers.AutoModel))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"vocab_size": 100}, {"n_positions": CONTEXT // 2}])
 def test_a_model_too_small_for_the_tokens_is_rejected(rejected, save_model, change):
     (size,) = change.values()
     assert f" {size} " in rejected("--model", save_model("gpt2", **change))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pickled", "truncated", "no tokenizer", "remote code", "config"])
 def test_a_damaged_or_unsafe_model_directory_is_rejected(rejected, tiny_gpt2, tmp_path, fault):
     directory = shutil.copytree(tiny_gpt2, tmp_path / "model")
@@ -168,6 +174,7 @@ def test_sizes_default_by_task_and_flags_override_them(torchbft, monkeypatch, op
     assert {field: getattr(plans[0], field) for field in sizes} == sizes
 
 
+@pytest.mark.slow
 def test_a_diverged_reference_has_a_finite_loss_that_compares_as_worse(tiny_gpt2, tmp_path):
     plan = SwarmPlan(
         tmp_path, "lora", 4, rounds=2, inner_steps=1, batch_size=1, model=str(tiny_gpt2)
@@ -176,8 +183,7 @@ def test_a_diverged_reference_has_a_finite_loss_that_compares_as_worse(tiny_gpt2
     found = demo.train_references(local, "sign_flip", local.names[:1], 1e38)
     assert found.undefended_loss == finite_loss(math.nan) == finite_loss(math.inf)
     assert found.reference_loss < found.undefended_loss < math.inf
-    sizes = {"payload_bytes": 1, "trainable_bytes": 1, "folder": ""}
-    assert "without defence diverged" in finetuning_summary(vars(found) | sizes)[0]
+    assert format_loss(found.undefended_loss) == "diverged"
 
 
 def test_the_final_evaluation_is_added_only_for_members_with_the_final_root(tmp_path):

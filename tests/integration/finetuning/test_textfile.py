@@ -5,6 +5,7 @@ import unicodedata
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.textfile import MAX_TEXT_BYTES, read_text
 
@@ -43,24 +44,25 @@ def test_encoding_and_line_ends_do_not_change_the_text(tmp_path, data):
 )
 def test_a_file_that_is_not_text_is_rejected(tmp_path, data):
     (tmp_path / "text").write_bytes(data)
-    with pytest.raises(ConfigError) as error:
+    with raises(ConfigError, "unusable-text-file") as error:
         read_text(tmp_path / "text")
     assert error.value.where == str(tmp_path / "text")
 
 
 def test_a_legacy_encoding_is_rejected_with_the_line_of_the_first_bad_byte(tmp_path):
     (tmp_path / "text").write_bytes("one\ntwo\ncafé au lait".encode("cp1252"))
-    with pytest.raises(ConfigError, match="0xe9 in line 3"):
+    with raises(ConfigError, "unusable-text-file") as caught:
         read_text(tmp_path / "text")
+    assert "0xe9 in line 3" in str(caught.value)
 
 
 def test_a_file_above_the_size_limit_is_rejected(tmp_path):
     (tmp_path / "text").write_bytes(b"a" * (MAX_TEXT_BYTES + 1))
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, "unusable-text-file"):
         read_text(tmp_path / "text")
 
 
 @pytest.mark.parametrize("name", ["missing.txt", "."])
 def test_an_unreadable_path_is_rejected(tmp_path, name):
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, "unusable-text-file"):
         read_text(tmp_path / name)

@@ -20,25 +20,11 @@ from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import own_positions, part_of
 from torchbft.pytorch.inner_optimizer import InnerState
 from torchbft.pytorch.local_round import initial_state
-from torchbft.pytorch.partition import dirichlet_shards, fraction_shards
+from torchbft.pytorch.partition import dirichlet_shards
 from torchbft.pytorch.solo import LocalSwarm, Slices, local_run
 
 QUICK = settings(max_examples=40, deadline=None)
 FEW = settings(max_examples=8, deadline=None)
-WEIGHTS = st.lists(st.integers(0, 50), min_size=1, max_size=12).filter(any)
-
-
-@QUICK
-@given(weights=WEIGHTS, samples=st.integers(0, 200))
-def test_c02_shards_hold_each_sample_once_and_are_off_by_less_than_one(
-    weights: list[int], samples: int
-) -> None:
-    fractions = [weight / sum(weights) for weight in weights]
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        shards = fraction_shards(samples, fractions)
-    assert sorted(index for shard in shards for index in shard) == list(range(samples))
-    assert all(abs(len(s) - f * samples) < 1 for s, f in zip(shards, fractions, strict=True))
 
 
 @QUICK
@@ -152,7 +138,7 @@ def _play(
     refused=st.sets(st.tuples(st.integers(0, 3), st.sampled_from(["peer-00", "peer-02"]))),
     leaves=st.integers(0, 8),
 )
-def test_peers_agree_whatever_rounds_are_void_refused_or_left(
+def test_members_agree_despite_void_rounds_rejections_and_departures(
     void: set[int], refused: set[tuple[int, str]], leaves: int
 ) -> None:
     sessions, swarm = _play(void, refused, leaves)
@@ -161,8 +147,8 @@ def test_peers_agree_whatever_rounds_are_void_refused_or_left(
     counts = []
     for round in range(1 + max(number for number, _ in swarm.payloads)):
         offered = {peer for number, peer in swarm.payloads if number == round}
-        refusals = {peer for number, peer in refused if number == round}
-        counts.append(round not in void and len(offered - refusals) >= swarm.run.m_min)
+        rejected = {peer for number, peer in refused if number == round}
+        counts.append(round not in void and len(offered - rejected) >= swarm.run.m_min)
     halted = len(counts) >= MAX_VOID_STREAK and not any(counts[-MAX_VOID_STREAK:])
     statuses = [session.over and session.over.status for session in staying]
     assert statuses == ["halted" if halted else "finished"] * 3

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from checks import raises
 from framework_members import (
     BATCH,
     RATE,
@@ -43,7 +44,9 @@ def assert_same_training(member: Member, reference: Member) -> None:
 
 @frameworks
 @pytest.mark.parametrize("private", [False, True], ids=["assigned", "private"])
-@pytest.mark.parametrize(("accumulate", "workers"), [(1, 0), (2, 1)])
+@pytest.mark.parametrize(
+    ("accumulate", "workers"), [(1, 0), pytest.param(2, 1, marks=pytest.mark.slow)]
+)
 def test_a_framework_reaches_the_plain_loops_model(
     train: Train, private: bool, accumulate: int, workers: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -60,7 +63,7 @@ def test_a_framework_reaches_the_plain_loops_model(
     assert_same_training(member, reference)
     expected, losses = ([row["train_loss"] for row in each] for each in metrics)
     assert losses == pytest.approx(expected)
-    assert not [record for record in caplog.records if record.name == "torchbft"]
+    assert not [record for record in caplog.records if record.name.startswith("torchbft")]
 
 
 def test_the_comparison_notices_other_samples() -> None:
@@ -68,6 +71,7 @@ def test_the_comparison_notices_other_samples() -> None:
         assert_same_training(plain(Member(make_run(private=True))), plain(Member()))
 
 
+@pytest.mark.slow
 @callbacks
 def test_a_stream_is_repeated_with_private_data(train: Train) -> None:
     run = make_run(private=True)
@@ -76,11 +80,12 @@ def test_a_stream_is_repeated_with_private_data(train: Train) -> None:
 
 @callbacks
 def test_a_stream_is_rejected_with_assigned_data(train: Train) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with raises(ConfigError, "loader-not-assignable") as caught:
         train(Member(data=Stream()))
     assert "--private" in caught.value.hint
 
 
+@pytest.mark.slow
 def test_data_that_can_be_read_only_once_is_an_error() -> None:
     class Once(Stream):
         def __init__(self) -> None:
@@ -89,10 +94,11 @@ def test_data_that_can_be_read_only_once_is_an_error() -> None:
         def __iter__(self) -> Any:
             return self.samples
 
-    with pytest.raises(ConfigError, match="no batch"):
+    with raises(ConfigError, "empty-dataset"):
         with_lightning(Member(make_run(private=True), data=Once()))
 
 
+@pytest.mark.slow
 @frameworks
 @pytest.mark.parametrize("void", [0, ROUNDS - 1])
 def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
@@ -102,6 +108,7 @@ def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
     assert len(member.rates) == (ROUNDS + 1) * STEPS
 
 
+@pytest.mark.slow
 @frameworks
 @pytest.mark.parametrize("done", [1, ROUNDS])
 def test_a_restart_trains_the_remaining_rounds(train: Train, done: int) -> None:
@@ -116,6 +123,7 @@ def test_a_restart_trains_the_remaining_rounds(train: Train, done: int) -> None:
     assert member.holds_agreed_model()
 
 
+@pytest.mark.slow
 @frameworks
 def test_an_exception_leaves_the_run_with_the_agreed_model(train: Train) -> None:
     def fail(member: Member) -> None:
@@ -130,6 +138,7 @@ def test_an_exception_leaves_the_run_with_the_agreed_model(train: Train) -> None
     assert member.holds_agreed_model()
 
 
+@pytest.mark.slow
 @callbacks
 def test_a_vote_to_stop_ends_training_inside_a_round(train: Train) -> None:
     def vote(member: Member) -> None:
@@ -142,6 +151,7 @@ def test_a_vote_to_stop_ends_training_inside_a_round(train: Train) -> None:
     assert member.holds_agreed_model()
 
 
+@pytest.mark.slow
 @callbacks
 def test_another_batch_size_is_replaced_by_the_runs(
     train: Train, caplog: pytest.LogCaptureFixture
@@ -151,6 +161,7 @@ def test_another_batch_size_is_replaced_by_the_runs(
     assert "Using the run's settings" in caplog.text
 
 
+@pytest.mark.slow
 @callbacks
 def test_smaller_batches_with_more_accumulation_are_kept(train: Train) -> None:
     member = Member(model=tiny_gpt2(dropout=0), batch_size=BATCH // 2, accumulate=2)
@@ -160,6 +171,7 @@ def test_smaller_batches_with_more_accumulation_are_kept(train: Train) -> None:
     assert sizes == [BATCH // 2] * 2 * STEPS * ROUNDS
 
 
+@pytest.mark.slow
 @callbacks
 def test_private_data_keeps_its_own_batch_size(
     train: Train, caplog: pytest.LogCaptureFixture
@@ -174,7 +186,7 @@ def test_a_wrong_option_or_an_early_vote_fails_at_once() -> None:
         SwarmCallback(make_run(), nmae="m0")
     with pytest.raises(ConfigError):
         SwarmCallback("missing.toml")
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "not-started"):
         SwarmCallback(make_run()).stop()
 
 

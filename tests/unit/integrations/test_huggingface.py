@@ -11,6 +11,7 @@ import pytest
 import torch
 import transformers
 
+from checks import raises
 from framework_members import (
     LABELS,
     ROUNDS,
@@ -27,6 +28,8 @@ from framework_members import (
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.solo import SoloNode
+
+pytestmark = pytest.mark.slow
 
 
 def lora() -> torch.nn.Module:
@@ -121,15 +124,17 @@ def test_a_conflicting_setting_is_rejected_before_joining(name: str, value: obje
     member = Member()
     trainer = hf_trainer(member)
     setattr(trainer.args, name, value)
-    with pytest.raises(ConfigError) as caught:
+    code = "loader-not-assignable" if name == "train_sampling_strategy" else "conflicting-setting"
+    with raises(ConfigError, code) as caught:
         trainer.train()
     assert caught.value.hint
     assert member.callback.swarm is None
 
 
 def test_resuming_from_a_trainer_checkpoint_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="resume_from_checkpoint"):
+    with raises(ConfigError, "conflicting-setting") as caught:
         hf_trainer(Member()).train(resume_from_checkpoint=True)
+    assert "resume_from_checkpoint" in str(caught.value)
 
 
 def test_a_callback_added_later_must_be_attached() -> None:
@@ -138,7 +143,7 @@ def test_a_callback_added_later_must_be_attached() -> None:
     trainer.remove_callback(member.callback)
     late = SwarmCallback(member.run, **member.options)
     trainer.add_callback(late)
-    with pytest.raises(MisuseError) as caught:
+    with raises(MisuseError, "callback-not-attached") as caught:
         trainer.train()
     assert "attach" in caught.value.hint
     late.attach(trainer)
@@ -173,5 +178,5 @@ def test_any_other_stop_leaves_without_a_vote() -> None:
 
 
 def test_an_epoch_that_is_cut_short_is_an_error() -> None:
-    with pytest.raises(MisuseError, match="cut short"):
+    with raises(MisuseError, "epoch-cut-short"):
         hf_trainer(Member(), others=[Interrupt("should_epoch_stop")]).train()

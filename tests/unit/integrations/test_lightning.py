@@ -11,6 +11,7 @@ from lightning.pytorch import LightningDataModule, callbacks
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
+from checks import raises
 from framework_members import (
     BATCH,
     RATE,
@@ -27,6 +28,8 @@ from framework_members import (
 )
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.solo import SoloNode
+
+pytestmark = pytest.mark.slow
 
 
 class Validating(Module):
@@ -63,8 +66,9 @@ def test_the_checkpoint_of_each_epoch_holds_the_agreed_model() -> None:
     for epoch in range(ROUNDS):
         trainer.validate(module, ckpt_path=f"saved/epoch={epoch}.ckpt", verbose=False)
         assert torch.equal(member.model.lm_head.weight, agreed[epoch])
-    with pytest.raises(ConfigError, match="ckpt_path"):
+    with raises(ConfigError, "conflicting-setting") as caught:
         lightning_trainer(Member()).fit(module, ckpt_path="saved/epoch=0.ckpt")
+    assert "ckpt_path" in str(caught.value)
 
 
 def test_a_scheduler_with_interval_epoch_steps_once_a_round() -> None:
@@ -151,7 +155,7 @@ def test_the_run_sets_the_length_of_training(
 )
 def test_a_conflicting_setting_is_rejected_before_joining(setting: dict[str, Any]) -> None:
     member = Member()
-    with pytest.raises(ConfigError) as caught:
+    with raises(ConfigError, "conflicting-setting") as caught:
         lightning_trainer(member, **setting).fit(Module(member))
     assert caught.value.hint
     assert member.callback.swarm is None
@@ -160,15 +164,17 @@ def test_a_conflicting_setting_is_rejected_before_joining(setting: dict[str, Any
 def test_a_sharding_strategy_is_rejected() -> None:
     member = Member()
     trainer = lightning_trainer(member, strategy=ModelParallelStrategy(), devices=1)
-    with pytest.raises(ConfigError, match="ModelParallelStrategy"):
+    with raises(ConfigError, "conflicting-setting") as caught:
         member.callback.setup(trainer, Module(member), "fit")
+    assert "ModelParallelStrategy" in str(caught.value)
 
 
 def test_a_sampler_that_selects_samples_is_not_silently_replaced() -> None:
     member = Member()
     loader = DataLoader(SAMPLES, BATCH, sampler=SubsetRandomSampler(range(8)))
-    with pytest.raises(ConfigError, match="SubsetRandomSampler"):
+    with raises(ConfigError, "loader-not-assignable") as caught:
         lightning_trainer(member).fit(Module(member), loader)
+    assert "SubsetRandomSampler" in str(caught.value)
 
 
 def test_early_stopping_votes_to_end_the_run() -> None:

@@ -226,7 +226,7 @@ def test_sending_to_a_trainer_that_died_unnoticed_marks_it_gone(wired: Wired) ->
 def test_what_the_trainer_says_comes_to_the_event_loop_in_order(wired: Wired) -> None:
     said = [
         TrainerHello(ROOT),
-        SubmitUpdate(0, ROOT, ROOT, 0.5),
+        SubmitUpdate(0, ROOT, 0.5),
         Evaluation(0, 1.0, None, 0.5, 0.1),
         Leave(),
     ]

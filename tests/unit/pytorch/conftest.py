@@ -1,4 +1,4 @@
-"""A small classification that any test can train on, and one loop over it."""
+"""A small classification problem, a model for it, and a plain training loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torchbft.pytorch.session import Swarm
 
 @pytest.fixture(scope="session")
 def points() -> TensorDataset:
-    """96 points of 6 numbers in three classes."""
+    """96 points with 6 features, in three classes."""
     generator = torch.Generator().manual_seed(7)
     labels = torch.arange(96) % 3
     inputs = torch.randn(96, 6, generator=generator) + functional.one_hot(labels, 6) * 3.0
@@ -36,7 +36,7 @@ def run_loop(
     *,
     each: Callable[[int], None] = lambda count: None,
 ) -> int:
-    """A user's loop. ``each`` is called with the number of batches so far; returns that number."""
+    """Run a plain loop, calling ``each`` with the batch count; return the final count."""
     count = 0
     for x, y in swarm.batches(train_set):
         optimizer.zero_grad()

@@ -75,6 +75,7 @@ def test_the_container_does_not_matter(points: TensorDataset) -> None:
     assert content_digest(as_list) == content_digest(points) != content_digest(as_list[::-1])
 
 
+@pytest.mark.slow
 def test_hugging_face_datasets_are_compared_by_content() -> None:
     datasets = pytest.importorskip("datasets")
 

@@ -1,4 +1,4 @@
-"""Batches by position, orders of private shards, and digests of data sets."""
+"""Batches by index, the order of private data, and dataset digests."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.data import (
     Feed,
@@ -46,7 +47,7 @@ def test_batches_are_collated_as_a_data_loader_would() -> None:
     assert batches[1][1].tolist() == [50.0]
 
 
-def test_data_sets_that_fetch_many_at_once_are_asked_so() -> None:
+def test_getitems_is_used_if_the_dataset_has_it() -> None:
     (batch,) = Feed(Fetching(4), 4).batches([2, 1])
     assert batch[1].tolist() == [-1.0, -1.0]
 
@@ -61,12 +62,13 @@ def test_tensors_are_indexed_together_unless_the_user_collates() -> None:
 
 
 @pytest.mark.parametrize("positions", [[0, 9], [-1]])
-def test_a_position_beyond_the_data_set_is_refused(positions: list[int]) -> None:
-    with pytest.raises(ConfigError, match="beyond the 9 of this train set"):
+def test_an_index_out_of_range_is_rejected(positions: list[int]) -> None:
+    with raises(ConfigError, "dataset-size-mismatch") as caught:
         list(Feed(Plain(9), 4).batches(positions))
+    assert "9" in str(caught.value)
 
 
-def test_a_part_of_a_set_of_tensors_is_read_like_a_whole_one() -> None:
+def test_a_subset_of_a_tensor_dataset_is_read_correctly() -> None:
     whole = TensorDataset(torch.arange(10), torch.arange(10) * 2)
     part = Subset(whole, [7, 2, 5])
     (batch,) = Feed(part, 4).batches([2, 0])
@@ -76,7 +78,7 @@ def test_a_part_of_a_set_of_tensors_is_read_like_a_whole_one() -> None:
     assert [column.tolist() for column in nested] == [[2], [4]]
 
 
-def test_a_set_that_changes_its_tensors_is_asked_for_samples() -> None:
+def test_a_tensor_dataset_subclass_keeps_its_transform() -> None:
     class Doubled(TensorDataset):
         def __getitem__(self, index: int) -> Any:
             return tuple(2 * value for value in super().__getitem__(index))
@@ -91,12 +93,13 @@ def test_no_positions_give_no_batches() -> None:
     assert list(Feed(Plain(9), 4).batches([])) == []
 
 
-def test_c01_an_empty_set_is_named_with_its_owner() -> None:
-    with pytest.raises(ConfigError, match="no data: the train set of clinic-c has 0 samples"):
+def test_the_error_for_an_empty_dataset_names_its_owner() -> None:
+    with raises(ConfigError, "empty-dataset") as caught:
         Feed(Plain(0), 4, peer="clinic-c")
+    assert "clinic-c" in str(caught.value)
 
 
-def test_own_positions_go_on_where_the_round_says() -> None:
+def test_private_positions_continue_from_the_round_number() -> None:
     whole = [index for r in range(7) for index in own_positions(10, r, 6, b"seed")]
     assert all(sorted(whole[start : start + 10]) == list(range(10)) for start in range(0, 40, 10))
     assert own_positions(10, 5, 6, b"seed") == whole[30:36]
@@ -110,13 +113,13 @@ def test_permutations_differ_by_pass() -> None:
     assert sorted(permutation(50, b"s", 2)) == list(range(50))
 
 
-def test_seeds_of_private_orders_are_each_peers_own() -> None:
+def test_the_private_seed_depends_on_the_member_and_the_run() -> None:
     run = local_run(2)
     assert private_seed(run, "peer-00") != private_seed(run, "peer-01")
     assert private_seed(run, "peer-00") != private_seed(local_run(2, seed=1), "peer-00")
 
 
-def test_a_contribution_is_made_of_h_times_accumulated_batches() -> None:
+def test_round_samples_includes_accumulation() -> None:
     run = local_run(1, training={"inner_steps": 5, "accumulate": 2, "batch_size": 3})
     assert round_samples(run) == 30
 
@@ -127,11 +130,12 @@ def test_ranks_share_each_batch() -> None:
     assert parts[0] == [0, 2, 4, 6, 8, 10, 12, 14]
     assert sorted([*parts[0][:4], *parts[1][:4]]) == positions[:8]
     assert part_of(positions, 8, 0, 1) == positions
-    with pytest.raises(ConfigError, match="batches of 8 cannot be shared by 3 ranks"):
+    with raises(ConfigError, "batch-not-divisible") as caught:
         part_of(positions, 8, 0, 3)
+    assert "8" in str(caught.value)
 
 
-def test_equal_data_sets_have_equal_digests() -> None:
+def test_equal_datasets_have_equal_digests() -> None:
     one = TensorDataset(torch.arange(6), torch.ones(6))
     assert dataset_digest(one) == dataset_digest(TensorDataset(torch.arange(6), torch.ones(6)))
     assert len(dataset_digest(one)) == 64
@@ -151,5 +155,6 @@ def test_samples_of_many_kinds_have_digests() -> None:
 
 
 def test_a_sample_without_a_digest_is_named() -> None:
-    with pytest.raises(MisuseError, match="a sample holds a object, which has no digest"):
+    with raises(MisuseError, "unhashable-sample") as caught:
         dataset_digest([object()])
+    assert "object" in str(caught.value)

@@ -1,4 +1,4 @@
-"""A data-parallel job of two processes is one peer."""
+"""A DDP job of two processes is one member."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def rank_main(
     run = local_run(1, training=TRAINING, data={"samples": 96})
     model = DistributedDataParallel(build(seed=5))
     with torch.no_grad():
-        for parameter in model.parameters():  # ranks that lost step: the agreed state mends them
+        for parameter in model.parameters():  # join must overwrite this divergence
             parameter.add_(float(rank))
     node = SoloNode(run) if rank == 0 else None
     swarm = torchbft.join(

@@ -9,6 +9,7 @@ from torch import nn
 from torch.nn import functional
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.solo import LocalSwarm, local_run
@@ -168,8 +169,9 @@ def test_without_the_start_file_a_checkpoint_loads_only_onto_the_right_base(chec
     right, wrong = build(), build(seed=1)
     AgreedState.load(path).load_into(right)
     assert same(right, trained)
-    with pytest.raises(MisuseError, match=r"0\.bias"):
+    with raises(MisuseError, "frozen-tensor-mismatch") as caught:
         AgreedState.load(path).load_into(wrong)
+    assert "0.bias" in str(caught.value)
     assert same(wrong, build(seed=1))
 
 

@@ -46,7 +46,7 @@ def session(
     void: set[int] | None = None,
     rounds: int = 4,
 ) -> tuple[Swarm, torch.optim.Optimizer, lr_scheduler.LRScheduler]:
-    """A session with a scheduler, going on after some rounds that another process ran."""
+    """Join with a scheduler, optionally after rounds that another process trained."""
     training = {"rounds": rounds, "inner_steps": STEPS, "batch_size": 8}
     run = local_run(1, training=training, data={"samples": 96})
     first = initial_state(model, run)
@@ -110,7 +110,7 @@ def test_a_void_round_takes_its_scheduler_steps_back(
 
 def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: nn.Module) -> None:
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=12)
-    real = swarm._link.outcome
+    real = swarm._cycle._link.outcome
 
     def late(round: int) -> object:
         outcome = real(round)
@@ -118,16 +118,16 @@ def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: n
             return outcome
         assert isinstance(outcome, RoundOutcome)
         behind = _after(outcome.state, 10)
-        node = swarm._link.swarm  # type: ignore[attr-defined]
+        node = swarm._cycle._link.swarm  # type: ignore[attr-defined]
         node._state = behind
         return dataclasses.replace(outcome, state=behind)  # a node answers with its newest state
 
-    swarm._link.outcome = late  # type: ignore[method-assign,assignment]
+    swarm._cycle._link.outcome = late  # type: ignore[method-assign,assignment]
     used = rates(swarm, model, optimizer, scheduler, points)
     assert used[2 * STEPS] == pytest.approx(0.1 / (1 + 10 * STEPS))
 
 
-def test_a_scheduler_that_steps_once_a_round_is_watched_and_left_alone(
+def test_a_scheduler_that_steps_once_per_round_gets_no_extra_steps(
     points: TensorDataset, model: nn.Module
 ) -> None:
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"])
@@ -160,7 +160,7 @@ def once_a_round(
     return used
 
 
-def test_a_scheduler_stepped_after_each_round_is_right_from_the_second_after_a_restart(
+def test_an_unknown_cadence_is_corrected_one_round_after_a_restart(
     points: TensorDataset, model: nn.Module
 ) -> None:
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], resume_after=1)
@@ -168,7 +168,7 @@ def test_a_scheduler_stepped_after_each_round_is_right_from_the_second_after_a_r
     assert used[1:] == pytest.approx([0.1 / 3, 0.1 / 4])
 
 
-def test_how_schedulers_were_stepped_is_known_after_a_restart(
+def test_the_cadence_survives_a_restart(
     points: TensorDataset, model: nn.Module, tmp_path: Path
 ) -> None:
     def trained(resume_after: int) -> list[float]:
@@ -183,13 +183,13 @@ def test_how_schedulers_were_stepped_is_known_after_a_restart(
     whole = trained(0)
     assert trained(2) == pytest.approx(whole[2:])
     (tmp_path / "schedulers.json").write_text("[1, 2")
-    assert trained(2)[1:] == pytest.approx(whole[3:]), "a damaged file is none"
+    assert trained(2)[1:] == pytest.approx(whole[3:]), "a damaged file is ignored"
 
 
-def test_a_scheduler_that_waits_for_the_end_of_an_epoch_is_told_of(
+def test_a_scheduler_that_is_never_stepped_is_reported(
     points: TensorDataset, model: nn.Module, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The loop runs through the whole run: it never comes. Nor is it stepped by a restart."""
+    """One loop covers the whole run, so no epoch ends. A restart must not step it either."""
 
     def trained(resume_after: int) -> list[float]:
         run = local_run(1, training={"rounds": 4, "inner_steps": STEPS}, data={"samples": 96})
@@ -204,17 +204,17 @@ def test_a_scheduler_that_waits_for_the_end_of_an_epoch_is_told_of(
     assert trained(2) == [0.1] * 2 * STEPS
 
 
-def test_rounds_that_were_missed_count_before_the_first_one_was_watched(
+def test_rounds_missed_before_the_cadence_is_known_are_caught_up(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    """A member that is voted in begins at the start state, with the swarm far ahead."""
+    """A member that is voted in starts from the initial state, far behind the others."""
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=24)
-    swarm._link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
+    swarm._cycle._link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
     used = once_a_round(swarm, optimizer, scheduler, points)
     assert used[1:] == pytest.approx([0.1 / (1 + n) for n in range(21, 24)])
 
 
-def test_a_step_that_a_scaler_skips_is_no_other_habit(
+def test_a_skipped_step_does_not_change_the_cadence(
     points: TensorDataset, model: nn.Module
 ) -> None:
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], resume_after=2)
@@ -227,9 +227,7 @@ def test_a_step_that_a_scaler_skips_is_no_other_habit(
     assert used[STEPS] == pytest.approx(0.1 / (1 + 3 * STEPS - 1))
 
 
-def test_a_schedule_over_rounds_can_be_gone_on_with(
-    points: TensorDataset, model: nn.Module
-) -> None:
+def test_a_one_cycle_schedule_over_rounds_resumes(points: TensorDataset, model: nn.Module) -> None:
     def cycle(optimizer: torch.optim.Optimizer) -> lr_scheduler.LRScheduler:
         return lr_scheduler.OneCycleLR(optimizer, 0.2, total_steps=5)
 
@@ -239,7 +237,7 @@ def test_a_schedule_over_rounds_can_be_gone_on_with(
     assert once_a_round(swarm, optimizer, scheduler, points) == pytest.approx(whole[2:])
 
 
-def test_a_scheduler_that_its_loop_has_set_is_left_there(
+def test_a_scheduler_that_the_script_restored_is_left_alone(
     points: TensorDataset, model: nn.Module
 ) -> None:
     def loaded(optimizer: torch.optim.Optimizer) -> lr_scheduler.LRScheduler:
@@ -268,7 +266,7 @@ def watched(model: nn.Module) -> tuple[GradientWatch, torch.optim.Optimizer]:
     return GradientWatch([optimizer], StateLayout.from_module(model), model), optimizer
 
 
-def test_a_closure_s_gradients_are_those_of_this_step(
+def test_gradients_computed_by_a_closure_are_captured(
     points: TensorDataset, model: nn.Module
 ) -> None:
     watch, optimizer = watched(model)

@@ -1,6 +1,6 @@
-"""The trainer's end of its node: what each message becomes, and what a node that goes leaves.
+"""``ProcessLink``: how each message from the node is handled, and what happens when it exits.
 
-The node is a script in a thread: it hears the messages of the types it names and says its own.
+The node is a scripted thread that waits for some messages and sends others.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ import pytest
 import torch
 from torch import nn
 
-from torchbft.node import ipc as link
+from checks import raises
+from torchbft.node import ipc
 from torchbft.node.ipc import (
     BeginRun,
     CloseRound,
@@ -39,7 +40,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.links.connect import connect
-from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.links.ipc import NODE_ENDED, ProcessLink
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.state import AgreedState
 
@@ -48,24 +49,24 @@ ROOT = bytes(range(32))
 PEERS = ("peer-a", "peer-b")
 POSITIONS = (2**40, 7, 0)
 
-Say = tuple[IpcMessage, tuple[bytes, ...]]
-Step = Say | type
-"""The node says this, or waits for a message of that type."""
+Outgoing = tuple[IpcMessage, tuple[bytes, ...]]
+Step = Outgoing | type
+"""A message for the node to send, or the type of one to wait for."""
 
 
-def say(message: IpcMessage, *blobs: bytes) -> Say:
+def send(message: IpcMessage, *blobs: bytes) -> Outgoing:
     return message, blobs
 
 
 class Node:
-    """Plays its script in a thread, then closes its end as a process does that is gone."""
+    """Runs a script in a thread, then closes its socket like a process that exits."""
 
     def __init__(self, steps: tuple[Step, ...]) -> None:
         ours, self._end = endpoint_pair()
         ours.socket.settimeout(LIMIT)
         self._end.socket.settimeout(LIMIT)
         self.link = ProcessLink(ours)
-        self.heard: list[IpcDelivery] = []
+        self.received: list[IpcDelivery] = []
         self._steps, self._failed = steps, list[Exception]()
         self._thread = threading.Thread(target=self._play, daemon=True)
         self._thread.start()
@@ -74,24 +75,24 @@ class Node:
         try:
             for step in self._steps:
                 if isinstance(step, type):
-                    self._hear(step)
+                    self._expect(step)
                 else:
                     self._end.send(step[0], *step[1])
-        except HaltError:  # the trainer went first, as some tests mean it to
+        except HaltError:  # some tests close the trainer's end first
             pass
-        except (AssertionError, DecodeError) as error:  # raised by ``over``, where a test sees it
+        except (AssertionError, DecodeError) as error:  # raised again by ``wait``
             self._failed.append(error)
         finally:
             self._end.close()
 
-    def _hear(self, kind: type) -> None:
+    def _expect(self, kind: type) -> None:
         delivery = self._end.receive()
-        assert delivery is not None, f"the trainer went before its {kind.__name__}"
+        assert delivery is not None, f"the trainer exited before its {kind.__name__}"
         assert isinstance(delivery.message, kind)
-        self.heard.append(delivery)
+        self.received.append(delivery)
 
-    def over(self) -> None:
-        """Wait until the script is played; raises what went wrong in it."""
+    def wait(self) -> None:
+        """Wait for the script to end, and raise any failure in it."""
         self._thread.join(LIMIT)
         assert not self._thread.is_alive()
         if self._failed:
@@ -112,7 +113,7 @@ def node() -> Iterator[MakeNode]:
     yield make
     for each in made:
         each.link.leave()
-        each.over()
+        each.wait()
 
 
 def state_of(number: int = 0, model: nn.Module | None = None) -> AgreedState:
@@ -128,10 +129,10 @@ def same(left: AgreedState, right: AgreedState) -> bool:
 
 BLOBS = tuple(state_of(number).encode() for number in range(3))
 POSITION_BYTES = b"".join(position.to_bytes(8, "little") for position in POSITIONS)
-ENTERED: tuple[Step, ...] = (TrainerHello, say(BeginRun(0), BLOBS[0]))
-OPENED = say(OpenRound(0, True, PEERS), BLOBS[0], POSITION_BYTES)
-CLOSED = say(CloseRound(0, True, False, ""), BLOBS[1])
-FINISHED = say(EndRun("finished", "", ""), BLOBS[2])
+HANDSHAKE: tuple[Step, ...] = (TrainerHello, send(BeginRun(0), BLOBS[0]))
+OPENED = send(OpenRound(0, True, PEERS), BLOBS[0], POSITION_BYTES)
+CLOSED = send(CloseRound(0, True, False, ""), BLOBS[1])
+FINISHED = send(EndRun("finished", "", ""), BLOBS[2])
 
 
 # --- polling --------------------------------------------------------------------------------------
@@ -140,7 +141,7 @@ FINISHED = say(EndRun("finished", "", ""), BLOBS[2])
 def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
     node: MakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    peer = node(*ENTERED, say(link.TrainerWarning("look here")), OPENED, SubmitUpdate)
+    peer = node(*HANDSHAKE, send(ipc.TrainerWarning("look here")), OPENED, SubmitUpdate)
     peer.link.start(state_of())
     while "look here" not in caplog.text:
         assert peer.link.poll(0.01) is None
@@ -150,7 +151,7 @@ def test_polling_keeps_a_round_for_its_turn_and_logs_notices(
 
 
 def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
-    peer = node(*ENTERED, CLOSED, say(EndRun("finished", "stopped early", ""), b""))
+    peer = node(*HANDSHAKE, CLOSED, send(EndRun("finished", "stopped early", ""), b""))
     peer.link.start(state_of())
     over = peer.link.poll(60)
     assert over is not None
@@ -159,14 +160,14 @@ def test_polling_finds_the_end_behind_unread_messages(node: MakeNode) -> None:
     assert peer.link.next_round() is over
 
 
-# --- entering -------------------------------------------------------------------------------------
+# --- starting -------------------------------------------------------------------------------------
 
 
-def test_start_offers_the_own_state_and_goes_on_from_the_agreed_one(node: MakeNode) -> None:
-    peer, mine = node(TrainerHello, say(BeginRun(2), BLOBS[2])), state_of(9)
+def test_start_sends_the_initial_state_and_returns_the_agreed_one(node: MakeNode) -> None:
+    peer, mine = node(TrainerHello, send(BeginRun(2), BLOBS[2])), state_of(9)
     assert same(peer.link.start(mine), state_of(2))
-    peer.over()
-    hello = peer.heard[0]
+    peer.wait()
+    hello = peer.received[0]
     assert hello.message == TrainerHello(mine.root())
     assert same(AgreedState.decode(hello.take()), mine)
 
@@ -180,86 +181,83 @@ def test_start_offers_the_own_state_and_goes_on_from_the_agreed_one(node: MakeNo
         (ZeroDivisionError("a defect"), HaltError),
     ],
 )
-def test_a_node_that_refuses_is_raised_as_what_it_was(
+def test_a_startup_failure_is_raised_with_its_original_type(
     node: MakeNode, error: Exception, raised: type[TorchbftError]
 ) -> None:
-    peer = node(TrainerHello, say(startup_failure(error)))
-    with pytest.raises(raised, match=str(error)) as refused:
+    peer = node(TrainerHello, send(startup_failure(error)))
+    with pytest.raises(raised, match=str(error)) as caught:
         peer.link.start(state_of())
-    assert type(refused.value) is raised
-    assert refused.value.hint == getattr(error, "hint", "")
+    assert type(caught.value) is raised
+    assert caught.value.hint == getattr(error, "hint", "")
 
 
-def test_the_refusal_of_a_node_that_went_before_it_was_greeted_is_heard(node: MakeNode) -> None:
-    peer = node(say(startup_failure(ConfigError("not in the roster", hint="ask"))))
-    peer.over()
-    with pytest.raises(ConfigError, match="not in the roster"):
+def test_a_startup_failure_is_received_after_the_node_has_exited(node: MakeNode) -> None:
+    peer = node(send(startup_failure(ConfigError("not in the roster", hint="ask"))))
+    peer.wait()
+    with raises(ConfigError, "node-start-failed") as caught:
         peer.link.start(state_of())
+    assert "not in the roster" in str(caught.value)
 
 
 @pytest.mark.parametrize("steps", [(), (TrainerHello,)])
-def test_a_node_that_is_gone_without_a_word_halts_the_start(
-    node: MakeNode, steps: tuple[Step, ...]
-) -> None:
+def test_start_fails_if_the_node_exits_silently(node: MakeNode, steps: tuple[Step, ...]) -> None:
     peer = node(*steps)
-    with pytest.raises(HaltError, match="node of this peer has ended") as gone:
+    with raises(HaltError, "node-exited") as caught:
         peer.link.start(state_of())
-    assert "node.log" in gone.value.hint
+    assert "node.log" in caught.value.hint
 
 
 @pytest.mark.parametrize(
     ("blob", "reason"),
     [(state_of(1, nn.Linear(4, 2)).encode(), "layout"), (b"no state", "."), (b"", ".")],
 )
-def test_a_state_that_does_not_fit_the_model_is_refused(
+def test_a_state_that_does_not_fit_the_model_is_rejected(
     node: MakeNode, blob: bytes, reason: str
 ) -> None:
-    peer = node(TrainerHello, say(BeginRun(0), blob))
+    peer = node(TrainerHello, send(BeginRun(0), blob))
     with pytest.raises(DecodeError, match=reason):
         peer.link.start(state_of())
 
 
 @pytest.mark.parametrize("before", [TrainerHello, OPENED, CLOSED])
-def test_nothing_but_a_beginning_or_an_end_follows_the_greeting(
-    node: MakeNode, before: Step
-) -> None:
-    first = say(Leave()) if isinstance(before, type) else before
+def test_start_rejects_an_unexpected_reply(node: MakeNode, before: Step) -> None:
+    first = send(Leave()) if isinstance(before, type) else before
     peer = node(TrainerHello, first)
-    with pytest.raises(MisuseError, match="came out of turn from the node"):
+    with raises(MisuseError, "unexpected-message"):
         peer.link.start(state_of())
 
 
 # --- a round --------------------------------------------------------------------------------------
 
 
-def entered(node: MakeNode, *steps: Step) -> Node:
-    peer = node(*ENTERED, *steps)
+def started(node: MakeNode, *steps: Step) -> Node:
+    peer = node(*HANDSHAKE, *steps)
     peer.link.start(state_of())
     return peer
 
 
-def test_a_round_with_public_data_brings_positions_and_the_names_of_all(node: MakeNode) -> None:
-    opened = entered(node, OPENED).link.next_round()
+def test_a_round_with_assigned_data_has_positions_and_peers(node: MakeNode) -> None:
+    opened = started(node, OPENED).link.next_round()
     assert isinstance(opened, RoundStart)
     assert (opened.round, opened.positions, opened.peers) == (0, list(POSITIONS), PEERS)
     assert same(opened.state, state_of(0))
 
 
 def test_a_round_with_private_data_brings_no_positions(node: MakeNode) -> None:
-    opened = entered(node, say(OpenRound(4, False, PEERS), BLOBS[1], b"")).link.next_round()
+    opened = started(node, send(OpenRound(4, False, PEERS), BLOBS[1], b"")).link.next_round()
     assert isinstance(opened, RoundStart)
     assert (opened.round, opened.positions) == (4, None)
     assert same(opened.state, state_of(1))
 
 
-def test_what_is_submitted_and_reported_arrives_as_it_was(node: MakeNode) -> None:
-    peer = entered(node, SubmitUpdate, Evaluation, Evaluation)
+def test_updates_and_reports_arrive_unchanged(node: MakeNode) -> None:
+    peer = started(node, SubmitUpdate, Evaluation, Evaluation)
     peer.link.submit(3, memoryview(b"payload"), ROOT, ROOT[::-1], 1.5)
     peer.link.report(3, 0.5, None, 0.25, 0.125)
     peer.link.report(4, 0.5, 0.75, None)
-    peer.over()
-    submitted, *reports = peer.heard[1:]
-    assert submitted.message == SubmitUpdate(3, ROOT, ROOT[::-1], 1.5)
+    peer.wait()
+    submitted, *reports = peer.received[1:]
+    assert submitted.message == SubmitUpdate(3, ROOT, 1.5)
     assert submitted.take() == b"payload"
     assert [report.message for report in reports] == [
         Evaluation(3, 0.5, None, 0.25, 0.125),
@@ -275,75 +273,73 @@ def test_what_is_submitted_and_reported_arrives_as_it_was(node: MakeNode) -> Non
         CloseRound(0, False, True, "x"),
     ],
 )
-def test_the_outcome_says_what_became_of_the_contribution(
-    node: MakeNode, closed: CloseRound
-) -> None:
-    outcome = entered(node, say(closed, BLOBS[1])).link.outcome(0)
+def test_outcome_returns_the_result_of_the_round(node: MakeNode, closed: CloseRound) -> None:
+    outcome = started(node, send(closed, BLOBS[1])).link.outcome(0)
     assert isinstance(outcome, RoundOutcome)
-    told = (outcome.round, outcome.accepted, outcome.void, outcome.reason)
-    assert told == (0, closed.accepted, closed.void, closed.reason)
+    fields = (outcome.round, outcome.accepted, outcome.void, outcome.reason)
+    assert fields == (0, closed.accepted, closed.void, closed.reason)
     assert same(outcome.state, state_of(1))
 
 
-def test_the_outcome_of_another_round_is_out_of_turn(node: MakeNode) -> None:
-    peer = entered(node, say(CloseRound(1, True, False, ""), BLOBS[1]))
-    with pytest.raises(MisuseError, match="Close came out of turn"):
+def test_the_outcome_of_another_round_is_rejected(node: MakeNode) -> None:
+    peer = started(node, send(CloseRound(1, True, False, ""), BLOBS[1]))
+    with raises(MisuseError, "unexpected-message"):
         peer.link.outcome(0)
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "sent"),
     [
         (lambda end: end.next_round(), CLOSED),
-        (lambda end: end.next_round(), say(BeginRun(0), BLOBS[0])),
-        (lambda end: end.next_round(), say(Leave())),
+        (lambda end: end.next_round(), send(BeginRun(0), BLOBS[0])),
+        (lambda end: end.next_round(), send(Leave())),
         (lambda end: end.outcome(0), OPENED),
-        (lambda end: end.outcome(0), say(BeginRun(0), BLOBS[0])),
-        (lambda end: end.outcome(0), say(SubmitUpdate(0, ROOT, ROOT, 0.0), b"")),
+        (lambda end: end.outcome(0), send(BeginRun(0), BLOBS[0])),
+        (lambda end: end.outcome(0), send(SubmitUpdate(0, ROOT, 0.0), b"")),
     ],
 )
-def test_a_message_out_of_turn_is_misuse_and_names_itself(
-    node: MakeNode, call: Callable[[ProcessLink], object], said: Say
+def test_an_unexpected_message_is_rejected_by_name(
+    node: MakeNode, call: Callable[[ProcessLink], object], sent: Outgoing
 ) -> None:
-    peer = entered(node, said)
-    with pytest.raises(MisuseError, match=f"{type(said[0]).__name__} came out of turn") as error:
+    peer = started(node, sent)
+    with raises(MisuseError, "unexpected-message") as error:
         call(peer.link)
-    assert error.value.where == "trainer link"
+    assert type(sent[0]).__name__ in str(error.value)
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "sent"),
     [
         (lambda end: end.next_round(), OpenRound(0, False, PEERS)),
         (lambda end: end.outcome(0), CloseRound(0, True, False, "")),
     ],
 )
 def test_a_message_without_its_state_is_a_decode_error(
-    node: MakeNode, call: Callable[[ProcessLink], object], said: IpcMessage
+    node: MakeNode, call: Callable[[ProcessLink], object], sent: IpcMessage
 ) -> None:
-    peer = entered(node, say(said))
-    with pytest.raises(DecodeError, match="lacks its shared memory"):
+    peer = started(node, send(sent))
+    with pytest.raises(DecodeError):
         call(peer.link)
 
 
-def test_an_opening_without_its_positions_is_a_decode_error(node: MakeNode) -> None:
-    peer = entered(node, say(OpenRound(0, True, PEERS), BLOBS[0]))
-    with pytest.raises(DecodeError, match="lacks its shared memory"):
+def test_a_round_without_its_positions_is_a_decode_error(node: MakeNode) -> None:
+    peer = started(node, send(OpenRound(0, True, PEERS), BLOBS[0]))
+    with pytest.raises(DecodeError):
         peer.link.next_round()
 
 
-def test_shared_memory_is_closed_also_when_it_is_no_state(
+def test_shared_memory_is_closed_when_decoding_fails(
     node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed: list[bool] = []
-    close = link.Blob.close
+    close = ipc.Blob.close
 
-    def noted(blob: link.Blob) -> None:
+    def noted(blob: ipc.Blob) -> None:
         close(blob)
         closed.append(True)
 
-    monkeypatch.setattr(link.Blob, "close", noted)
-    peer = node(TrainerHello, say(BeginRun(0), b"no state"))
+    monkeypatch.setattr(ipc.Blob, "close", noted)
+    peer = node(TrainerHello, send(BeginRun(0), b"no state"))
     with pytest.raises(DecodeError):
         peer.link.start(state_of())
     assert closed
@@ -357,7 +353,7 @@ def test_shared_memory_is_closed_also_when_it_is_no_state(
 def test_the_end_of_a_run_comes_instead_of_a_round_or_its_outcome(
     node: MakeNode, call: str, status: str
 ) -> None:
-    peer = entered(node, say(EndRun(status, "because", ""), BLOBS[2]))
+    peer = started(node, send(EndRun(status, "because", ""), BLOBS[2]))
     over = peer.link.next_round() if call == "next_round" else peer.link.outcome(0)
     assert isinstance(over, RunOver)
     assert (over.status, over.reason) == (status, "because")
@@ -365,7 +361,7 @@ def test_the_end_of_a_run_comes_instead_of_a_round_or_its_outcome(
 
 
 def test_an_end_without_a_state_keeps_the_last_one(node: MakeNode) -> None:
-    peer = entered(node, CLOSED, say(EndRun("halted", "disk is full", "")))
+    peer = started(node, CLOSED, send(EndRun("halted", "disk is full", "")))
     peer.link.outcome(0)
     over = peer.link.next_round()
     assert isinstance(over, RunOver)
@@ -376,7 +372,7 @@ ROUND: tuple[Step, ...] = (OPENED, SubmitUpdate, CLOSED, Evaluation)
 
 
 def play(end: ProcessLink) -> RunOver:
-    """A trainer's calls in the order of a round, until it is over."""
+    """Make a trainer's calls, round by round, until the run is over."""
     end.start(state_of())
     while True:
         opened = end.next_round()
@@ -390,27 +386,27 @@ def play(end: ProcessLink) -> RunOver:
 
 
 def test_a_whole_conversation_ends_with_the_agreed_state(node: MakeNode) -> None:
-    peer = node(*ENTERED, *ROUND, *ROUND, FINISHED)
+    peer = node(*HANDSHAKE, *ROUND, *ROUND, FINISHED)
     over = play(peer.link)
-    peer.over()
+    peer.wait()
     assert (over.status, over.reason) == ("finished", "")
     assert same(over.state, state_of(2))
-    kinds = [type(delivery.message) for delivery in peer.heard]
+    kinds = [type(delivery.message) for delivery in peer.received]
     assert kinds == [TrainerHello, SubmitUpdate, Evaluation, SubmitUpdate, Evaluation]
 
 
 @pytest.mark.parametrize("steps", range(len(ROUND) + 1))
-def test_a_node_that_goes_in_a_round_leaves_the_last_agreed_state(
+def test_a_node_that_exits_mid_round_leaves_the_last_agreed_state(
     node: MakeNode, steps: int
 ) -> None:
-    over = play(node(*ENTERED, *ROUND[:steps]).link)
-    assert (over.status, over.reason) == ("stopped", "the node of this peer has ended")
+    over = play(node(*HANDSHAKE, *ROUND[:steps]).link)
+    assert (over.status, over.reason) == ("stopped", NODE_ENDED)
     assert same(over.state, state_of(1 if steps > ROUND.index(CLOSED) else 0))
 
 
-def test_work_that_is_handed_to_a_node_that_is_gone_is_no_error(node: MakeNode) -> None:
-    peer = entered(node)
-    peer.over()
+def test_submitting_to_a_node_that_has_exited_does_not_raise(node: MakeNode) -> None:
+    peer = started(node)
+    peer.wait()
     peer.link.submit(0, b"payload", ROOT, ROOT)
     peer.link.report(0, 0.5, None, None)
     over = peer.link.outcome(0)
@@ -419,45 +415,45 @@ def test_work_that_is_handed_to_a_node_that_is_gone_is_no_error(node: MakeNode) 
     peer.link.leave()
 
 
-def test_leaving_tells_the_node_once_and_ends_the_trainers_part(node: MakeNode) -> None:
-    peer = entered(node, Leave)
+def test_leave_notifies_the_node_once(node: MakeNode) -> None:
+    peer = started(node, Leave)
     peer.link.leave()
     peer.link.leave()
-    peer.over()
-    assert [type(delivery.message) for delivery in peer.heard] == [TrainerHello, Leave]
+    peer.wait()
+    assert [type(delivery.message) for delivery in peer.received] == [TrainerHello, Leave]
     for over in (peer.link.next_round(), peer.link.outcome(0)):
         assert isinstance(over, RunOver)
         assert over.status == "stopped"
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "sent"),
     [(lambda end: end.next_round(), OPENED), (lambda end: end.outcome(0), CLOSED)],
 )
 def test_a_round_before_the_start_is_misuse(
-    node: MakeNode, call: Callable[[ProcessLink], object], said: Say
+    node: MakeNode, call: Callable[[ProcessLink], object], sent: Outgoing
 ) -> None:
-    with pytest.raises(MisuseError, match="call start"):
-        call(node(said).link)
+    with raises(MisuseError, "not-started"):
+        call(node(sent).link)
 
 
-def test_the_end_of_a_node_before_the_start_is_misuse_of_the_trainer(node: MakeNode) -> None:
-    with pytest.raises(MisuseError, match="call start"):
+def test_next_round_before_start_is_misuse_even_if_the_node_has_exited(node: MakeNode) -> None:
+    with raises(MisuseError, "not-started"):
         node().link.next_round()
 
 
 # --- from a run file to the link ------------------------------------------------------------------
 
 
-def test_connecting_starts_the_node_of_the_folder_and_speaks_over_its_link(
+def test_connect_spawns_the_node_with_absolute_paths(
     node: MakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    peer = node(*ENTERED)
+    peer = node(*HANDSHAKE)
     spawned: list[object] = []
 
     def spawn(
         run: Path, folder: Path, listen: str, head: str, metrics_port: int
-    ) -> tuple[link.IpcEndpoint, None]:
+    ) -> tuple[ipc.IpcEndpoint, None]:
         spawned.extend((run, folder, listen, metrics_port))
         return peer.link._endpoint, None
 
@@ -468,6 +464,6 @@ def test_connecting_starts_the_node_of_the_folder_and_speaks_over_its_link(
     assert same(connected.start(state_of()), state_of(0))
 
 
-def test_a_node_is_started_from_a_file_alone(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="from the path of a run file"):
+def test_connect_needs_a_run_file(tmp_path: Path) -> None:
+    with raises(ConfigError, "run-file-required"):
         connect(local_run(1), tmp_path)

@@ -1,4 +1,4 @@
-"""Contributions of a round: what they say, what they commit, what stays with the peer."""
+"""A round's contribution: its value, its transcript, and the residual that it leaves."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
@@ -22,8 +23,8 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 
-class Bench:
-    """One RoundWork with its model, and a hand to drive it."""
+class Harness:
+    """Drives one LocalRound and its model."""
 
     def __init__(self, model: nn.Module, run: RunSpec, **options: object) -> None:
         self.model, self.run = model, run
@@ -46,8 +47,12 @@ class Bench:
         self.work.settle(RoundOutcome(self.number, accepted, not accepted, "", self.state))
         self.number += 1
 
-    def decoded(self, made: Contribution) -> Update:
-        return self.work.codec.decode(made.payload, self.state.layout)
+    def residual(self) -> Tensor:
+        residual = self.work._residual
+        return torch.zeros(()) if residual is None else residual.values_D
+
+    def decoded(self, result: Contribution) -> Update:
+        return self.work.codec.decode(result.payload, self.state.layout)
 
 
 def halves(points: TensorDataset) -> list[tuple[Tensor, Tensor]]:
@@ -71,139 +76,144 @@ def gradient_at(
 
 
 def test_a_pseudo_gradient_is_start_minus_end(points: TensorDataset, model: nn.Module) -> None:
-    bench = Bench(model, local_run(1))
-    made = bench.round(*halves(points))
-    end_D = bench.state.layout.flatten(model).parameters_D
-    assert torch.equal(bench.decoded(made).parameters_D, bench.state.parameters_D - end_D)
+    harness = Harness(model, local_run(1))
+    result = harness.round(*halves(points))
+    end_D = harness.state.layout.flatten(model).parameters_D
+    assert torch.equal(harness.decoded(result).parameters_D, harness.state.parameters_D - end_D)
 
 
 def test_gradients_of_two_peers_make_one_step_of_data_parallel_sgd(
     points: TensorDataset, model: nn.Module
 ) -> None:
     run = one_step("gradient")
-    bench, batches = Bench(model, run), halves(points)
-    said = []
+    harness, batches = Harness(model, run), halves(points)
+    sent = []
     for batch in batches:
-        said.append(bench.decoded(bench.round(batch)).parameters_D)
-        bench.settle(accepted=True)
+        sent.append(harness.decoded(harness.round(batch)).parameters_D)
+        harness.settle(accepted=True)
     outer = outer_optimizer_for(run)
-    start = bench.state
-    ours, _ = outer.step(start.parameters_D, start.outer_momentum_D, (said[0] + said[1]) / 2)
+    start = harness.state
+    ours, _ = outer.step(start.parameters_D, start.outer_momentum_D, (sent[0] + sent[1]) / 2)
     together = gradient_at(model, start, batches)
     assert outer.momentum == 0
     torch.testing.assert_close(ours, start.parameters_D - together * run.outer.learning_rate)
 
 
-def test_momentum_is_the_peers_own_average_of_gradients(
+def test_momentum_is_a_local_moving_average_of_gradients(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    bench, batches = Bench(model, one_step("momentum", momentum=0.9)), halves(points)
-    expected = torch.zeros(bench.state.layout.parameter_count)
+    harness, batches = Harness(model, one_step("momentum", momentum=0.9)), halves(points)
+    expected = torch.zeros(harness.state.layout.parameter_count)
     for batch in [*batches, *batches]:
-        made = bench.round(batch)
-        expected = 0.9 * expected + 0.1 * gradient_at(model, bench.state, [batch])
-        torch.testing.assert_close(bench.decoded(made).parameters_D, expected)
-        bench.settle(accepted=True)
+        result = harness.round(batch)
+        expected = 0.9 * expected + 0.1 * gradient_at(model, harness.state, [batch])
+        torch.testing.assert_close(harness.decoded(result).parameters_D, expected)
+        harness.settle(accepted=True)
 
 
 def test_a_nan_gradient_is_a_fault_and_stays_out_of_the_momentum(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    bench, (x, y) = Bench(model, one_step("momentum")), halves(points)[0]
-    assert bench.round((x * torch.nan, y)).fault
-    bench.settle(accepted=False)
-    assert not bench.round((x, y)).fault
+    harness, (x, y) = Harness(model, one_step("momentum")), halves(points)[0]
+    assert harness.round((x * torch.nan, y)).fault
+    harness.settle(accepted=False)
+    assert not harness.round((x, y)).fault
 
 
 @pytest.mark.parametrize(("inner_step", "warned"), [(0, False), (3, True)])
 def test_momentum_that_a_restart_lost_is_reported(
     model: nn.Module, caplog: pytest.LogCaptureFixture, inner_step: int, warned: bool
 ) -> None:
-    bench = Bench(model, one_step("momentum"))
-    bench.work.resume(dataclasses.replace(bench.state, inner_step=inner_step))
+    harness = Harness(model, one_step("momentum"))
+    harness.work.resume(dataclasses.replace(harness.state, inner_step=inner_step))
     assert ("gradient average" in caplog.text) == warned
 
 
 @pytest.mark.parametrize("contribution", ["gradient", "momentum"])
 def test_gradients_need_one_inner_step(model: nn.Module, contribution: str) -> None:
     run = local_run(1, training={"contribution": contribution, "inner_steps": 20})
-    with pytest.raises(ConfigError, match=f"'{contribution}' needs inner_steps = 1, not 20"):
-        Bench(model, run)
+    with raises(ConfigError, "contribution-needs-one-step") as caught:
+        Harness(model, run)
+    assert "20" in str(caught.value)
 
 
-def test_samples_that_are_dealt_again_are_not_said_twice(
+def test_a_rejected_update_of_assigned_data_leaves_no_residual(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    bench = Bench(model, local_run(1))
-    bench.round(halves(points)[0])
-    bench.settle(accepted=False)
-    assert not bench.work.residual.values_D.any()
+    harness = Harness(model, local_run(1))
+    harness.round(halves(points)[0])
+    harness.settle(accepted=False)
+    assert not harness.residual().any()
 
 
-def test_what_was_refused_of_private_data_is_said_again(
+def test_a_rejected_update_of_private_data_is_sent_again(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    bench = Bench(model, local_run(1, data={"mode": "private"}))
-    first = bench.decoded(bench.round(halves(points)[0]))
-    bench.settle(accepted=False)
-    assert torch.equal(bench.work.residual.values_D, first.parameters_D)
-    second = bench.decoded(bench.round(halves(points)[1]))
-    end_D = bench.state.layout.flatten(model).parameters_D
-    fresh_D = bench.state.parameters_D - end_D
+    harness = Harness(model, local_run(1, data={"mode": "private"}))
+    first = harness.decoded(harness.round(halves(points)[0]))
+    harness.settle(accepted=False)
+    assert torch.equal(harness.residual(), first.parameters_D)
+    second = harness.decoded(harness.round(halves(points)[1]))
+    end_D = harness.state.layout.flatten(model).parameters_D
+    fresh_D = harness.state.parameters_D - end_D
     torch.testing.assert_close(second.parameters_D, fresh_D + first.parameters_D)
-    bench.settle(accepted=True)
-    assert not bench.work.residual.values_D.any()
+    harness.settle(accepted=True)
+    assert not harness.residual().any()
 
 
-def test_a_lossy_codec_leaves_the_rest_behind(points: TensorDataset, model: nn.Module) -> None:
+def test_a_lossy_codec_keeps_its_error_as_the_residual(
+    points: TensorDataset, model: nn.Module
+) -> None:
     run = local_run(1, aggregation={"codec": "int8", "rule": "mean"})
-    bench = Bench(model, run)
-    said = bench.decoded(bench.round(*halves(points))).parameters_D
-    true_D = bench.state.parameters_D - bench.state.layout.flatten(model).parameters_D
-    bench.settle(accepted=True)
-    torch.testing.assert_close(said + bench.work.residual.values_D, true_D)
-    assert bench.work.residual.values_D.any()
+    harness = Harness(model, run)
+    sent = harness.decoded(harness.round(*halves(points))).parameters_D
+    true_D = harness.state.parameters_D - harness.state.layout.flatten(model).parameters_D
+    harness.settle(accepted=True)
+    torch.testing.assert_close(sent + harness.residual(), true_D)
+    assert harness.residual().any()
 
 
 def test_a_round_ends_with_the_agreed_model_loaded(points: TensorDataset, model: nn.Module) -> None:
-    bench = Bench(model, local_run(1))
-    start_D = bench.state.parameters_D.clone()
-    bench.round(*halves(points))
-    bench.settle(accepted=False)
-    assert torch.equal(bench.state.layout.flatten(model).parameters_D, start_D)
+    harness = Harness(model, local_run(1))
+    start_D = harness.state.parameters_D.clone()
+    harness.round(*halves(points))
+    harness.settle(accepted=False)
+    assert torch.equal(harness.state.layout.flatten(model).parameters_D, start_D)
 
 
-def test_the_trace_binds_the_payload_to_the_work(points: TensorDataset, model: nn.Module) -> None:
+def test_the_transcript_root_depends_on_the_batches(
+    points: TensorDataset, model: nn.Module
+) -> None:
     def root(*batches: tuple[Tensor, Tensor], **options: object) -> Contribution:
         fresh = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
         fresh.load_state_dict(model.state_dict())
-        return Bench(fresh, run, **options).round(*batches)
+        return Harness(fresh, run, **options).round(*batches)
 
     run = local_run(1)
     first, second = halves(points)
-    made = root(first, second)
-    assert made == root(first, second)
+    result = root(first, second)
+    assert result == root(first, second)
     others = [root(second, first), root(first), root(first, first)]
-    assert len({made.trace_root, *(other.trace_root for other in others)}) == 4
-    assert len({made.payload, *(other.payload for other in others)}) == 4
+    assert len({result.trace_root, *(other.trace_root for other in others)}) == 4
+    assert len({result.payload, *(other.payload for other in others)}) == 4
 
 
-def test_leaves_come_every_sixteen_steps_whatever_is_accumulated(
+def test_the_transcript_has_a_leaf_per_sixteen_optimizer_steps(
     points: TensorDataset, model: nn.Module
 ) -> None:
     for accumulate, batches in ((1, 40), (2, 80)):
         run = local_run(1, training={"accumulate": accumulate, "inner_steps": 40})
-        bench = Bench(model, run)
-        bench.round(*halves(points) * (batches // 2))
-        assert bench.work._trace is not None
-        assert len(bench.work._trace.leaves) == 1 + 2 + 1
+        harness = Harness(model, run)
+        harness.round(*halves(points) * (batches // 2))
+        assert harness.work._transcript is not None
+        assert len(harness.work._transcript.leaves) == 1 + 2 + 1
 
 
-class Liar:
-    """A test hook that says something else, and remembers what it was shown."""
+class ScalingHook:
+    """Scales the update or sends fixed bytes, and records the histories that it is given."""
 
-    def __init__(self, says: float | bytes) -> None:
-        self.says, self.histories = says, []  # type: ignore[var-annotated]
+    def __init__(self, sends: float | bytes) -> None:
+        self.sends, self.histories = sends, []  # type: ignore[var-annotated]
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         return x, y
@@ -217,20 +227,20 @@ class Liar:
         history: Sequence[Tensor],
     ) -> Update | bytes:
         self.histories.append(history)
-        if isinstance(self.says, bytes):
-            return self.says
-        lie = update.parameters_D * self.says
-        return Update(lie, update.float_buffers_B, update.int_buffers_I)
+        if isinstance(self.sends, bytes):
+            return self.sends
+        scaled = update.parameters_D * self.sends
+        return Update(scaled, update.float_buffers_B, update.int_buffers_I)
 
 
 def test_a_hook_may_change_the_update_or_send_bytes(
     points: TensorDataset, model: nn.Module
 ) -> None:
-    bench = Bench(model, local_run(1), hook=Liar(-4.0))
-    said = bench.decoded(bench.round(*halves(points))).parameters_D
-    true_D = bench.state.parameters_D - bench.state.layout.flatten(model).parameters_D
-    assert torch.equal(said, true_D * -4)
-    raw = Bench(model, local_run(1), hook=Liar(b"no payload")).round(*halves(points))
+    harness = Harness(model, local_run(1), hook=ScalingHook(-4.0))
+    sent = harness.decoded(harness.round(*halves(points))).parameters_D
+    true_D = harness.state.parameters_D - harness.state.layout.flatten(model).parameters_D
+    assert torch.equal(sent, true_D * -4)
+    raw = Harness(model, local_run(1), hook=ScalingHook(b"no payload")).round(*halves(points))
     assert raw.payload == b"no payload"
 
 
@@ -238,14 +248,14 @@ def test_a_hook_may_change_the_update_or_send_bytes(
 def test_a_hook_is_shown_the_aggregates_of_earlier_rounds(
     points: TensorDataset, model: nn.Module, momentum: float
 ) -> None:
-    liar = Liar(1.0)
+    hook = ScalingHook(1.0)
     run = local_run(1, outer={"momentum": momentum, "nesterov": momentum > 0})
-    bench, outer, said = Bench(model, run, hook=liar), outer_optimizer_for(run), []
+    harness, outer, sent = Harness(model, run, hook=hook), outer_optimizer_for(run), []
     for number in range(3):
-        said.append(bench.decoded(bench.round(*halves(points))).parameters_D)
-        before = bench.state
+        sent.append(harness.decoded(harness.round(*halves(points))).parameters_D)
+        before = harness.state
         parameters_D, momentum_D = outer.step(
-            before.parameters_D, before.outer_momentum_D, said[-1]
+            before.parameters_D, before.outer_momentum_D, sent[-1]
         )
         after = AgreedState(
             before.layout,
@@ -257,9 +267,9 @@ def test_a_hook_is_shown_the_aggregates_of_earlier_rounds(
             round=number + 1,
             inner_step=20 * (number + 1),
         )
-        bench.settle(accepted=True, state=after)
-    shown = liar.histories[2]
-    assert len(liar.histories[0]) == 0
+        harness.settle(accepted=True, state=after)
+    shown = hook.histories[2]
+    assert len(hook.histories[0]) == 0
     assert len(shown) == 2
-    for mine, real in zip(shown, said, strict=False):
+    for mine, real in zip(shown, sent, strict=False):
         torch.testing.assert_close(mine, real, atol=1e-5, rtol=1e-4)

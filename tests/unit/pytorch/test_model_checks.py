@@ -14,6 +14,7 @@ from torch.nn.utils import parametrizations
 from torch.utils.data import TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError, TorchbftError
 from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.solo import LocalSwarm, local_run
@@ -79,12 +80,15 @@ def test_constant_non_persistent_buffers_of_any_kind_pass_silently(
 
 def test_arguments_in_the_wrong_place_are_rejected(model: nn.Module) -> None:
     optimizer = sgd(model)
-    with pytest.raises(ConfigError, match="optimizer is a StepLR"):
+    with raises(ConfigError, "bad-optimizer") as caught:
         check_model(model, [torch.optim.lr_scheduler.StepLR(optimizer, 1)], [])
-    with pytest.raises(ConfigError, match="scheduler is a str"):
+    assert "StepLR" in str(caught.value)
+    with raises(ConfigError, "bad-optimizer") as caught:
         check_model(model, [optimizer], ["m0"])
-    with pytest.raises(ConfigError, match="2 parameters"):
+    assert "str" in str(caught.value)
+    with raises(ConfigError, "foreign-parameters") as caught:
         check_model(model, [optimizer, sgd(nn.Linear(1, 1))], [])
+    assert "2 parameters" in str(caught.value)
 
 
 class WithExtraState(nn.Linear):

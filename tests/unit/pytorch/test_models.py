@@ -1,4 +1,4 @@
-"""Kinds of models that go through rounds: each ends agreed, and whole."""
+"""Different kinds of model train through several rounds and end with the agreed weights."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def with_norm(norm: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), norm, nn.ReLU(), nn.Linear(8, 3))
 
 
-def test_four_peers_with_models_of_their_own_end_with_one(points: TensorDataset) -> None:
+def test_four_differently_initialized_members_end_with_one_model(points: TensorDataset) -> None:
     models = [seeded(mlp, seed) for seed in range(4)]
     assert not same(models)
     swarm = together(models, plain(points))
@@ -120,7 +120,7 @@ def _args(norm: nn.Module) -> tuple[int, ...]:
     return (2, 8) if isinstance(norm, nn.GroupNorm) else (8,)
 
 
-def test_c05_running_means_of_different_data_meet_in_the_middle() -> None:
+def test_running_means_of_different_data_are_averaged() -> None:
     labels = torch.arange(96) % 3
     shards = [TensorDataset(torch.randn(96, 6) + mean, labels) for mean in (0.0, 10.0)]
     models = [seeded(lambda: nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3))) for _ in range(2)]
@@ -141,7 +141,7 @@ def test_c05_running_means_of_different_data_meet_in_the_middle() -> None:
     assert losses[0] == losses[1]
 
 
-def test_c22_bf16_peers_share_a_float32_master_and_do_not_drift(points: TensorDataset) -> None:
+def test_bfloat16_members_share_float32_master_weights(points: TensorDataset) -> None:
     models = [seeded(mlp, seed).to(torch.bfloat16) for seed in range(2)]
     states: dict[int, Tensor] = {}
 
@@ -169,7 +169,7 @@ class Tied(nn.Module):
         return logits
 
 
-def test_c31_tied_weights_travel_once_and_stay_tied() -> None:
+def test_tied_weights_are_sent_once_and_stay_tied() -> None:
     model = seeded(Tied)
     swarm, optimizer = solo_session(model)
     tokens = TensorDataset(torch.arange(96) % 5, (torch.arange(96) + 1) % 5)
@@ -179,7 +179,7 @@ def test_c31_tied_weights_travel_once_and_stay_tied() -> None:
         optimizer.step()
     assert model.head.weight.data_ptr() == model.embedding.weight.data_ptr()  # type: ignore[union-attr,operator]
     assert swarm.state.layout.parameter_count == 20
-    assert len(swarm._link.swarm.payloads[0, "peer-00"]) < 2 * 20 * 4  # type: ignore[attr-defined]
+    assert len(swarm._cycle._link.swarm.payloads[0, "peer-00"]) < 2 * 20 * 4  # type: ignore[attr-defined]
 
 
 def test_frozen_parameters_stay_and_may_be_unfrozen_later(

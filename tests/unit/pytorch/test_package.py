@@ -1,4 +1,4 @@
-"""What ``import torchbft`` gives, and what it costs."""
+"""The names that ``import torchbft`` provides, and that it imports them lazily."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def test_public_names_are_found_and_listed() -> None:
     assert torchbft.robust.get("arc+nnm+trimmed_mean").name == "arc+nnm+trimmed_mean"
 
 
-def test_other_names_are_not_there() -> None:
+def test_an_unknown_name_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="has no attribute 'joyn'"):
         torchbft.joyn  # type: ignore[attr-defined]  # noqa: B018

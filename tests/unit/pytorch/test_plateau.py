@@ -45,8 +45,8 @@ def rates(
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     schedulers = build(optimizer)
-    habits = directory / "schedulers.json"
-    inner = InnerState([optimizer], schedulers, steps=STEPS, reset=True, habits=habits)
+    cadence_path = directory / "schedulers.json"
+    inner = InnerState([optimizer], schedulers, steps=STEPS, reset=True, cadence_path=cadence_path)
     first, seen = initial_state(model, local_run(1)), []
     inner.resume(dataclasses.replace(first, inner_step=rounds[0] * STEPS))
     for round in rounds:
@@ -64,7 +64,9 @@ def rates(
     return seen
 
 
-@pytest.mark.parametrize("build", [plateau, plateau_and_decay, greedy])
+@pytest.mark.parametrize(
+    "build", [plateau, plateau_and_decay, pytest.param(greedy, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("killed_in", [1, 3, 5])
 def test_a_restart_continues_the_schedule(
     build: Build, killed_in: int, tmp_path: Path, caplog: pytest.LogCaptureFixture

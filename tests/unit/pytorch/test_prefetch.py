@@ -17,6 +17,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.solo import SoloNode, local_run
 
@@ -92,14 +93,20 @@ def passed_through(batches: Iterator[Any]) -> Iterator[Any]:
         yield batch
 
 
-@pytest.mark.parametrize("wrap", [buffered, copied_ahead, accelerated, in_worker, list])
+@pytest.mark.parametrize(
+    "wrap",
+    [buffered, copied_ahead, pytest.param(accelerated, marks=pytest.mark.slow), in_worker, list],
+)
 @pytest.mark.parametrize(("accumulate", "scale"), [(1, None), (2, 0.5)])
 def test_prefetching_is_rejected_before_the_first_exchange(
     model: nn.Module, points: TensorDataset, wrap: Wrap, accumulate: int, scale: float | None
 ) -> None:
     trainer = Trainer(model, points, accumulate=accumulate)
-    with pytest.raises(MisuseError, match=r"swarm\.step\(\)"), trainer.swarm:
+    # A DataLoader rebuilds a worker's exception from its text, which loses the code.
+    code = MisuseError.code if wrap is in_worker else "prefetched-batches"
+    with raises(MisuseError, code) as caught, trainer.swarm:
         trainer.train(wrap(trainer.batches), scale)
+    assert "swarm.step()" in f"{caught.value} {caught.value.hint}"
     assert trainer.node.swarm.payloads == {}
 
 
@@ -107,14 +114,14 @@ def test_prefetching_is_rejected_with_one_step_per_round(
     model: nn.Module, points: TensorDataset
 ) -> None:
     trainer = Trainer(model, points, inner_steps=1)
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "prefetched-batches"):
         trainer.train(copied_ahead(trainer.batches))
 
 
 def test_training_on_collected_batches_is_rejected(model: nn.Module, points: TensorDataset) -> None:
     trainer = Trainer(model, points)
     collected = [(x, y) for x, y in trainer.batches]
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "prefetched-batches"):
         trainer.train(collected)
 
 
@@ -135,7 +142,7 @@ def test_a_prefetching_thread_is_rejected(
     thread = threading.Thread(target=produce)
     thread.start()
     thread.join()
-    with pytest.raises(MisuseError), trainer.swarm:
+    with raises(MisuseError, "prefetched-batches"), trainer.swarm:
         trainer.train([ready.get()])
     assert trainer.node.swarm.payloads == {}
 

@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.solo import SoloNode, local_run
 
@@ -73,5 +74,5 @@ def test_tensorboard_gets_the_scalars(
 
 
 def test_an_unusable_metrics_target_is_rejected(model: nn.Module, points: TensorDataset) -> None:
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, "bad-metrics-target"):
         train(model, points, metrics=True)

@@ -15,6 +15,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RunOver
@@ -137,7 +138,7 @@ def test_a_stopped_run_ends_the_loop_within_the_round(points: TensorDataset) -> 
     assert batches == STEPS + 1
 
 
-def test_a_lone_voter_gives_up_and_the_run_goes_on(
+def test_a_lone_stop_vote_does_not_end_the_run(
     points: TensorDataset, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("torchbft.pytorch.rounds.STOP_SECONDS", 0.05)
@@ -156,7 +157,7 @@ def test_a_lone_voter_gives_up_and_the_run_goes_on(
 
 def test_a_version_1_run_cannot_be_stopped_by_vote() -> None:
     member = Member(run := run_of(version=1), SoloNode(run))
-    with pytest.raises(MisuseError) as caught:
+    with raises(MisuseError, "stop-unsupported") as caught:
         member.swarm.stop()
     assert caught.value.hint
 
@@ -166,7 +167,7 @@ def test_a_link_with_only_the_released_methods_trains(points: TensorDataset) -> 
     names = ("start", "next_round", "submit", "outcome", "report", "leave")
     link = type("Released", (), {name: staticmethod(getattr(node, name)) for name in names})()
     member = Member(run, link)
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "stop-unsupported"):
         member.swarm.stop()
     member.loop(points)
     assert member.swarm.state.inner_step == 4 * STEPS
@@ -199,11 +200,11 @@ def test_members_learn_whose_data_differs(
 
 
 @pytest.mark.parametrize(
-    ("reason", "told"),
+    ("reason", "expected"),
     [("", "too late"), ("payload-not-held", "bandwidth"), ("something-new", "something-new")],
 )
 def test_an_update_that_does_not_count_is_explained_without_spam(
-    points: TensorDataset, caplog: pytest.LogCaptureFixture, reason: str, told: str
+    points: TensorDataset, caplog: pytest.LogCaptureFixture, reason: str, expected: str
 ) -> None:
     class Rejecting(SoloNode):
         def outcome(self, round: int) -> RoundOutcome | RunOver:
@@ -212,7 +213,7 @@ def test_an_update_that_does_not_count_is_explained_without_spam(
             return dataclasses.replace(outcome, accepted=False, reason=reason)
 
     Member(run := run_of(rounds=20), Rejecting(run)).loop(points)
-    assert [told in message for message in caplog.messages] == [True] * 3
+    assert [expected in message for message in caplog.messages] == [True] * 3
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The plain loop: what a user writes around ``swarm.batches`` and what must come out."""
+"""Plain loops over ``swarm.batches``."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from torch.nn import functional
 from torch.utils.data import IterableDataset, TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.links.base import RoundStart, RunOver
-from torchbft.pytorch.local_round import initial_state, own_defaults
+from torchbft.pytorch.local_round import initial_state, standard_tensor_defaults
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.transcript import LEAF_STEPS
@@ -61,33 +62,33 @@ def test_a_loop_runs_all_rounds_and_ends_with_the_agreed_model(
 
 
 class Halting(SoloNode):
-    """Lets its trainer wait until that is told, and then halts."""
+    """Blocks the trainer until its wait has been logged, and then halts the run."""
 
-    told: threading.Event
+    wait_logged: threading.Event
 
     def next_round(self) -> RoundStart | RunOver:
-        assert self.told.wait(60), "a loop that waits is told nothing"
+        assert self.wait_logged.wait(60), "the wait was never logged"
         started = super().next_round()
         return RunOver("halted", "no quorum", started.state)
 
 
 @pytest.mark.parametrize("member", [True, False])
-def test_a_plain_loop_is_told_whom_it_waits_for_and_that_a_run_halted(
+def test_a_long_wait_and_a_halted_run_are_logged(
     points: TensorDataset, model: nn.Module, loop: Loop, tmp_path: Path, member: bool,
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
     monkeypatch.setattr("torchbft.pytorch.session.WAIT_SECONDS", 0.0)
     node, optimizer = Halting(solo().swarm.run), sgd(model)
-    node.told = threading.Event()
-    caplog.handler.addFilter(lambda record: node.told.set() or True)
-    name = node.swarm.run.members[0].name if member else "stranger"
+    node.wait_logged = threading.Event()
+    caplog.handler.addFilter(lambda record: node.wait_logged.set() or True)
+    name = node.swarm.run.members[0].name if member else "outsider"
     folder = tmp_path / "peers" / name
     swarm = Swarm(node.swarm.run, node, model, [optimizer], peer=name, folder=folder)
     assert loop(swarm, model, optimizer, points) == 0
     first, *_, last = caplog.messages
-    told = f"torchbft status {tmp_path}" if member else "have it admitted (torchbft admit)"
-    assert first.endswith(told)
-    assert "halted (no quorum): the model is that after 0 of 3 rounds" in last
+    expected = f"torchbft status {tmp_path}" if member else "torchbft admit"
+    assert first.endswith(expected)
+    assert all(part in last for part in ("halted", "no quorum", "0 of 3"))
 
 
 def test_training_makes_the_agreed_model_better(
@@ -100,7 +101,7 @@ def test_training_makes_the_agreed_model_better(
     assert functional.cross_entropy(model(x), y).item() < before / 2
 
 
-def test_the_exchange_happens_inside_the_iterator_alone(
+def test_updates_are_exchanged_only_inside_the_iterator(
     points: TensorDataset, model: nn.Module, loop: Loop
 ) -> None:
     node, optimizer = solo(), sgd(model)
@@ -189,7 +190,7 @@ def test_inner_state_is_reset_or_kept_between_rounds(
     assert steps == (once * ROUNDS if inner_state == "reset" else [*range(1, ROUNDS * STEPS + 1)])
 
 
-def test_optimizers_that_are_born_with_memory_survive_a_reset(
+def test_an_optimizer_with_initial_state_survives_a_reset(
     points: TensorDataset, model: nn.Module, loop: Loop
 ) -> None:
     optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1)
@@ -199,10 +200,10 @@ def test_optimizers_that_are_born_with_memory_survive_a_reset(
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adagrad])
-def test_what_an_optimizer_remembers_from_before_the_run_is_not_replayed(
+def test_optimizer_state_from_before_the_run_is_discarded(
     points: TensorDataset, model: nn.Module, loop: Loop, kind: Any
 ) -> None:
-    """As that of a checkpoint; each round would begin with its momentum."""
+    """Otherwise every round would start with the momentum of a loaded checkpoint."""
     options = {"lr": 0.1, **({"momentum": 0.9} if kind is torch.optim.SGD else {})}
     fresh, used = kind(model.parameters(), **options), kind(model.parameters(), **options)
     start = copy.deepcopy(model.state_dict())
@@ -260,15 +261,15 @@ def test_break_leaves_the_run(points: TensorDataset, model: nn.Module) -> None:
     assert node.swarm.payloads == {}
 
 
-def test_a_second_loop_says_what_became_of_the_first(
+def test_a_second_loop_is_rejected_or_warned_about(
     points: TensorDataset, model: nn.Module, loop: Loop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It would wait for batches that the first one still holds, as in a notebook."""
+    """As in a notebook: the second loop would wait for batches that the first still holds."""
     node = solo()
     swarm = joined(node, model, sgd(model))
     first = swarm.batches(points)
     next(first)
-    with pytest.raises(MisuseError, match="earlier loop"):
+    with raises(MisuseError, "left-run"):
         next(swarm.batches(points))
     assert not node.swarm.active
     optimizer = sgd(model)
@@ -280,15 +281,15 @@ def test_a_second_loop_says_what_became_of_the_first(
 
 
 @pytest.mark.parametrize("rounds", [1, ROUNDS])
-def test_a_script_that_starts_again_is_told_where_the_run_is(
+def test_a_resumed_run_is_logged(
     points: TensorDataset, model: nn.Module, tmp_path: Path, caplog: pytest.LogCaptureFixture,
     rounds: int,
 ) -> None:  # fmt: skip
     run = solo().swarm.run
     resume = dataclasses.replace(initial_state(model, run), round=rounds, inner_step=rounds * STEPS)
     Swarm(run, SoloNode(run, resume=resume), model, [sgd(model)], peer="me", folder=tmp_path)
-    told = "nothing is trained" if rounds == ROUNDS else f"goes on after round 1 of {ROUNDS}"
-    assert told in caplog.text
+    expected = "nothing is trained" if rounds == ROUNDS else f"after round 1 of {ROUNDS}"
+    assert expected in caplog.text
 
 
 def test_an_interrupt_in_the_loop_body_leaves_the_run_at_the_end_of_with(
@@ -348,7 +349,7 @@ def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
 
 
 @pytest.mark.parametrize("measured", [3, np.float64(3), torch.tensor(3.0), (3, np.float32(1))])
-def test_what_a_callback_measured_is_told_as_plain_numbers(
+def test_callback_results_are_reported_as_floats(
     points: TensorDataset, model: nn.Module, loop: Loop, measured: Any
 ) -> None:
     node, optimizer = solo(), sgd(model)
@@ -361,38 +362,42 @@ def test_what_a_callback_measured_is_told_as_plain_numbers(
         assert accuracy is None or type(accuracy) is float
 
 
-def test_another_batch_size_than_the_runs_is_refused(
-    points: TensorDataset, model: nn.Module
-) -> None:
+def test_a_different_batch_size_is_rejected(points: TensorDataset, model: nn.Module) -> None:
     node = solo()
-    with pytest.raises(ConfigError, match="batch_size 16, but the run's is 8"):
+    with raises(ConfigError, "batch-size-mismatch") as caught:
         joined(node, model, sgd(model)).batches(points, batch_size=16)
+    assert "16" in str(caught.value)
     assert not node.swarm.active
 
 
-def test_another_data_set_than_the_runs_is_refused(points: TensorDataset, model: nn.Module) -> None:
-    with pytest.raises(ConfigError, match="96 samples, but the run's data set has 50"):
+def test_a_different_dataset_is_rejected(points: TensorDataset, model: nn.Module) -> None:
+    with raises(ConfigError, "dataset-size-mismatch") as caught:
         joined(solo(50), model, sgd(model)).batches(points)
+    assert "96" in str(caught.value)
     run = local_run(1, training={"batch_size": 8}, data={"samples": 96, "digest": "ab" * 32})
-    with pytest.raises(ConfigError, match="digest is not abababababababab"):
+    with raises(ConfigError, "dataset-digest-mismatch") as caught:
         joined(SoloNode(run), model, sgd(model)).batches(points)
+    assert "abababababababab" in str(caught.value)
 
 
-def test_a_stream_without_positions_is_refused(model: nn.Module) -> None:
+def test_a_stream_is_rejected_when_samples_are_assigned(model: nn.Module) -> None:
     class Stream(IterableDataset[int]):
         def __iter__(self) -> Iterator[int]:
             return iter(())
 
-    with pytest.raises(MisuseError, match="no length or no samples by index"):
+    with raises(MisuseError, "dataset-not-map-style") as caught:
         joined(solo(), model, sgd(model)).batches(Stream())  # type: ignore[arg-type]
+    assert "Stream" in str(caught.value)
 
 
-def test_private_and_assigned_runs_are_not_mixed_up(model: nn.Module) -> None:
-    with pytest.raises(ConfigError, match="data mode is 'assigned'"):
+def test_private_must_match_the_data_mode(model: nn.Module) -> None:
+    with raises(ConfigError, "data-mode-mismatch") as caught:
         joined(solo(), model, sgd(model), private=True)
+    assert "'assigned'" in str(caught.value)
     run = local_run(1, data={"mode": "private"})
-    with pytest.raises(ConfigError, match="data mode is 'private'"):
+    with raises(ConfigError, "data-mode-mismatch") as caught:
         joined(SoloNode(run), model, sgd(model))
+    assert "'private'" in str(caught.value)
 
 
 def test_a_private_shard_is_used_up_before_it_starts_again(model: nn.Module) -> None:
@@ -406,48 +411,50 @@ def test_a_private_shard_is_used_up_before_it_starts_again(model: nn.Module) -> 
     assert passes[0] != passes[1]
 
 
-def test_c01_peers_without_data_refuse_to_start_and_change_nothing(model: nn.Module) -> None:
+def test_an_empty_dataset_is_rejected_and_changes_nothing(model: nn.Module) -> None:
     start = flat(model).clone()
     for mode in ("private", "assigned"):
         node = SoloNode(local_run(1, data={"mode": mode}))
         empty = TensorDataset(torch.zeros(0, 6), torch.zeros(0, dtype=torch.int64))
         swarm = joined(node, model, sgd(model), private=mode == "private")
-        with pytest.raises(ConfigError, match="no data: the train set has 0 samples"):
+        with raises(ConfigError, "empty-dataset"):
             swarm.batches(empty)
         assert node.swarm.payloads == {}
         assert not node.swarm.active
         assert torch.equal(flat(model), start)
 
 
-def test_leaving_twice_is_leaving_once(model: nn.Module) -> None:
-    swarm = joined(solo(), model, sgd(model))
-    swarm.leave()
-    swarm.leave()
+def test_leave_is_idempotent(model: nn.Module) -> None:
+    node = solo()
+    swarm = joined(node, model, sgd(model))
+    for _ in range(2):
+        swarm.leave()
+        assert not node.swarm.active
 
 
-def test_the_collate_function_is_the_users(points: TensorDataset, model: nn.Module) -> None:
+def test_collate_fn_is_used(points: TensorDataset, model: nn.Module) -> None:
     swarm = joined(solo(), model, sgd(model))
     sizes = [size for size in swarm.batches(points, collate_fn=len)]
     assert sizes == [BATCH] * ROUNDS * STEPS
 
 
-def test_a_run_without_a_node_or_file_says_what_is_missing(model: nn.Module) -> None:
-    with pytest.raises(ConfigError, match="needs folder= or link="):
+def test_a_run_spec_without_a_link_is_rejected(model: nn.Module) -> None:
+    with raises(ConfigError, "run-file-required"):
         torchbft.join(local_run(1), model, sgd(model))
 
 
-class Apart(SoloNode):
-    """A node whose process has its own defaults."""
+class WithStandardDefaults(SoloNode):
+    """Behaves like a node in another process, which the script's defaults do not reach."""
 
     start, next_round, submit, outcome = (
-        own_defaults()(method)
+        standard_tensor_defaults()(method)
         for method in (SoloNode.start, SoloNode.next_round, SoloNode.submit, SoloNode.outcome)
     )
 
 
 @pytest.fixture
 def other_defaults() -> Iterator[None]:
-    """What a training script may set; a tensor made on ``meta`` has no values."""
+    """Set defaults that a script might. A tensor created on ``meta`` has no values."""
     torch.set_default_dtype(torch.float64)
     torch.set_default_device("meta")
     yield
@@ -457,7 +464,7 @@ def other_defaults() -> Iterator[None]:
 
 @pytest.mark.parametrize("codec", ["float32", "bfloat16", "int8", "topk:64:8"])
 @pytest.mark.parametrize("contribution", ["pseudo_gradient", "momentum"])
-def test_a_script_s_own_defaults_change_nothing(
+def test_default_dtype_and_device_do_not_change_the_result(
     points: TensorDataset, model: nn.Module, loop: Loop, codec: str, contribution: str,
     request: pytest.FixtureRequest,
 ) -> None:  # fmt: skip
@@ -469,7 +476,7 @@ def test_a_script_s_own_defaults_change_nothing(
     def trained() -> bytes:
         mine = copy.deepcopy(model)
         optimizer = sgd(mine)
-        swarm = joined(Apart(run), mine, optimizer)
+        swarm = joined(WithStandardDefaults(run), mine, optimizer)
         loop(swarm, mine, optimizer, points)
         return swarm.state.root()
 
@@ -478,35 +485,40 @@ def test_a_script_s_own_defaults_change_nothing(
     assert trained() == expected
 
 
-def test_a_long_round_is_traced_under_a_script_s_own_defaults(
+def test_a_long_round_trains_under_another_default_device(
     points: TensorDataset, loop: Loop, request: pytest.FixtureRequest
 ) -> None:
-    """A model without buffers: what it has none of is empty, and must be so on the CPU."""
+    """The model has no buffers, and the empty buffer tensors must still be on the CPU."""
     training = {"rounds": 1, "inner_steps": LEAF_STEPS, "batch_size": BATCH}
     mine, run = nn.Linear(6, 3), local_run(1, training=training, data={"samples": 96})
     optimizer = sgd(mine)
     request.getfixturevalue("other_defaults")
-    swarm = joined(Apart(run), mine, optimizer)
+    swarm = joined(WithStandardDefaults(run), mine, optimizer)
     assert loop(swarm, mine, optimizer, points) == LEAF_STEPS
 
 
-def test_what_could_never_be_agreed_on_is_refused_by_name(model: nn.Module) -> None:
+def test_join_rejects_a_model_that_members_cannot_agree_on(model: nn.Module) -> None:
     other = nn.Linear(2, 2)
     both = torch.optim.SGD([*model.parameters(), *other.parameters()], lr=0.1)
     node = solo()
-    with pytest.raises(ConfigError, match="2 parameters that are not in the model"):
+    with raises(ConfigError, "foreign-parameters") as caught:
         joined(node, model, both)
+    assert "2 parameters" in str(caught.value)
     assert not node.swarm.active, "it has left the run"
-    with pytest.raises(MisuseError, match=r"not an nn\.Module"):
+    with raises(MisuseError, "not-a-module") as caught:
         joined(solo(), [model, other], both)  # type: ignore[arg-type]
+    assert "list" in str(caught.value)
     masked = nn.Sequential(model)
     masked.register_buffer("mask", torch.full((3, 3), -torch.inf).triu(1))
-    with pytest.raises(ConfigError, match="'mask' holds infinity or NaN"):
+    with raises(ConfigError, "non-finite-tensor") as caught:
         joined(solo(), masked, sgd(masked))
+    assert "'mask'" in str(caught.value)
     held = nn.Linear(2, 2)
     held.register_buffer("before", held.weight.data)
-    with pytest.raises(ConfigError, match="'before' shares the memory of a parameter"):
+    with raises(ConfigError, "aliased-buffer") as caught:
         joined(solo(), held, sgd(held))
+    assert "'before'" in str(caught.value)
     small = local_run(1, transport={"max_payload_bytes": 64})
-    with pytest.raises(ConfigError, match="the run file allows 64"):
+    with raises(ConfigError, "update-too-large") as caught:
         joined(SoloNode(small), model, sgd(model))
+    assert "64" in str(caught.value)

@@ -18,6 +18,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.links.base import RoundStart, RunOver
 from torchbft.pytorch.session import Swarm
@@ -151,7 +152,7 @@ def test_a_copy_of_the_model_does_not_open_a_round(points: TensorDataset) -> Non
     assert not member.node.swarm._starts
 
 
-def test_every_hth_step_exchanges_and_the_last_returns_false(points: TensorDataset) -> None:
+def test_step_exchanges_once_per_round_and_returns_false_at_the_end(points: TensorDataset) -> None:
     member, exchanged, results = Member(private=True), [], []
     member.swarm.on_round(lambda round: exchanged.append((round, member.seen)))
     for x, y in fixed_batches(points):
@@ -196,12 +197,12 @@ def test_step_and_batches_cannot_be_mixed(points: TensorDataset) -> None:
     swarm = Member().swarm
     batches = swarm.batches(points)
     next(batches)
-    with pytest.raises(MisuseError) as caught:
+    with raises(MisuseError, "mixed-loop-styles") as caught:
         swarm.step()
     assert caught.value.hint
     swarm = Member().swarm
     swarm.begin()
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "mixed-loop-styles"):
         swarm.batches(points)
 
 
@@ -219,14 +220,14 @@ def test_a_batch_skipped_without_step_still_ends_its_round(points: TensorDataset
 
 def test_a_loop_that_never_steps_is_an_error(points: TensorDataset) -> None:
     sampler = Member().swarm.batch_sampler(points)
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "missing-step"):
         [list(sampler) for _ in range(10)]
 
 
 def test_a_step_per_accumulated_batch_is_an_error(points: TensorDataset) -> None:
     member = Member(accumulate=2)
     loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "too-many-steps"):
         [(member.train(x, y), member.swarm.step()) for x, y in loader]
 
 

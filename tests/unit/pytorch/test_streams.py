@@ -17,6 +17,7 @@ from torch.utils.data import (
 )
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -77,6 +78,7 @@ def test_ranks_share_a_stream() -> None:
     assert parts == [[0, 2], [1, 3]]
 
 
+@pytest.mark.slow
 def test_a_hugging_face_stream_is_reshuffled_for_each_pass() -> None:
     datasets = pytest.importorskip("datasets")
     stream = datasets.Dataset.from_dict({"a": range(12)}).to_iterable_dataset().shuffle(seed=1)
@@ -114,7 +116,7 @@ def test_workers_read_the_same_batches_in_other_processes(private: bool) -> None
 
 
 def test_an_exhausted_generator_is_an_error() -> None:
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, "empty-dataset"):
         read(joined(), (index for index in range(10)))
 
 
@@ -122,13 +124,13 @@ def test_an_exhausted_generator_is_an_error() -> None:
     ("source", "remedy"), [(DataLoader(Stream()), "loader.dataset"), (SizedStream(), "--private")]
 )
 def test_assigned_data_needs_indices(source: Any, remedy: str) -> None:
-    with pytest.raises(MisuseError) as caught:
+    with raises(MisuseError, "dataset-not-map-style") as caught:
         joined(private=False).batches(source)
     assert remedy in caught.value.hint
 
 
 def test_options_that_cannot_apply_are_rejected() -> None:
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "loader-options-ignored"):
         joined().batches(DataLoader(Stream()), num_workers=2)
-    with pytest.raises(ConfigError):
+    with raises(ConfigError, "bad-num-workers"):
         joined().batches(range(10), num_workers=-1)

@@ -1,4 +1,4 @@
-"""Tasks: loading what was signed, start states from the seed, steps that replay."""
+"""Tasks: loading a pinned source file, seeded initial states, and replayable steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from torchbft.primitives.errors import ConfigError
+from checks import raises
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.runspec import Task as TaskTable
 from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
@@ -100,42 +101,46 @@ def test_a_users_file_is_loaded_and_its_digest_is_that_of_sha256sum(tmp_path: Pa
     assert len(task.train_set) == 8
 
 
-def test_a_file_that_was_edited_is_refused_before_its_code_runs(tmp_path: Path) -> None:
+def test_a_file_that_was_edited_is_rejected_before_its_code_runs(tmp_path: Path) -> None:
     file, mark = tmp_path / "task.py", tmp_path / "it-ran"
     file.write_text(f"open({str(mark)!r}, 'w')\n" + USERS)
-    with pytest.raises(ConfigError, match=r"sha256 is .*…, but the run file names abab") as error:
+    with raises(ConfigError, "task-digest-mismatch") as error:
         load_task(f"{file}:Mine", "ab" * 32)
+    assert "abab" in str(error.value)
     assert not mark.exists()
-    assert "never ships code" in error.value.hint
+    assert "signed" in error.value.hint
 
 
 @pytest.mark.parametrize("name", ["Nobody", "NotATask", ""])
-def test_a_file_without_the_task_is_refused(tmp_path: Path, name: str) -> None:
+def test_a_file_without_the_task_is_rejected(tmp_path: Path, name: str) -> None:
     file = tmp_path / "task.py"
     file.write_text(USERS)
-    with pytest.raises(ConfigError, match="has no Task named"):
+    with raises(ConfigError, "unknown-task"):
         load_task(f"{file}:{name}")
 
 
-def test_a_missing_file_and_an_unknown_name_say_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read"):
+def test_a_missing_file_and_an_unknown_name_are_rejected(tmp_path: Path) -> None:
+    with raises(ConfigError, "bad-task-file"):
         load_task(f"{tmp_path}/none.py:Mine")
-    with pytest.raises(ConfigError, match="no task is named 'digit'") as error:
+    with raises(ConfigError, "unknown-task") as error:
         load_task("digit")
+    assert "'digit'" in str(error.value)
     assert all(name in error.value.hint for name in names())
 
 
 def test_shipped_tasks_have_digests_too() -> None:
     task = load_task("digits")
     assert load_task("digits", source_digest(task)).classes == 10
-    with pytest.raises(ConfigError, match="the run file names 0000"):
+    with raises(ConfigError, "task-digest-mismatch") as caught:
         load_task("digits", "00" * 32)
+    assert "0000" in str(caught.value)
 
 
-def test_a_run_file_with_another_task_is_refused() -> None:
+def test_a_run_file_with_another_task_is_rejected() -> None:
     run = local_run(1, task=TaskTable(digest="00" * 32))
-    with pytest.raises(ConfigError, match="task Noisy: its source has sha256"):
+    with raises(ConfigError, "task-digest-mismatch") as caught:
         check_task(Noisy(), run)
+    assert "Noisy" in str(caught.value)
     check_task(Noisy(), local_run(1))
 
 
@@ -203,7 +208,7 @@ def test_evaluation_may_be_rare_but_the_last_round_is_never_missed() -> None:
         assert [report[0] for report in node.swarm.reports] == expected
 
 
-def test_evaluation_puts_the_modes_back() -> None:
+def test_evaluation_restores_the_modes() -> None:
     task, run = Noisy(), small_run()
     model = build_model(task, run)
     model[2].eval()  # type: ignore[index]
@@ -211,7 +216,7 @@ def test_evaluation_puts_the_modes_back() -> None:
     assert [module.training for module in model] == [True, True, False, True]  # type: ignore[union-attr]
 
 
-def test_a_peer_with_another_start_goes_on_from_the_agreed_one() -> None:
+def test_training_starts_from_the_agreed_state_not_the_local_one() -> None:
     task, run = Noisy(), small_run()
     agreed = start_state(task, small_run(seed=9))
     over = train_with(task, SoloNode(run, resume=agreed), run, peer="peer-00")
@@ -222,7 +227,7 @@ def test_a_peer_with_another_start_goes_on_from_the_agreed_one() -> None:
 
 
 class NaNSender:
-    """A liar's hook: trains on zeros and sends NaN."""
+    """An attacker that trains on zeros and sends an undecodable payload."""
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         return torch.zeros_like(x), y
@@ -231,7 +236,7 @@ class NaNSender:
         return b"\xff" * 64
 
 
-def test_a_liars_hook_is_used_and_its_payload_is_not_accepted() -> None:
+def test_a_malformed_payload_from_a_hook_is_not_accepted() -> None:
     task, run = Noisy(), small_run(aggregation={"m_min": 1})
     node = SoloNode(run)
     over = train_with(task, node, run, peer="peer-00", adversary=NaNSender())  # type: ignore[arg-type]
@@ -239,12 +244,12 @@ def test_a_liars_hook_is_used_and_its_payload_is_not_accepted() -> None:
     assert set(node.swarm.payloads.values()) == {b"\xff" * 64}
 
 
-def test_get_task_takes_hyphens(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ConfigError, match="no task is named"):
+def test_get_task_needs_the_full_name() -> None:
+    with raises(ConfigError, "unknown-task"):
         get_task("fashion")
     assert type(get_task("digits")).__name__ == "Digits"
 
 
-def test_a_local_swarm_knows_its_members_only() -> None:
-    with pytest.raises(Exception, match="'peer-09' is not a contributor"):
+def test_a_local_swarm_rejects_an_unknown_member() -> None:
+    with raises(MisuseError, "unknown-member"):
         LocalSwarm(small_run(2)).link("peer-09")

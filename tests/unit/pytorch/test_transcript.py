@@ -1,4 +1,4 @@
-"""Commitments to the work: every field changes the root."""
+"""The training transcript: every committed field changes its root."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def stepped(optimizer: torch.optim.Optimizer, steps: int) -> bytes:
     return inner_root([optimizer])
 
 
-def test_inner_roots_follow_what_optimizers_remember() -> None:
+def test_the_inner_root_depends_on_optimizer_state() -> None:
     def adam() -> torch.optim.Optimizer:
         return torch.optim.AdamW([nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2))])
 
@@ -74,12 +74,12 @@ def test_inner_roots_tell_optimizers_and_parameters_apart() -> None:
     assert len(roots) == 4
 
 
-def test_nested_and_plain_memories_are_committed() -> None:
+def test_nested_and_scalar_state_is_committed() -> None:
     parameter = nn.Parameter(torch.ones(3))
     optimizer = torch.optim.SGD([parameter], lr=0.1)
     roots = set()
-    for memory in (1, 1.0, True, None, "one", [torch.ones(1)], (torch.zeros(1),), {"a": 1}, {}):
-        optimizer.state[parameter]["memory"] = memory
+    for value in (1, 1.0, True, None, "one", [torch.ones(1)], (torch.zeros(1),), {"a": 1}, {}):
+        optimizer.state[parameter]["memory"] = value
         roots.add(inner_root([optimizer]))
     assert len(roots) == 9
 

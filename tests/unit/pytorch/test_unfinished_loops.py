@@ -8,6 +8,7 @@ import torch
 from torch.nn import functional
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.solo import SoloNode, local_run
 
@@ -84,7 +85,7 @@ def test_a_round_that_changes_no_parameter_is_reported(points, model, caplog, fr
 def test_a_dict_from_on_round_is_rejected_with_a_hint(points, model):
     swarm, step = session(model)
     swarm.on_round(lambda _: {"eval_loss": 1.0})
-    with pytest.raises(MisuseError) as raised:  # noqa: PT012
+    with raises(MisuseError, "bad-callback-result") as raised:
         for x, y in swarm.batches(points):
             step(x, y)
     assert "eval_loss" in raised.value.hint

@@ -1,44 +1,39 @@
-"""Tensor-parallel inference among peers of which at most f < n/3 lie: the *checked* mode.
+"""Verified tensor-parallel inference among n ranks, of which f < n/3 may be Byzantine.
 
-Every peer holds the whole model and runs the same forward pass, but of the divided layers it
-computes only its own heads (``division.py``). What follows a column layer works on those alone.
+Every rank holds the whole model and runs the same forward pass, but computes only its own attention
+heads of the sharded layers (``sharding``). The rank that computes a shard is its *author*. The next
+f ranks are its *checkers*: the author of an incorrect shard is Byzantine, so one of them is honest.
 
-Steps of a call
-    1. At each row layer everybody gathers the partial sums of all and adds them in order. With
-       them goes the digest of the author's *tape*: what the column layers before it gave. The tape
-       itself goes to those alone who check it.
-    2. Each part is checked by f others. After the pass a checker runs it once more for those heads,
-       with the tape in the place of the large products, and holds each product against
-       ``products.Check``: it pays for what is between the products, and for none of them.
-    3. A barrier, to which only those come who found nothing wrong. If somebody is missing there,
-       everybody says in a gather what is wrong, all tapes are gathered, and all compute the parts
-       in question again. f+1 equal findings name a liar. Its heads go to others, and the call is
-       repeated without it; a complaint about parts that are right costs the complainer its place.
-       Where it says that a tape did not come, nobody can tell who is right: the two are in
-       *dispute*, and check each other no more. More than f disputes cost a place.
+A call proceeds as follows:
 
-Deviations from the plan of f+1 drawn checkers, and why
-    The author of a wrong part is itself one of the liars, so f others contain an honest one; and
-    that holds for any f, so there is no draw. Vectors are never opened, hence not rotated.
+1. Upon a row layer, all-gather the partial sums and add them in rank order. Include a digest of the
+   *activations*, the outputs of the column layers since the previous row layer.
+2. Upon the end of the pass, fetch the activations of the authors to check. Replay the model for
+   their heads with their results in place of the large products, and test each product with
+   Freivalds' check. The verdict on each author is RIGHT, WRONG or MISSING.
+3. If all verdicts are RIGHT, join a barrier. If every live rank joins it, return the output.
+4. Otherwise all-gather the verdicts and then all activations, recompute the accused shards, and
+   all-gather the findings. Exclude each author that f+1 ranks find guilty, and each rank that made
+   a false accusation. A MISSING verdict cannot be proved, so it puts the two ranks in *dispute*,
+   and they no longer check each other. Exclude a rank with more than f disputes.
+5. If an author was guilty or a rank missed an all-gather, repeat the call without it.
 
-Properties
-    With at most f liars all honest peers return the honest output, up to what parts may deviate
-    without being found (``products``). Nobody is convicted: an author that is named has lost its
-    place in this model, for as long as it lives. What a peer returns was checked by then.
-    Not given: with n <= 3 peers f is 0, and nothing is checked. Memory is not divided.
+With at most f Byzantine ranks, every honest rank returns the correct output, up to the tolerance of
+the check. Exclusion lasts as long as the model, and yields no transferable evidence. With n <= 3, f
+is 0 and nothing is checked. See ``docs/protocol/tensor-parallel.md``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from threading import BrokenBarrierError
 from typing import Any, Protocol
-from weakref import ref
+from weakref import proxy
 
 import numpy as np
 import torch
@@ -50,19 +45,22 @@ from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel.sharding import (
     DEFAULT_PLAN,
     Column,
-    Layer,
     Plan,
+    ShardedLayer,
     Sharding,
-    heads_of,
-    layers_of,
+    count_heads,
+    shard_layers,
 )
 from torchbft.inference.tensor_parallel.thread_group import (
+    Gathered,
+    NamedTensors,
     Tamper,
     ThreadGroup,
-    as_digest,
-    as_numbers,
-    digest_of,
-    told,
+    ThreadRank,
+    activations_digest,
+    apply_tamper,
+    digest_to_tensor,
+    tensor_to_digest,
 )
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
@@ -73,189 +71,198 @@ from torchbft.tensors.verification.freivalds import concat_shards
 from torchbft.tensors.workspace import pooled_empty
 
 SAME_MODEL = 0.01
-"""Largest difference to the undivided model, as a share of its largest output. Quantised products
-stay far below it, and a model that does not follow the pattern is far beyond it."""
+"""Allowed difference from the unsharded model, relative to its largest output.
+
+Fixed-point products stay far below it, and a model whose heads interact is far above it.
+"""
 
 RIGHT, WRONG, MISSING = range(3)
-"""What a checker says of an author."""
-
-NamedTensors = dict[str, Tensor]
-"""Tensors of one dtype by what they are; everybody's have the same names and shapes."""
+"""A checker's verdict on an author."""
 
 
 Awaited = Callable[[], Tensor | None]
-"""Gives what was asked for, once it is there; None if it does not come."""
+"""Waits for a requested tensor, and returns None if it does not arrive."""
 
 
 class Peers(Protocol):
-    """Who computes together. ``gather`` gives everybody the same rows."""
+    """The communication that one rank needs. ``gather`` returns the same at all honest ranks."""
 
     rank: int
     size: int
 
     def show(self, tape: Tensor) -> Tensor:
-        """Add a flat tensor to what others may fetch; its digest, as 32 numbers of its dtype."""
-        ...
+        """Offer flat activations to checkers; return their digest as 32 numbers of that dtype."""
 
     def look(self, rank: int, digests: Sequence[Tensor], elements: int) -> Awaited:
-        """Ask a rank for all that it shows, one after the other: it has these digests."""
-        ...
+        """Start fetching all activations that ``rank`` offers, concatenated."""
 
     def hide(self) -> None:
-        """Nobody needs what was shown so far."""
-        ...
+        """Withdraw everything that ``show`` offered."""
 
-    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        """Everybody's tensors by rank; and why others are missing."""
-        ...
+    def gather(self, pieces: NamedTensors) -> Gathered:
+        """All-gather tensors. Return them by rank, and the reason for each missing rank."""
 
     def content(self, verdict: Tensor, shown: int) -> set[int]:
-        """Ranks that say 0, for who says so itself; cheaper than to gather. ``shown``: most bytes
-        that anybody looked at before, for which the others wait longer."""
-        ...
+        """Return the ranks whose verdicts are all RIGHT. Cheaper than gathering the verdicts.
+
+        Args:
+            verdict: This rank's verdicts. If it has a complaint, the result may be empty.
+            shown: The size in bytes of the largest activations, which extends the timeout.
+        """
 
 
 @dataclass(frozen=True)
-class _Growing:
-    """A flat tensor with room behind it, so that what others are reading stays where it is."""
+class _AppendBuffer:
+    """A flat tensor with spare capacity, so appending does not move what others are reading."""
 
-    room: Tensor = field(default_factory=lambda: torch.empty(0))
+    storage: Tensor = field(default_factory=lambda: torch.empty(0))
     size: int = 0
 
     @property
     def filled(self) -> Tensor:
-        return self.room[: self.size]
+        return self.storage[: self.size]
 
-    def with_(self, more: Tensor) -> _Growing:
-        room, size = self.room, self.size + len(more)
-        if size > len(room):
-            room = pooled_empty(2 * size, more)
-            room[: self.size] = self.filled
-        room[self.size : size] = more
-        return _Growing(room, size)
+    def appended(self, values: Tensor) -> _AppendBuffer:
+        storage, size = self.storage, self.size + len(values)
+        if size > len(storage):
+            storage = pooled_empty(2 * size, values)
+            storage[: self.size] = self.filled
+        storage[self.size : size] = values
+        return _AppendBuffer(storage, size)
 
 
-def _together(rank: int, digests: Sequence[bytes]) -> bytes:
-    """Under what a rank shows its tapes: another that names the same ones shows its own."""
+def _offer_key(rank: int, digests: Sequence[bytes]) -> bytes:
+    """Return the key of a rank's activations. It includes the rank, which others cannot claim."""
     return sha256("parallel/tapes", rank.to_bytes(8, "big"), *digests)
 
 
 class GroupPeers:
-    """The ranks of a process group of the backend ``torchbft``."""
+    """Implements ``Peers`` on a process group of the ``torchbft`` backend.
+
+    Args:
+        group: The process group, or None for the default one.
+        lies: Simulated Byzantine behaviour by rank. Only this rank's entry is used.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None, lies: Mapping[int, Tamper]) -> None:
         self._group = get_process_group(group)
         self.rank, self.size = self._group.rank(), self._group.size()
-        self._lie = lies.get(self.rank)
-        self._digests, self._shown = list[bytes](), _Growing()
+        self._tamper = lies.get(self.rank)
+        self._digests, self._shown = list[bytes](), _AppendBuffer()
 
-    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        said = told(pieces, self._lie)
-        joined = torch.cat([piece.reshape(-1) for piece in (said or pieces).values()])
+    def gather(self, pieces: NamedTensors) -> Gathered:
+        """See ``Peers.gather``."""
+        sent = apply_tamper(pieces, self._tamper)
+        joined = torch.cat([piece.reshape(-1) for piece in (sent or pieces).values()])
         spec = self._group.spec("all_gather", "gather", joined)
-        outcome = self._group.call(spec, joined if said else None).result()
+        outcome = self._group.call(spec, joined if sent else None).result()
         result = self._group.result(outcome)
         sizes = [piece.numel() for piece in pieces.values()]
         rows = {}
         for rank, name in zip(result.ranks, outcome.accepted, strict=True):
             split = zip(pieces.items(), torch.split(outcome.rows[name], sizes), strict=True)
-            rows[rank] = {what: flat.view(piece.shape) for (what, piece), flat in split}
+            rows[rank] = {kind: flat.view(piece.shape) for (kind, piece), flat in split}
         return rows, dict(result.excluded)
 
     def show(self, tape: Tensor) -> Tensor:
-        said = told({"tape": tape}, self._lie)
-        self._digests.append(digest_of(said["tape"], self.rank) if said else bytes(DIGEST_BYTES))
-        if said:
-            self._shown = self._shown.with_(said["tape"])
-            self._group.show(_together(self.rank, self._digests), self._shown.filled)
-        return as_numbers(self._digests[-1], tape)
+        """See ``Peers.show``."""
+        sent = apply_tamper({"tape": tape}, self._tamper)
+        digest = activations_digest(sent["tape"], self.rank) if sent else bytes(DIGEST_BYTES)
+        self._digests.append(digest)
+        if sent:
+            self._shown = self._shown.appended(sent["tape"])
+            self._group.show(_offer_key(self.rank, self._digests), self._shown.filled)
+        return digest_to_tensor(digest, tape)
 
     def look(self, rank: int, digests: Sequence[Tensor], elements: int) -> Awaited:
-        wanted = [as_digest(digest) for digest in digests]
-        return self._group.look(rank, _together(rank, wanted), digests[0].new_empty(elements))
+        """See ``Peers.look``."""
+        wanted = [tensor_to_digest(digest) for digest in digests]
+        return self._group.look(rank, _offer_key(rank, wanted), digests[0].new_empty(elements))
 
     def hide(self) -> None:
-        self._digests, self._shown = [], _Growing()
+        """See ``Peers.hide``."""
+        self._digests, self._shown = [], _AppendBuffer()
         self._group.hide()
 
     def content(self, verdict: Tensor, shown: int) -> set[int]:
-        """A barrier, which takes half the blocks of a gather. Who complains calls another one."""
-        said = told({"verdict": verdict}, self._lie) or {"verdict": torch.ones(1)}
-        complains = bool(said["verdict"].any())
+        """Implement ``Peers.content`` with a barrier, which takes half the blocks of a gather.
+
+        A rank with a complaint calls a barrier of another shape, so it is missing from the others'.
+        """
+        sent = apply_tamper({"verdict": verdict}, self._tamper) or {"verdict": torch.ones(1)}
+        complains = bool(sent["verdict"].any())
         shape = (shown, 1) if complains else (shown,)
-        asked = CallSpec("barrier", "commitment", "gather", "uint8", shape)
+        spec = CallSpec("barrier", "commitment", "gather", "uint8", shape)
         try:
-            outcome = self._group.call(asked, None, warn=False).result()
-        except HaltError:  # too few called the same, or this rank did not
+            outcome = self._group.call(spec, None, warn=False).result()
+        except HaltError:  # no quorum called this barrier
             return set()
         return set() if complains else {*self._group.result(outcome).ranks}
 
 
-class _Ended(TorchbftError):
-    """Ends a pass through the model's own code."""
-
-    def __init__(self, missing: Mapping[int, str] | None = None) -> None:
-        super().__init__("the pass ended early")
-        self.missing = missing or {}
+# These end a pass from inside the model. As TorchbftErrors, they pass through call_user_code.
+class _RanksMissing(TorchbftError):
+    """Some ranks did not contribute to an all-gather, and have been excluded."""
 
 
-class _Lost(_Ended):
-    """Peers did not deliver what they had to: ``missing``."""
+class _WrongProduct(TorchbftError):
+    """A product failed its check."""
 
 
-class _Wrong(_Ended):
-    """A product does not pass."""
-
-
-class _Over(_Ended):
-    """A pass that broke off is replayed up to there."""
+class _ReplayEnded(TorchbftError):
+    """The replay has reached the point at which the original pass failed."""
 
 
 def _version(tensor: Tensor) -> int:
-    """How often its values were changed in place. Tensors of the inference mode do not count."""
+    """Return a tensor's count of in-place changes. Inference tensors do not keep one."""
     return 0 if tensor.is_inference() else tensor._version
 
 
-@dataclass
-class _Kept:
-    """A tensor that is needed once more after the pass."""
+class _SavedTensor:
+    """A tensor that the replay needs, and that must not be modified until then."""
 
-    tensor: Tensor
-    version: int = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.version = _version(self.tensor)
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor, self.version = tensor, _version(tensor)
 
     def get(self) -> Tensor:
         if _version(self.tensor) != self.version:
             raise PreconditionError(
-                "the model changes an input or output of a divided layer in place",
-                hint="inplace=False",
+                "the model modifies an input or output of a sharded layer in place",
+                hint="use inplace=False",
+                code="in-place-operation",
             )
         return self.tensor
 
 
 @dataclass
 class _Segment:
-    """The column layers up to the next row layer. ``units``: elements of the tape for each head;
-    ``rows``: what everybody sent there."""
+    """The column layers between two row layers.
 
-    own: list[_Kept] = field(default_factory=list)
+    Attributes:
+        own: This rank's output of each column layer.
+        units: Activation values per head.
+        activations: ``own``, flattened and concatenated.
+        rows: What each rank sent at the row layer that ends the segment.
+        received: The activations of other ranks.
+    """
+
+    own: list[_SavedTensor] = field(default_factory=list)
     units: int = 0
-    tape: Tensor = field(default_factory=lambda: torch.empty(0))
+    activations: Tensor = field(default_factory=lambda: torch.empty(0))
     rows: dict[int, NamedTensors] = field(default_factory=dict)
-    tapes: dict[int, Tensor] = field(default_factory=dict)
+    received: dict[int, Tensor] = field(default_factory=dict)
 
-    def padded(self, most: int) -> Tensor:
-        """The own tape as long as that of who has most heads."""
-        return torch.cat([self.tape, self.tape.new_zeros(self.units * most - len(self.tape))])
+    def padded(self, max_heads: int) -> Tensor:
+        """Return the activations, padded with zeros to the size of ``max_heads`` heads."""
+        padding = self.units * max_heads - len(self.activations)
+        return nn.functional.pad(self.activations, (0, padding))
 
 
 @dataclass
 class _Pass:
-    """The forward pass of one peer; ``steps`` has what layers gave, in order."""
+    """One rank's forward pass. ``steps`` records each layer's result for the replay."""
 
-    division: Sharding
+    sharding: Sharding
     heads: tuple[int, ...]
     peers: Peers
     gather: Callable[[NamedTensors], dict[int, NamedTensors]]
@@ -263,147 +270,166 @@ class _Pass:
     steps: list[Any] = field(default_factory=list)
     segments: list[_Segment] = field(default_factory=list)
     segment: _Segment | None = None
-    """Not None between a column and a row layer, where peers differ."""
+    """The open segment between a column and a row layer, where the ranks' values differ."""
 
-    def again(self) -> Iterator[Any]:
-        """The steps once more. Raises _Over behind the last one: the pass broke off there."""
+    def recorded_steps(self) -> Iterator[Any]:
+        """Yield the recorded steps. A request for more means that the pass failed there."""
         yield from self.steps
-        raise _Over
+        raise _ReplayEnded("the pass failed here")
 
-    def column(self, layer: Layer, x: Tensor) -> Tensor:
+    def column(self, layer: ShardedLayer, x: Tensor) -> Tensor:
+        """Compute this rank's shard of a column layer."""
         sent = layer.part(self.heads).multiply(x)
         self.segment = self.segment or _Segment()
-        self.steps.append((_Kept(x), self.segment, self.segment.units))
-        self.segment.own.append(_Kept(sent))
+        self.steps.append((_SavedTensor(x), self.segment, self.segment.units))
+        self.segment.own.append(_SavedTensor(sent))
         self.segment.units += sent.numel() // len(self.heads)
         return layer.weight.to_float(sent)
 
-    def row(self, layer: Layer, x: Tensor) -> Tensor:
+    def row(self, layer: ShardedLayer, x: Tensor) -> Tensor:
+        """Compute this rank's partial sum, all-gather the others', and return the total."""
         segment, pieces = self.segment, {}
         if segment is None:
             raise PreconditionError(
-                f"a layer of {layer.inputs} inputs is to be split by them, and no layer before it"
-                " was split by outputs",
+                f"a row layer with {layer.inputs} inputs has no column layer before it",
                 where="parallelize",
                 hint="name the layers to split: plan={'*.name': Column(), '*.other': Row()}",
+                code="bad-sharding-plan",
             )
         if self.checked:
-            segment.tape = torch.cat([kept.get().reshape(-1) for kept in segment.own])
-            pieces["digest"] = self.peers.show(segment.tape)
+            segment.activations = torch.cat([saved.get().reshape(-1) for saved in segment.own])
+            pieces["digest"] = self.peers.show(segment.activations)
         pieces["partial"] = layer.part(self.heads).multiply(x)
         segment.rows, self.segment = self.gather(pieces), None
         self.segments.append(segment)
-        first, *others = self.division.workers
+        first, *others = self.sharding.workers
         total = segment.rows[first]["partial"].clone()
         for worker in others:
             total += segment.rows[worker]["partial"]
         result = layer.weight.to_float(total)
-        self.steps.append((segment.rows, _Kept(result)))
+        self.steps.append((segment.rows, _SavedTensor(result)))
         return result
 
-    def shown(self) -> int:
-        """Bytes of the largest tape."""
-        per_head = sum(segment.units * segment.tape.itemsize for segment in self.segments)
-        return per_head * self.division.most_heads
+    def activation_bytes(self) -> int:
+        """Return the size in bytes of the largest activations of any rank."""
+        per_head = sum(segment.units * segment.activations.itemsize for segment in self.segments)
+        return per_head * self.sharding.max_heads
 
-    def missing(self) -> set[int]:
-        """Get the tapes that this peer checks; whose do not come, or are not what was promised."""
-        units, awaited = sum(segment.units for segment in self.segments), {}
-        for author in self.division.checked_by(self.peers.rank):
+    def fetch_activations(self) -> set[int]:
+        """Fetch the activations to check. Return the authors that withheld or altered them."""
+        units, pending = sum(segment.units for segment in self.segments), {}
+        for author in self.sharding.checked_by(self.peers.rank):
             digests = [segment.rows[author]["digest"] for segment in self.segments]
-            elements = units * len(self.division.heads_of(author))
-            awaited[author] = self.peers.look(author, digests, elements)
-        tapes = {author: found() for author, found in awaited.items()}
-        for author, tape in tapes.items():
-            if tape is not None and self._take(author, tape, pad=False):
-                tapes[author] = None
-        return {author for author, tape in tapes.items() if tape is None}
+            elements = units * len(self.sharding.heads_of(author))
+            pending[author] = self.peers.look(author, digests, elements)
+        fetched = {author: wait() for author, wait in pending.items()}
+        return {a for a, flat in fetched.items() if flat is None or not self._receive(a, flat)}
 
-    def _take(self, author: int, tape: Tensor, *, pad: bool) -> bool:
-        """Cut an author's tapes apart; whether they are others than it promised."""
-        heads, start, others = len(self.division.heads_of(author)), 0, False
+    def _receive(self, author: int, flat: Tensor, *, padded: bool = False) -> bool:
+        """Store an author's activations by segment; return whether they match its digests."""
+        heads, start, matches = len(self.sharding.heads_of(author)), 0, True
         for segment in self.segments:
-            piece = segment.tapes[author] = tape[start : start + segment.units * heads]
-            start += segment.units * (self.division.most_heads if pad else heads)
-            digest = as_numbers(digest_of(piece, author), piece)
-            others |= not torch.equal(digest, segment.rows[author]["digest"])
-        return others
+            piece = segment.received[author] = flat[start : start + segment.units * heads]
+            start += segment.units * (self.sharding.max_heads if padded else heads)
+            digest = digest_to_tensor(activations_digest(piece, author), piece)
+            matches &= torch.equal(digest, segment.rows[author]["digest"])
+        return matches
 
-    def publish(self) -> set[int]:
-        """Everybody shows its tapes to all; whose are not those that it showed before."""
-        most = self.division.most_heads
-        whole = torch.cat([segment.padded(most) for segment in self.segments])
-        rows = self.gather({"tape": whole})
-        workers = self.division.workers
-        return {rank for rank in workers if self._take(rank, rows[rank]["tape"], pad=True)}
+    def gather_activations(self) -> set[int]:
+        """All-gather all activations. Return the authors that contradict their own digests."""
+        own = [segment.padded(self.sharding.max_heads) for segment in self.segments]
+        rows, authors = self.gather({"tape": torch.cat(own)}), self.sharding.workers
+        return {a for a in authors if not self._receive(a, rows[a]["tape"], padded=True)}
 
-    def other(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def unsharded(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run any other layer. Outside a segment, record its result for the replay."""
         result = original(*args, **kwargs)
         if self.segment is None:
             self.steps.append(result)
         return result
 
 
+_ProductCheck = Callable[[Sequence[ShardedLayer], tuple[int, ...], Tensor, Sequence[Tensor]], bool]
+"""Takes (layers, heads, input, each layer's claimed output); returns whether all are correct."""
+
+
 @dataclass
 class _Replay:
-    """The same pass for the heads of some authors, from what they sent. Raises _Wrong."""
+    """Repeats a pass for the heads of ``authors``, checking the products that they sent."""
 
     authors: tuple[int, ...]
-    division: Sharding
+    sharding: Sharding
     steps: Iterator[Any]
-    accepts: Callable[[Sequence[Layer], tuple[int, ...], Tensor, Sequence[Tensor]], bool]
-    inside: bool = False
-    waiting: list[tuple[Layer, Tensor, Tensor]] = field(default_factory=list)
+    accepts: _ProductCheck
+    in_segment: bool = False
+    pending: list[tuple[ShardedLayer, Tensor, Tensor]] = field(default_factory=list)
 
-    def column(self, layer: Layer, _: Tensor) -> Tensor:
-        kept, segment, start = next(self.steps)
+    def column(self, layer: ShardedLayer, _: Tensor) -> Tensor:
+        """Return the authors' claimed outputs, and queue them to be checked."""
+        saved, segment, start = next(self.steps)
         if not segment.rows:
-            raise _Over  # nobody has said anything of it
-        x = kept.get()
+            raise _ReplayEnded("the pass failed before the next row layer")
+        x = saved.get()
         parts = [self._read(author, layer, x, segment, start) for author in self.authors]
         sent = concat_shards(parts, layer.kind.fused if isinstance(layer.kind, Column) else 1)
-        if self.waiting and self.waiting[0][1] is not x:
-            self._settle()
-        self.waiting.append((layer, x, sent))
-        self.inside = True
+        if self.pending and self.pending[0][1] is not x:
+            self._check_pending()
+        self.pending.append((layer, x, sent))
+        self.in_segment = True
         return layer.weight.to_float(sent)
 
-    def _settle(self) -> None:
-        """Check products of one input, such as query, key and value, together."""
-        if self.waiting:
-            layers, (x, *_), sent = zip(*self.waiting, strict=True)
-            heads = [head for author in self.authors for head in self.division.heads_of(author)]
-            self.waiting = []
+    def _check_pending(self) -> None:
+        """Check the pending products of one input, such as query, key and value, together."""
+        if self.pending:
+            layers, (x, *_), sent = zip(*self.pending, strict=True)
+            heads = [head for author in self.authors for head in self.sharding.heads_of(author)]
+            self.pending = []
             if not self.accepts(layers, tuple(heads), x, sent):
-                raise _Wrong
+                raise _WrongProduct("in a column layer")
 
-    def _read(self, author: int, layer: Layer, x: Tensor, segment: _Segment, start: int) -> Tensor:
-        """What an author says that the layer gave."""
-        heads, width = len(self.division.heads_of(author)), layer.outputs // layer.heads
+    def _read(
+        self, author: int, layer: ShardedLayer, x: Tensor, segment: _Segment, start: int
+    ) -> Tensor:
+        """Return an author's claimed output of a column layer."""
+        heads, width = len(self.sharding.heads_of(author)), layer.outputs // layer.heads
         size = x.numel() // x.shape[-1] * width
-        tape = segment.tapes[author][start * heads : (start + size) * heads]
-        return tape.view(*x.shape[:-1], heads * width)
+        activations = segment.received[author][start * heads : (start + size) * heads]
+        return activations.view(*x.shape[:-1], heads * width)
 
-    def row(self, layer: Layer, x: Tensor) -> Tensor:
-        self._settle()
+    def row(self, layer: ShardedLayer, x: Tensor) -> Tensor:
+        """Check the authors' partial sums, and return the recorded total."""
+        self._check_pending()
         rows, result = next(self.steps)
         start = 0
         for author in self.authors:
-            heads = self.division.heads_of(author)
+            heads = self.sharding.heads_of(author)
             width = layer.inputs // layer.heads * len(heads)
             part = x[..., start : start + width]
             if not self.accepts((layer,), heads, part, (rows[author]["partial"],)):
-                raise _Wrong
+                raise _WrongProduct("in a row layer")
             start += width
-        self.inside = False
+        self.in_segment = False
         return result.get()  # type: ignore[no-any-return]
 
-    def other(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return original(*args, **kwargs) if self.inside else next(self.steps)
+    def unsharded(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run any other layer inside a segment; outside one, reuse the recorded result."""
+        return original(*args, **kwargs) if self.in_segment else next(self.steps)
 
 
 class TensorParallelRank:
-    """One peer's side. ``excluded``: who lost its place, and why; the same at all honest peers."""
+    """One rank's side of a tensor-parallel model. Call it like the model.
+
+    Args:
+        module: The model. It is not modified, and its tensors are shared.
+        peers: This rank's endpoint in the group.
+        plan: As for ``parallelize``.
+        heads: As for ``parallelize``.
+        exact: As for ``parallelize``.
+        checked: As for ``parallelize``.
+
+    Attributes:
+        excluded: The reason for each excluded rank; the same at all honest ranks.
+    """
 
     def __init__(
         self,
@@ -416,89 +442,92 @@ class TensorParallelRank:
         checked: bool = True,
     ) -> None:
         self._peers, self._f = peers, FaultModel(peers.size).f
-        self._heads, self._checked = heads or heads_of(module), checked and self._f > 0
-        self._module = _view(module)
-        self._whole: nn.Module | None = _view(module)
-        self._layers = layers_of(self._module, plan, self._heads, exact=exact)
+        self._heads, self._checked = heads or count_heads(module), checked and self._f > 0
+        self._module = _shallow_copy(module)
+        self._unsharded: nn.Module | None = _shallow_copy(module)
+        self._layers = shard_layers(self._module, plan, self._heads, exact=exact)
         self._weights = [(weight, _version(weight)) for weight in self._module.parameters()]
-        self._secret = np.random.default_rng()  # 128 bits from the system
+        self._secret = np.random.default_rng()  # seeded with 128 bits of OS entropy
         self.running: _Pass | _Replay
-        """Which pass the layers take part in; only during a call."""
-        self._brief = True
+        """The pass or replay that the layers report to. It exists only during a call."""
+        self._use_barrier = True
         self._disputes: frozenset[frozenset[int]] = frozenset()
         self.excluded: dict[int, str] = {}
-        self._divert()
+        self._intercept_layers()
 
-    def _divert(self) -> None:
-        """Send each layer with parameters through the current pass. The layers do not hold this
-        member: its weights would stay in memory until all of the process is looked through."""
-        me = ref(self)
+    def _intercept_layers(self) -> None:
+        """Route every layer that has parameters through the running pass.
+
+        The layers refer to this object weakly. A reference cycle would keep its shards in memory
+        until the next full garbage collection.
+        """
+        rank: Any = proxy(self)
         for name, layer in self._module.named_modules():
             if name in self._layers:
-                kind = "column" if isinstance(self._layers[name].kind, Column) else "row"
-                layer.forward = partial(_divided, me, kind, self._layers[name])
+                layer.forward = partial(_forward_sharded, rank, self._layers[name])
             elif next(layer.parameters(), None) is not None and not [*layer.children()]:
-                layer.forward = partial(_undivided, me, layer.forward)
+                layer.forward = partial(_forward_unsharded, rank, layer.forward)
 
     @torch.no_grad()
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """The model's output. Raises HaltError if more than f peers fail."""
+        """Return the model's verified output. Raises as ``Parallel.forward`` does."""
         if kwargs.get("past_key_values") is not None:
             raise PreconditionError(
-                "a cache of keys and values is changed by each pass, and checks repeat passes",
-                where="parallelize",
-                hint="give the whole text each time, with use_cache=False",
+                "past_key_values is not supported: verification would update the cache twice",
+                hint="pass the whole sequence each time, with use_cache=False",
+                code="kv-cache-unsupported",
             )
         if any(_version(weight) != version for weight, version in self._weights):
             raise PreconditionError(
-                "the model's weights have changed since it was divided",
-                where="parallelize",
+                "the model's weights have changed since it was sharded",
                 hint="call parallelize again",
+                code="weights-changed",
             )
         if self._checked and torch.get_float32_matmul_precision() != "highest":
             raise PreconditionError(
-                "products are checked in float32, and this process may round more",
-                where="parallelize",
-                hint='torch.set_float32_matmul_precision("highest")',
+                "verification needs full float32 matmul precision",
+                hint='call torch.set_float32_matmul_precision("highest")',
+                code="low-matmul-precision",
             )
         while len(self.excluded) <= self._f:
             try:
-                output = self._attempt(args, kwargs)
-            except _Lost as lost:
-                self._exclude(lost.missing)
+                output = self._attempt(partial(self._module, *args, **kwargs))
+            except _RanksMissing:
                 continue
             finally:
-                vars(self).pop("running", None)  # and all that was said in it, if it came so far
+                vars(self).pop("running", None)  # frees the pass's recorded tensors
             if output is not None:
-                self._compare(output, args, kwargs)
+                self._compare_with_unsharded(output, args, kwargs)
                 return output[0]
-        raise HaltError(f"more than {self._f} of {self._peers.size} peers failed: {self.excluded}")
+        raise HaltError(
+            f"more than {self._f} of {self._peers.size} peers failed: {self.excluded}",
+            code="too-many-faults",
+        )
 
-    def _attempt(self, args: Any, kwargs: Any) -> tuple[Any] | None:
-        """One pass; None if a part was wrong."""
+    def _attempt(self, forward: Callable[[], Any]) -> tuple[Any] | None:
+        """Run and verify one pass. Return (output,), or None if a shard was incorrect."""
         live = tuple(rank for rank in range(self._peers.size) if rank not in self.excluded)
-        division = Sharding(live, self._heads, self._f, self._disputes)
-        heads, checked = division.heads_of(self._peers.rank), self._checked
-        gather = partial(self._gather, live)
-        if checked:
-            self._peers.hide()  # whoever was to look at the last pass has done so
-        self.running = done = _Pass(division, heads, self._peers, gather, checked)
-        output, broke = None, None
+        sharding = Sharding(live, self._heads, self._f, self._disputes)
+        heads, gather = sharding.heads_of(self._peers.rank), partial(self._gather, live)
+        if self._checked:
+            self._peers.hide()  # the previous pass has been checked
+        self.running = record = _Pass(sharding, heads, self._peers, gather, self._checked)
+        output, failure = None, None
         try:
-            output = call_user_code(partial(self._module, *args, **kwargs))
-        except UserCodeError as error:  # perhaps by a lie, whose author is found first
-            broke = error.__cause__
-        if checked and done.segments and not self._passes(division, done, args, kwargs):
+            output = call_user_code(forward)
+        except UserCodeError as error:  # an incorrect shard may be the cause, so verify first
+            failure = error.__cause__
+        if self._checked and record.segments and not self._verify(record, forward):
             return None
-        if broke is not None:
-            raise broke
+        if failure is not None:
+            raise failure
         return (output,)
 
     def _gather(self, live: tuple[int, ...], pieces: NamedTensors) -> dict[int, NamedTensors]:
-        rows, missing = self._peers.gather(pieces)
-        lost = {rank: missing[rank] for rank in live if rank not in rows}
-        if lost:
-            raise _Lost(lost)
+        rows, reasons = self._peers.gather(pieces)
+        if missing := {rank: reasons[rank] for rank in live if rank not in rows}:
+            self._exclude(missing)
+            raise _RanksMissing(str(missing))
         return rows
 
     def _exclude(self, peers: Mapping[int, str]) -> None:
@@ -507,163 +536,175 @@ class TensorParallelRank:
             layer.parts.clear()
             layer.checks.clear()
 
-    # -- checks
-
-    def _passes(self, division: Sharding, done: _Pass, args: Any, kwargs: Any) -> bool:
-        """Whether all parts of a pass are right, as far as anybody found; who lies is excluded."""
-
-        def right(authors: tuple[int, ...], accepts: Callable[..., bool]) -> bool:
-            self.running = replay = _Replay(authors, division, done.again(), accepts)
-            try:
-                call_user_code(partial(self._module, *args, **kwargs))
-            except _Wrong:
-                return False
-            except UserCodeError:
-                # as in the pass, unless what these authors say makes it break down
-                return not replay.inside
-            except _Over:
-                pass
+    def _verify(self, record: _Pass, forward: Callable[[], Any]) -> bool:
+        """Run steps 2 to 4 of the protocol. Return whether no author was found guilty."""
+        sharding, live = record.sharding, set(record.sharding.live)
+        verdict = self._verdict(record, forward)
+        if self._use_barrier and self._peers.content(verdict, record.activation_bytes()) >= live:
             return True
-
-        verdict = self._verdict(division.checked_by(self._peers.rank), done.missing(), right)
-        if self._brief and self._peers.content(verdict, done.shown()) >= {*division.live}:
-            return True
-        verdicts = done.gather({"verdict": verdict})
-        said = {
-            rank: {author: int(verdicts[rank]["verdict"][author]) for author in duty}
-            for rank in division.live
-            if (duty := division.checked_by(rank))
+        rows = record.gather({"verdict": verdict})
+        claims = {
+            rank: {author: int(rows[rank]["verdict"][author]) for author in authors}
+            for rank in sharding.live
+            if (authors := sharding.checked_by(rank))
         }
-        suspects = {author for told in said.values() for author, word in told.items() if word}
+        suspects = {a for claim in claims.values() for a in claim if claim[a] != RIGHT}
         if not suspects:
-            self._brief = False  # somebody makes the others wait, and would do so each time
+            self._use_barrier = False  # a rank delayed it for no reason, and could do so again
             return True
-        others = done.publish()
+        mismatched = record.gather_activations()
+        is_correct = partial(self._replay, record, forward, _recompute)
         finding = torch.zeros(self._peers.size, dtype=torch.uint8)
         for author in sorted(suspects):
-            finding[author] = author in others or not right((author,), _again)
-        findings = done.gather({"finding": finding})
-        found = [findings[rank]["finding"] == 1 for rank in division.live]
-        guilty = {author for author in suspects if sum(int(row[author]) for row in found) > self._f}
-        self._judge(said, guilty)
+            finding[author] = author in mismatched or not is_correct(author)
+        findings = record.gather({"finding": finding})
+        votes = [findings[rank]["finding"] == 1 for rank in live]
+        guilty = {author for author in suspects if sum(int(row[author]) for row in votes) > self._f}
+        self._exclude_faulty(claims, guilty)
         return not guilty
 
-    def _verdict(
-        self, duty: tuple[int, ...], missing: set[int], right: Callable[..., bool]
-    ) -> Tensor:
-        """What to say of each rank: RIGHT, WRONG, or that its tape is MISSING."""
-        here = tuple(author for author in duty if author not in missing)
-        wrong = {*here} if here and not right(here, self._quickly) else set()
-        if alone := {author for author in wrong if not right((author,), self._quickly)}:
-            wrong = alone
-        words = dict.fromkeys(wrong, WRONG) | dict.fromkeys(missing, MISSING)
-        return torch.tensor([words.get(r, RIGHT) for r in range(self._peers.size)]).byte()
+    def _replay(
+        self, record: _Pass, forward: Callable[[], Any], check: _ProductCheck, *authors: int
+    ) -> bool:
+        """Replay the pass for the heads of ``authors``; return whether their products pass."""
+        self.running = replay = _Replay(authors, record.sharding, record.recorded_steps(), check)
+        try:
+            with suppress(_ReplayEnded):
+                call_user_code(forward)
+        except _WrongProduct:
+            return False
+        except UserCodeError:
+            # Inside a segment, these authors' values caused it. Otherwise the pass failed too.
+            return not replay.in_segment
+        return True
 
-    def _judge(self, said: dict[int, dict[int, int]], guilty: set[int]) -> None:
-        """Exclude who returned wrong parts, who complained of right ones, and who is in dispute
-        with more than f others."""
+    def _verdict(self, record: _Pass, forward: Callable[[], Any]) -> Tensor:
+        """Return this rank's verdict on each rank: RIGHT, WRONG or MISSING."""
+        is_correct = partial(self._replay, record, forward, self._freivalds)
+        missing = record.fetch_activations()
+        authors = [a for a in record.sharding.checked_by(self._peers.rank) if a not in missing]
+        verdict = torch.full((self._peers.size,), RIGHT, dtype=torch.uint8)
+        verdict[sorted(missing)] = MISSING
+        # One replay checks all authors. Only if it fails is each replayed on its own.
+        if authors and not is_correct(*authors):
+            verdict[[author for author in authors if not is_correct(author)] or authors] = WRONG
+        return verdict
+
+    def _exclude_faulty(self, claims: dict[int, dict[int, int]], guilty: set[int]) -> None:
+        """Exclude guilty authors, false accusers, and ranks with more than f disputes."""
         reasons = dict.fromkeys(guilty, "returned a wrong part")
-        for rank, words in said.items():
-            if WRONG in words.values() and not guilty & {*words}:
-                reasons.setdefault(rank, "complained of parts that are right")
-            unproven = {author for author, word in words.items() if word not in (RIGHT, WRONG)}
+        for rank, verdicts in claims.items():
+            if WRONG in verdicts.values() and not guilty & {*verdicts}:
+                reasons.setdefault(rank, "made a false accusation")
+            unproven = {author for author in verdicts if verdicts[author] not in (RIGHT, WRONG)}
             self._disputes |= {frozenset((rank, author)) for author in unproven - guilty}
         for rank in range(self._peers.size):
             if sum(rank in pair for pair in self._disputes) > self._f:
-                reasons.setdefault(rank, "did not deliver, as more than f others have it")
-        if found := {rank: why for rank, why in reasons.items() if rank not in self.excluded}:
-            self._exclude(found)
+                reasons.setdefault(rank, "is in dispute with more than f peers")
+        if new := {rank: reason for rank, reason in reasons.items() if rank not in self.excluded}:
+            self._exclude(new)
 
-    def _quickly(
-        self, layers: Sequence[Layer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
+    def _freivalds(
+        self,
+        layers: Sequence[ShardedLayer],
+        heads: tuple[int, ...],
+        x: Tensor,
+        ys: Sequence[Tensor],
     ) -> bool:
+        """Test products with this rank's secret vectors. A ``_ProductCheck``."""
         first, *others = layers
         y = torch.cat([*ys], -1) if others else ys[0]
         return not bool(first.check(heads, self._secret, others).suspicious(x, y).any())
 
-    def _compare(self, output: tuple[Any], args: Any, kwargs: Any) -> None:
-        """Once: whether the divided model is the model. Raises PreconditionError."""
-        if self._whole is None:
+    def _compare_with_unsharded(self, output: tuple[Any], args: Any, kwargs: Any) -> None:
+        """On the first call, check that sharding has not changed the model's output."""
+        if self._unsharded is None:
             return
-        whole = self._whole
-        for want, found in zip(
-            tree_leaves(whole(*args, **kwargs)), tree_leaves(output[0]), strict=True
-        ):
-            if not isinstance(want, Tensor) or not want.numel():
+        reference = tree_leaves(self._unsharded(*args, **kwargs))
+        for expected, actual in zip(reference, tree_leaves(output[0]), strict=True):
+            if not isinstance(expected, Tensor) or not expected.numel():
                 continue
-            most = SAME_MODEL * float(want.double().nan_to_num().abs().max())
-            same = want.shape == found.shape and torch.allclose(
-                found.double(), want.double(), rtol=0.0, atol=most, equal_nan=True
+            tolerance = SAME_MODEL * float(expected.double().nan_to_num().abs().max())
+            same = expected.shape == actual.shape and torch.allclose(
+                actual.double(), expected.double(), rtol=0.0, atol=tolerance, equal_nan=True
             )
             if not same:
                 raise PreconditionError(
-                    f"divided by heads, {type(whole).__name__} gives something else",
-                    hint="between a column and a row layer it may only work head by head",
+                    f"sharding by heads changes the output of {type(self._module).__name__}",
+                    hint="between a column layer and the next row layer, heads must not interact",
+                    code="heads-not-independent",
                 )
-        self._whole = None
+        self._unsharded = None
 
 
-def _divided(member: ref[TensorParallelRank], kind: str, layer: Layer, x: Tensor) -> Tensor:
-    return getattr(_alive(member).running, kind)(layer, x)  # type: ignore[no-any-return]
+def _forward_sharded(rank: TensorParallelRank, layer: ShardedLayer, x: Tensor) -> Tensor:
+    return (rank.running.column if isinstance(layer.kind, Column) else rank.running.row)(layer, x)
 
 
-def _undivided(
-    member: ref[TensorParallelRank], original: Callable[..., Any], *args: Any, **kwargs: Any
-) -> Any:
-    return _alive(member).running.other(original, *args, **kwargs)
+def _forward_unsharded(rank: TensorParallelRank, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
+    return rank.running.unsharded(forward, *args, **kwargs)
 
 
-def _alive(member: ref[TensorParallelRank]) -> TensorParallelRank:
-    found = member()
-    assert found is not None  # it holds the layers that ask
-    return found
-
-
-def _view(module: nn.Module) -> nn.Module:
-    """A copy in evaluation mode that shares the tensors."""
+def _shallow_copy(module: nn.Module) -> nn.Module:
+    """Return a copy of ``module`` in eval mode that shares its tensors."""
     shared = {id(tensor): tensor for tensor in [*module.parameters(), *module.buffers()]}
     copied = deepcopy(module, shared)
     copied.eval()
     return copied
 
 
-def _again(
-    layers: Sequence[Layer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
+def _recompute(
+    layers: Sequence[ShardedLayer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
 ) -> bool:
+    """Test products by computing them again. A ``_ProductCheck``."""
     return all(layer.part(heads).is_product(x, y) for layer, y in zip(layers, ys, strict=True))
 
 
 class Parallel(nn.Module):
-    """A model that several peers compute; see ``parallelize``."""
+    """A model that several ranks compute together. Create it with ``parallelize``.
+
+    Args:
+        members: The ranks that run in this process.
+        meeting: The group that connects them, if they are threads.
+    """
 
     def __init__(
         self, members: tuple[TensorParallelRank, ...], meeting: ThreadGroup | None = None
     ) -> None:
         super().__init__()
-        self._members, self._meeting = members, meeting
-        self._answers = meeting.first_honest_rank if meeting else 0
+        self._members, self._threads = members, meeting
+        self._output_rank = meeting.first_honest_rank if meeting else 0
 
     @property
     def excluded(self) -> dict[int, str]:
-        """Ranks that lost their place, and why."""
-        return dict(self._members[self._answers].excluded)
+        """The reason for each rank that has been excluded."""
+        return dict(self._members[self._output_rank].excluded)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """As the model's, in evaluation mode and without gradients."""
-        if self._meeting is None:
+        """Run the model in eval mode without gradients, and return its verified output.
+
+        Every rank must pass the same arguments. An exception from the model's own code propagates,
+        unless another rank's incorrect result caused it.
+
+        Raises:
+            HaltError: More than f ranks were excluded.
+            PreconditionError: The weights have changed, a KV cache was passed, matmul precision is
+                reduced, or the model cannot be sharded by heads.
+        """
+        if self._threads is None:
             return self._members[0](*args, **kwargs)
-        self._meeting.open()
+        self._threads.reset()
         with ThreadPoolExecutor(len(self._members)) as pool:
-            jobs = [pool.submit(self._sit, member, args, kwargs) for member in self._members]
+            jobs = [pool.submit(self._run_rank, member, args, kwargs) for member in self._members]
         errors = [error for job in jobs if (error := job.exception())]
         for error in sorted(errors, key=lambda error: isinstance(error, BrokenBarrierError)):
             raise error
-        return jobs[self._answers].result()
+        return jobs[self._output_rank].result()
 
-    def _sit(self, member: TensorParallelRank, args: Any, kwargs: Any) -> Any:
-        assert self._meeting is not None
+    def _run_rank(self, member: TensorParallelRank, args: Any, kwargs: Any) -> Any:
+        assert self._threads is not None
         with ExitStack() as failed:
-            failed.callback(self._meeting.leave)
+            failed.callback(self._threads.abort)
             output = member(*args, **kwargs)
             failed.pop_all()
         return output
@@ -679,24 +720,52 @@ def parallelize(
     checked: bool = True,
     lies: Mapping[int, Tamper] | None = None,
 ) -> Parallel:
-    """Divide a model's linear layers among peers; fewer than a third of them may lie.
+    """Shard a transformer's linear layers across n ranks, of which f < n/3 may be Byzantine.
 
-    peers: a process group of the backend ``torchbft`` whose ranks all do the same with the same
-    model, or None for the default one; a number tries it out with so many peers in this process,
-    a ``sim.gathering.Gathering`` with liars that break the protocol.
-    heads: over how many attention heads the layers are shared, by default what ``module.config``
-    says. plan: which layers are split and how, where their names are not the usual ones.
-    exact: products of whole numbers, which give the same bits for any number of peers, and of which
-    no wrong one is accepted; they cost several times more. checked: False trusts everybody.
-    lies: which ranks lie and how, to try that out. Raises PreconditionError if the model cannot be
-    divided so.
+    Each rank computes its own attention heads, and f other ranks verify the result. A rank that is
+    wrong or late is excluded, and the pass is repeated without it. Every rank holds the whole
+    model, so this saves no memory. With three ranks or fewer, nothing is verified.
+
+    Args:
+        module: A float32 model, the same at every rank. It is not modified, and its weights must
+            not change afterwards.
+        peers: A process group of the ``torchbft`` backend, or None for the default one. A number,
+            or a ``ThreadGroup``, runs that many ranks in threads of this process.
+        heads: The number of attention heads; by default from ``module.config``.
+        plan: Which layers to split and how, as a mapping from name patterns to ``Column()`` or
+            ``Row()``. The default covers BERT, Llama and OPT.
+        exact: Use fixed-point matmuls. The output is bitwise identical for any number of ranks, and
+            an incorrect product passes with probability below 2**-59. Several times slower.
+        checked: Verify other ranks' products (Freivalds). False trusts all ranks.
+        lies: Makes ranks Byzantine, for experiments. Maps a rank to a function from (kind, tensor)
+            to the tensor to send instead, or None to send nothing. The kind ``"partial"`` is a
+            partial sum, and ``"tape"`` is the activations.
+
+    Returns:
+        A module for inference. Its ``excluded`` property lists the excluded ranks, and its forward
+        pass raises ``HaltError`` once there are more than f.
+
+    Raises:
+        PreconditionError: The plan does not match the model, the number of heads is unknown or does
+            not divide a layer, or a layer is not float32.
+        MisuseError: The process group belongs to another backend.
+
+    Example:
+        >>> import torchbft
+        >>> from torchbft.inference.tensor_parallel.sharding import Column, Row
+        >>> model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 8))
+        >>> plan = {"*.0": Column(), "*.2": Row()}
+        >>> lies = {2: lambda kind, tensor: tensor + 1 if kind == "partial" else tensor}
+        >>> parallel = torchbft.parallelize(model, 4, heads=4, plan=plan, lies=lies)
+        >>> x = torch.randn(5, 8)
+        >>> torch.allclose(parallel(x), model(x), atol=1e-5), parallel.excluded
+        (True, {2: 'returned a wrong part'})
     """
-    options: dict[str, Any] = {"plan": plan, "heads": heads, "exact": exact, "checked": checked}
+    build = partial(
+        TensorParallelRank, module, plan=plan, heads=heads, exact=exact, checked=checked
+    )
     if isinstance(peers, int):
         peers = ThreadGroup(peers, lies)
     if isinstance(peers, ThreadGroup):
-        members = tuple(
-            TensorParallelRank(module, peers.seat(rank), **options) for rank in range(peers.size)
-        )
-        return Parallel(members, peers)
-    return Parallel((TensorParallelRank(module, GroupPeers(peers, lies or {}), **options),))
+        return Parallel(tuple(build(ThreadRank(peers, rank)) for rank in range(peers.size)), peers)
+    return Parallel((build(GroupPeers(peers, lies or {})),))

@@ -1,9 +1,7 @@
-"""How a model's linear layers are divided among peers: by attention heads, as tensor parallelism
-does (Shoeybi et al. 2019, "Megatron-LM", section 3).
+"""Shard a model's linear layers by attention head (Shoeybi et al. 2019, "Megatron-LM", section 3).
 
-A *column* layer gives each peer some of its outputs, those of whole heads; what follows works on
-them alone, up to the next *row* layer, which takes them as some of its inputs and gives a part of
-a sum.
+A *column* layer is split by outputs, so each rank gets those of its own heads. What follows works
+on them alone, up to the next *row* layer, which is split by inputs and yields a partial sum.
 """
 
 from __future__ import annotations
@@ -30,18 +28,22 @@ from torchbft.tensors.verification.freivalds import (
 
 @dataclass(frozen=True)
 class Column:
-    """Split by outputs. ``fused``: so many matrices side by side, such as query, key and value."""
+    """Split a layer by outputs.
+
+    Attributes:
+        fused: The number of matrices side by side in the layer, such as 3 for query, key and value.
+    """
 
     fused: int = 1
 
 
 @dataclass(frozen=True)
 class Row:
-    """Split by inputs; the parts are added."""
+    """Split a layer by inputs. The ranks' results are added."""
 
 
 Plan = Mapping[str, Column | Row]
-"""By pattern of a layer's name, as ``fnmatch`` reads it; the first that fits counts."""
+"""Maps ``fnmatch`` patterns of layer names, with a leading dot, to splits. The first match wins."""
 
 DEFAULT_PLAN: Plan = {
     **dict.fromkeys(("*.query", "*.key", "*.value", "*.intermediate.dense"), Column()),
@@ -52,15 +54,19 @@ DEFAULT_PLAN: Plan = {
     **dict.fromkeys(("*attn.out_proj", "*attention.out_proj"), Row()),
     **dict.fromkeys(("*.fc2", "*.down", "*.out"), Row()),
 }
-"""Names that BERT, Llama, OPT and the examples use."""
+"""Covers the layer names of BERT, Llama, OPT and the built-in GPT."""
 
 
 @dataclass(frozen=True)
 class Sharding:
-    """Who computes which heads, and who checks whom: a function of who takes part.
+    """Assigns heads and checkers to ranks.
 
-    live: ranks in order, f: how many of all may lie. Ranks beyond the heads are spare. disputes:
-    pairs that do not check each other.
+    Attributes:
+        live: The ranks that are not excluded, in order. If there are more ranks than heads, the
+            last ones only check.
+        heads: The number of attention heads.
+        f: The number of ranks in the whole group that may be Byzantine.
+        disputes: Pairs of ranks that do not check each other.
     """
 
     live: tuple[int, ...]
@@ -70,36 +76,38 @@ class Sharding:
 
     @property
     def workers(self) -> tuple[int, ...]:
-        """Who computes a part, in the order in which parts are added."""
+        """The ranks that compute a shard, in the order in which partial sums are added."""
         return self.live[: self.heads]
 
     def heads_of(self, rank: int) -> tuple[int, ...]:
-        """A worker's heads. Who is none computes the first part for itself, and nobody reads it."""
-        place = self.workers.index(rank) if rank in self.workers else 0
-        span = part_bounds(self.heads, len(self.workers))[place]
+        """Return a rank's heads. A spare rank computes the first shard, which is then ignored."""
+        index = self.workers.index(rank) if rank in self.workers else 0
+        span = part_bounds(self.heads, len(self.workers))[index]
         return tuple(range(span.start, span.stop))
 
     @property
-    def most_heads(self) -> int:
-        """Of one worker."""
+    def max_heads(self) -> int:
+        """The largest number of heads that one rank computes."""
         return -(-self.heads // len(self.workers))
 
     def checked_by(self, rank: int) -> tuple[int, ...]:
-        """Whose parts a rank checks."""
+        """Return the ranks whose shards ``rank`` checks."""
         return tuple(author for author in self.workers if rank in self.checkers(author))
 
     def checkers(self, author: int) -> tuple[int, ...]:
-        """The f others behind an author. If its part is wrong it is a liar, so one of them is
-        honest."""
-        place = self.live.index(author) + 1
-        others = [rank for rank in (*self.live[place:], *self.live[: place - 1])]
+        """Return the next f ranks after ``author`` that are not in dispute with it.
+
+        The author of an incorrect shard is itself Byzantine, so at least one of them is honest.
+        """
+        index = self.live.index(author) + 1
+        others = (*self.live[index:], *self.live[: index - 1])
         free = [rank for rank in others if frozenset((author, rank)) not in self.disputes]
         return tuple(free[: self.f])
 
 
 @dataclass
-class Layer:
-    """A linear layer in its arithmetic, with the parts and checks that were needed so far."""
+class ShardedLayer:
+    """A linear layer in float or fixed-point arithmetic, with caches of its shards and checks."""
 
     kind: Column | Row
     weight: LinearWeight
@@ -110,7 +118,7 @@ class Layer:
     checks: dict[tuple[Any, ...], ProductVerifier] = field(default_factory=dict)
 
     def part(self, heads: tuple[int, ...]) -> LinearWeight:
-        """The weight of these heads. Of a sum, the first head's part has the bias."""
+        """Return the shard of these heads. In a row layer, the shard with head 0 adds the bias."""
         if heads not in self.parts:
             if isinstance(self.kind, Column):
                 columns = head_columns(self.outputs, self.heads, [*heads], self.kind.fused)
@@ -121,11 +129,21 @@ class Layer:
         return self.parts[heads]
 
     def check(
-        self, heads: tuple[int, ...], secret: np.random.Generator, beside: Sequence[Layer] = ()
+        self,
+        heads: tuple[int, ...],
+        secret: np.random.Generator,
+        beside: Sequence[ShardedLayer] = (),
     ) -> ProductVerifier:
-        """Of the products with these heads' weight, and with those of layers that take the same
-        input. Its vectors never leave the process. A liar learns one bit of them by a lie that is
-        found, and is out then, so they last."""
+        """Return the Freivalds check for the shard of ``heads``.
+
+        The secret vectors never leave the process. An attacker learns one bit about them by being
+        caught, and is then excluded, so they can be reused.
+
+        Args:
+            heads: The shard's heads.
+            secret: Generates the secret vectors.
+            beside: Layers with the same input, which are checked together with this one.
+        """
         key = heads, *map(id, beside)
         if key not in self.checks:
             others = [layer.part(heads) for layer in beside]
@@ -134,38 +152,47 @@ class Layer:
         return self.checks[key]
 
 
-def layers_of(module: nn.Module, plan: Plan, heads: int, *, exact: bool) -> dict[str, Layer]:
-    """The layers to divide, by name. Raises PreconditionError if there are none of a kind, or if
-    the heads do not share one equally."""
-    found: dict[str, Layer] = {}
+def shard_layers(
+    module: nn.Module, plan: Plan, heads: int, *, exact: bool
+) -> dict[str, ShardedLayer]:
+    """Return the linear layers that ``plan`` matches, by name.
+
+    Raises:
+        PreconditionError: There is no column layer or no row layer, a layer is not float32, or its
+            size is not a multiple of ``heads``.
+    """
+    layers: dict[str, ShardedLayer] = {}
     for name, layer in module.named_modules():
         kind = next((kind for pattern, kind in plan.items() if fnmatch(f".{name}", pattern)), None)
         if kind is None or not isinstance(layer, nn.Linear):
             continue
         if layer.weight.dtype != torch.float32:
             raise PreconditionError(
-                f"layer {name!r} holds {layer.weight.dtype}, and products are checked in float32",
+                f"layer {name!r} must be float32, got {layer.weight.dtype}",
                 where="parallelize",
                 hint="convert the model first: model.float()",
+                code="unsupported-dtype",
             )
         weight, bias = layer.weight.detach(), None if layer.bias is None else layer.bias.detach()
-        cut = ExactWeight.from_float(weight, bias) if exact else FloatWeight(weight, bias)
-        found[name] = Layer(kind, cut, layer.out_features, layer.in_features, heads)
-        found[name].part((0,))
-    if {type(layer.kind) for layer in found.values()} != {Column, Row}:
+        converted = ExactWeight.from_float(weight, bias) if exact else FloatWeight(weight, bias)
+        layers[name] = ShardedLayer(kind, converted, layer.out_features, layer.in_features, heads)
+        layers[name].part((0,))  # raises now if the heads do not divide the layer
+    if {type(layer.kind) for layer in layers.values()} != {Column, Row}:
         raise PreconditionError(
-            f"no column and row layers are known in a {type(module).__name__}",
+            f"the plan does not match both a column and a row layer in {type(module).__name__}",
             hint='name them: plan={"*.up": Column(), "*.down": Row()}',
+            code="bad-sharding-plan",
         )
-    return found
+    return layers
 
 
-def heads_of(module: nn.Module) -> int:
-    """The number of heads that a model's ``config`` names: of keys, where queries share them."""
+def count_heads(module: nn.Module) -> int:
+    """Return the number of key-value heads, or else attention heads, in ``module.config``."""
     config = getattr(module, "config", None)
     for name in ("num_key_value_heads", "num_attention_heads"):
-        if found := getattr(config, name, None):
-            return int(found)
+        if heads := getattr(config, name, None):
+            return int(heads)
     raise PreconditionError(
-        f"{type(module).__name__} does not say how many heads it has", hint="heads=12"
+        f"{type(module).__name__} has no config with a number of heads; pass heads=",
+        code="unknown-head-count",
     )

@@ -1,4 +1,4 @@
-"""Peers in one process that exchange tensors in step: a thread each, and no network."""
+"""An in-process group for tensor parallelism: one thread per rank, and no network."""
 
 from __future__ import annotations
 
@@ -12,124 +12,137 @@ from torchbft.primitives.digests import DIGEST_BYTES, blake3_digest
 from torchbft.protocols.allreduce.arithmetic import as_bytes
 
 Tamper = Callable[[str, Tensor], Tensor | None]
-"""What a liar says instead, from what it is asked for and the honest answer; None for nothing."""
+"""Simulates a Byzantine rank: maps (kind, honest tensor) to what is sent instead, or None.
 
-SILENT = "absent: did not deliver in time"
+The kinds are ``"partial"`` (a partial sum), ``"tape"`` (activations), ``"digest"``, ``"verdict"``
+and ``"finding"``.
+"""
+
+ABSENT_REASON = "absent: did not deliver in time"
 
 NamedTensors = dict[str, Tensor]
+"""Tensors of one dtype, by kind. All ranks send the same kinds and shapes."""
 
 
-def told(pieces: NamedTensors, lie: Tamper | None) -> NamedTensors | None:
-    """What a peer says that may lie; None if it says nothing."""
-    if lie is None:
-        return pieces
-    said = {what: lie(what, piece) for what, piece in pieces.items()}
-    heard = {what: piece for what, piece in said.items() if piece is not None}
-    return heard if len(heard) == len(pieces) else None
+Gathered = tuple[dict[int, NamedTensors], dict[int, str]]
+"""The tensors of an all-gather by rank, and the reason for each missing rank."""
 
 
-def digest_of(tape: Tensor, author: int) -> bytes:
-    """Of a flat tensor that a rank shows."""
-    return blake3_digest("parallel/tape", author.to_bytes(8, "big"), as_bytes(tape))
+def apply_tamper(tensors: NamedTensors, tamper: Tamper | None) -> NamedTensors | None:
+    """Return what a rank sends instead of ``tensors``, or None if it withholds any of them."""
+    if tamper is None:
+        return tensors
+    sent = {kind: new for kind, old in tensors.items() if (new := tamper(kind, old)) is not None}
+    return sent if len(sent) == len(tensors) else None
 
 
-def as_numbers(digest: bytes, like: Tensor) -> Tensor:
-    """A digest among numbers of this dtype: (32,)."""
+def activations_digest(activations: Tensor, author: int) -> bytes:
+    """Return the digest of a rank's flattened activations."""
+    return blake3_digest("parallel/tape", author.to_bytes(8, "big"), as_bytes(activations))
+
+
+def digest_to_tensor(digest: bytes, like: Tensor) -> Tensor:
+    """Encode a digest as 32 numbers of ``like``'s dtype, so it can be sent with a partial sum."""
     return torch.frombuffer(bytearray(digest), dtype=torch.uint8).to(like.dtype)
 
 
-def as_digest(numbers: Tensor) -> bytes:
-    """What a peer says that its digest is. Total."""
+def tensor_to_digest(numbers: Tensor) -> bytes:
+    """Invert ``digest_to_tensor``. Never raises, whatever values a Byzantine rank sent."""
     return numbers.nan_to_num().clamp(0, 255).to(torch.uint8).numpy().tobytes()
 
 
 class ThreadGroup:
-    """``size`` seats; every rank makes the same calls. ``lies``: by rank."""
+    """Connects ranks that run in threads and make the same calls in the same order.
+
+    Args:
+        size: The number of ranks.
+        lies: The behaviour of each Byzantine rank.
+
+    Attributes:
+        shown: The activations on offer, by (rank, digest).
+    """
 
     def __init__(self, size: int, lies: Mapping[int, Tamper] | None = None) -> None:
         self.size, self._lies = size, dict(lies or {})
-        self._come, self._go = Barrier(size, self._meet), Barrier(size)
-        self._said: dict[int, NamedTensors] = {}
+        self._arrived, self._released = Barrier(size, self._run_exchange), Barrier(size)
+        self._sent: dict[int, NamedTensors] = {}
         self.shown: dict[tuple[int, bytes], Tensor] = {}
-        self._found: tuple[dict[int, NamedTensors], dict[int, str]] = {}, {}
+        self._result: Gathered = {}, {}
 
     @property
     def first_honest_rank(self) -> int:
-        """The first rank that does not lie."""
+        """The lowest rank that is not Byzantine."""
         return next(rank for rank in range(self.size) if rank not in self._lies)
 
-    def seat(self, rank: int) -> ThreadRank:
-        """One rank's place."""
-        return ThreadRank(self, rank)
-
-    def open(self) -> None:
-        """Begin anew, whatever ended the last call."""
-        self._said.clear()
-        for barrier in (self._come, self._go):
+    def reset(self) -> None:
+        """Prepare for a new forward pass, however the last one ended."""
+        self._sent.clear()
+        for barrier in (self._arrived, self._released):
             barrier.reset()
 
-    def leave(self) -> None:
-        """End the calls of all others, who wait for one that failed: BrokenBarrierError."""
-        self._come.abort()
-        self._go.abort()
+    def abort(self) -> None:
+        """Make all waiting ranks raise BrokenBarrierError, because one rank has failed."""
+        self._arrived.abort()
+        self._released.abort()
 
-    def hears(self, rank: int, pieces: NamedTensors) -> NamedTensors | None:
-        """What a rank says, which may be a lie."""
-        return told(pieces, self._lies.get(rank))
+    def outgoing(self, rank: int, pieces: NamedTensors) -> NamedTensors | None:
+        """Return what ``rank`` actually sends, which may be tampered with."""
+        return apply_tamper(pieces, self._lies.get(rank))
 
-    def gather(
-        self, rank: int, pieces: NamedTensors
-    ) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        """What everybody said, once all have; and why others are missing."""
-        said = self.hears(rank, pieces)
-        if said is not None:
-            self._said[rank] = said
-        self._come.wait()
-        rows, missing = self._found
-        self._go.wait()
+    def gather(self, rank: int, pieces: NamedTensors) -> Gathered:
+        """Wait for all ranks. Return their tensors, and the reason for each missing rank."""
+        sent = self.outgoing(rank, pieces)
+        if sent is not None:
+            self._sent[rank] = sent
+        self._arrived.wait()
+        rows, missing = self._result
+        self._released.wait()
         return dict(rows), dict(missing)
 
-    def _meet(self) -> None:
-        """Whoever comes last does this for all."""
-        said, self._said = self._said, {}
-        self._found = self.exchange({rank: said[rank] for rank in sorted(said)})
+    def _run_exchange(self) -> None:
+        """Run the exchange once, in the thread that reaches the barrier last."""
+        sent, self._sent = self._sent, {}
+        self._result = self.exchange({rank: sent[rank] for rank in sorted(sent)})
 
-    def exchange(
-        self, said: dict[int, NamedTensors]
-    ) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        """What comes of what ranks said: the same for everybody."""
-        return said, {rank: SILENT for rank in range(self.size) if rank not in said}
+    def exchange(self, sent: dict[int, NamedTensors]) -> Gathered:
+        """Return the result of an all-gather. A subclass may simulate the protocol here."""
+        return sent, {rank: ABSENT_REASON for rank in range(self.size) if rank not in sent}
 
 
 class ThreadRank:
-    """See ``torchbft.inference.tensor_parallel.module.Peers``."""
+    """One rank's endpoint in a ``ThreadGroup``. Implements ``module.Peers``."""
 
-    def __init__(self, meeting: ThreadGroup, rank: int) -> None:
-        self._meeting, self.rank, self.size = meeting, rank, meeting.size
+    def __init__(self, group: ThreadGroup, rank: int) -> None:
+        self._group, self.rank, self.size = group, rank, group.size
 
-    def gather(self, pieces: NamedTensors) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        return self._meeting.gather(self.rank, pieces)
+    def gather(self, pieces: NamedTensors) -> Gathered:
+        """See ``Peers.gather``."""
+        return self._group.gather(self.rank, pieces)
 
     def show(self, tape: Tensor) -> Tensor:
-        said = self._meeting.hears(self.rank, {"tape": tape})
-        digest = digest_of(said["tape"], self.rank) if said else bytes(DIGEST_BYTES)
-        if said:
-            self._meeting.shown[self.rank, digest] = said["tape"]
-        return as_numbers(digest, tape)
+        """See ``Peers.show``."""
+        sent = self._group.outgoing(self.rank, {"tape": tape})
+        digest = activations_digest(sent["tape"], self.rank) if sent else bytes(DIGEST_BYTES)
+        if sent:
+            self._group.shown[self.rank, digest] = sent["tape"]
+        return digest_to_tensor(digest, tape)
 
     def look(
         self, rank: int, digests: Sequence[Tensor], elements: int
     ) -> Callable[[], Tensor | None]:
-        shown = self._meeting.shown
-        found = [shown.get((rank, as_digest(digest))) for digest in digests]
+        """See ``Peers.look``."""
+        shown = self._group.shown
+        found = [shown.get((rank, tensor_to_digest(digest))) for digest in digests]
         pieces = [piece for piece in found if piece is not None]
         whole = torch.cat(pieces) if len(pieces) == len(found) else None
         return lambda: whole
 
     def hide(self) -> None:
-        for place in [place for place in list(self._meeting.shown) if place[0] == self.rank]:
-            del self._meeting.shown[place]
+        """See ``Peers.hide``."""
+        for key in [key for key in list(self._group.shown) if key[0] == self.rank]:
+            del self._group.shown[key]
 
     def content(self, verdict: Tensor, shown: int) -> set[int]:
-        rows, _ = self._meeting.gather(self.rank, {"verdict": verdict})
+        """See ``Peers.content``."""
+        rows, _ = self._group.gather(self.rank, {"verdict": verdict})
         return {rank for rank, row in rows.items() if not row["verdict"].any()}

@@ -1,8 +1,8 @@
-"""What a trainer and its node say to each other, as values and one protocol class.
+"""The interface between a trainer and its node.
 
-Any object with these calls may stand for the node: the real one in another process, or a swarm in
-this process (``solo``). All calls block; they come from one thread, in the order of a round:
-``start``, then (``next_round``, ``submit``, ``outcome``, ``report``) until one returns ``RunOver``.
+The node may be another process (``links.ipc``) or live in this one (``solo``). Calls block and come
+from one thread, in this order: ``start``, then ``next_round``, ``submit``, ``outcome`` and
+``report`` for each round, until one of them returns ``RunOver``.
 """
 
 from __future__ import annotations
@@ -21,9 +21,17 @@ from torchbft.tensors.update import Update
 
 @dataclass(frozen=True, eq=False)
 class RoundStart:
-    """Train this round. ``positions``: the dataset indices assigned to this peer, in order of use;
-    None when each peer trains on data of its own. ``seed``: 32 bytes derived from the member's
-    persisted secret and the round; empty if the link has no secret."""
+    """A round for this member to train.
+
+    Attributes:
+        round: The round's number on the ledger.
+        positions: The dataset indices assigned to this member, in order of use. None if each member
+            trains on its own data.
+        state: The agreed state to start from.
+        peers: The round's contributors.
+        seed: 32 bytes derived from the member's persisted secret and the round. Empty if the link
+            has no secret.
+    """
 
     round: int
     positions: Sequence[int] | None
@@ -34,8 +42,16 @@ class RoundStart:
 
 @dataclass(frozen=True, eq=False)
 class RoundOutcome:
-    """How a round ended for this peer. ``state`` is the agreed one after it; as before if void.
-    ``members``: those whose updates were accepted."""
+    """How a round ended for this member.
+
+    Attributes:
+        round: The round's number on the ledger.
+        accepted: Whether this member's update was aggregated.
+        void: Whether the round left the model unchanged.
+        reason: Why the round was void, or why the update was not accepted.
+        state: The agreed state after the round.
+        members: The members whose updates were accepted.
+    """
 
     round: int
     accepted: bool
@@ -47,7 +63,14 @@ class RoundOutcome:
 
 @dataclass(frozen=True, eq=False)
 class RunOver:
-    """No round follows. ``halted``: the run cannot go on safely; ``stopped``: this peer left."""
+    """How a run ended for this member.
+
+    Attributes:
+        status: ``"finished"`` after the last round or a vote to stop, ``"halted"`` if the run
+            cannot continue safely, or ``"stopped"`` if this member left or its node exited.
+        reason: An explanation; empty if the run completed all its rounds.
+        state: The last agreed state.
+    """
 
     status: Literal["finished", "halted", "stopped"]
     reason: str
@@ -55,15 +78,13 @@ class RunOver:
 
 
 class NodeLink(Protocol):
-    """A trainer's end of its node."""
+    """A trainer's connection to its node."""
 
     def start(self, initial: AgreedState) -> AgreedState:
-        """Hand over this peer's own initial state; returns the agreed one to go on from."""
-        ...
+        """Offer this member's initial state, and return the agreed state to continue from."""
 
     def next_round(self) -> RoundStart | RunOver:
-        """Wait for the next round that this peer takes part in."""
-        ...
+        """Wait for the next round that this member takes part in."""
 
     def submit(
         self,
@@ -73,13 +94,18 @@ class NodeLink(Protocol):
         local_root: bytes,
         seconds: float = 0.0,
     ) -> None:
-        """Hand over the contribution of a round: its bytes, two roots of 32 bytes, and the
-        seconds that its inner steps took. A memoryview is valid until ``outcome`` returns."""
-        ...
+        """Submit this member's update.
+
+        Args:
+            round: The round's number on the ledger.
+            payload: The encoded update. A memoryview is valid until ``outcome`` returns.
+            trace_root: The 32-byte Merkle root of the round's transcript.
+            local_root: Ignored; accepted for compatibility.
+            seconds: How long the inner steps took.
+        """
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
-        """Wait for the end of a round whose contribution was submitted."""
-        ...
+        """Wait for the end of a round, after ``submit``."""
 
     def report(
         self,
@@ -89,12 +115,10 @@ class NodeLink(Protocol):
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        """What was measured on the agreed model after a round, and the seconds that it took."""
-        ...
+        """Report an evaluation of the agreed model after a round, and how long it took."""
 
     def leave(self) -> None:
-        """Take no further part. May be called more than once."""
-        ...
+        """Leave the run. May be called more than once."""
 
 
 @runtime_checkable
@@ -103,33 +127,28 @@ class ControlLink(Protocol):
 
     def abstain(self, round: int, reason: str) -> None:
         """Contribute nothing in a round. Called in place of ``submit``; ``outcome`` follows."""
-        ...
 
     def vote_stop(self) -> None:
         """Vote to end the run early. Does not block; the vote stands until the run ends."""
-        ...
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """Return how the run ended if it has, waiting up to ``timeout`` seconds for that.
 
         May be called at any time after ``start`` except between ``submit`` and ``outcome``.
         """
-        ...
 
     def announce_data(self, digest: bytes) -> None:
         """Publish a 32-byte digest of the assigned dataset. Does not block.
 
         Each member's trainer logs a warning that names the members whose digest differs.
         """
-        ...
 
 
 class TrainerHook(Protocol):
-    """Test switch of a demonstration: what sits in a trainer between honest code and the node."""
+    """Intercepts a trainer's batches and updates, to simulate an attack."""
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """The batch to train on in the place of (x, y)."""
-        ...
+        """Return the batch to train on instead of (x, y)."""
 
     def update(
         self,
@@ -139,8 +158,12 @@ class TrainerHook(Protocol):
         layout: StateLayout,
         history: Sequence[Tensor],
     ) -> Update | bytes:
-        """What to send in the place of the honest update; bytes are sent as they are.
+        """Return what to send instead of the honest update. Bytes are sent without encoding.
 
-        ``history``: aggregates of earlier rounds (float32 D each), oldest first.
+        Args:
+            round: The round's number on the ledger.
+            update: The honest update.
+            codec: The run's codec.
+            layout: The tensors in ``update``.
+            history: The aggregates of earlier rounds as flat float32 tensors, oldest first.
         """
-        ...

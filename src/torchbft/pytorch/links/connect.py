@@ -1,4 +1,4 @@
-"""From a run file and a peer's folder to a running node."""
+"""Find a member's directory and start its node."""
 
 from __future__ import annotations
 
@@ -14,44 +14,41 @@ from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.tensors.state import AgreedState
 
 PEERS = "peers"
-"""Beside the run file: one folder a peer, with its keys, log and checkpoints."""
-
-_PASS_PATH = 'pass the path of the run file, as in torchbft.join("run.toml", ...)'
+"""Directory beside the run file that holds each member's keys, logs and checkpoints."""
 
 
 def member_directory(run: str | Path | object, folder: str | Path | None, name: str | None) -> Path:
-    """The folder of the peer that joins. Raises ConfigError when it is not clear which.
+    """Return ``folder``, else ``peers/<name>`` beside the run file, else the only member there.
 
-    Given, or ``peers/<name>`` beside the run file, or the only folder there.
+    Raises:
+        ConfigError: ``run`` is not a path, or ``peers`` does not hold exactly one member's keys.
     """
     if folder is not None:
         return Path(folder)
-    if not isinstance(run, str | Path):
-        raise ConfigError(
-            "a run without its file needs folder= or link=", where="join", hint=_PASS_PATH
-        )
-    place = Path(run).resolve().parent / PEERS
+    peers = _run_path(run).parent / PEERS
     if name is not None:
-        return place / name
-    found = sorted(path.name for path in place.glob("*") if (path / "identity.key").exists())
-    if len(found) != 1:
+        return peers / name
+    names = _members_with_keys(peers)
+    if len(names) != 1:
         raise ConfigError(
-            f"{len(found)} peers have keys in {place}" + (f": {', '.join(found)}" if found else ""),
+            f"expected the keys of one member in {peers}, found {', '.join(names) or 'none'}",
             where="join",
-            hint="say which: name=…" if found else "make keys first: torchbft init --name …",
+            hint="choose one with name=..." if names else "create keys: torchbft init --name NAME",
+            code="ambiguous-member",
         )
-    return place / found[0]
+    return peers / names[0]
 
 
 def check_member(run: RunSpec, folder: Path) -> None:
     """Raise ConfigError unless the run is signed and ``folder`` holds the keys of a member."""
     if not folder.is_dir():
-        known = sorted(path.parent.name for path in folder.parent.glob("*/identity.key"))
+        known = _members_with_keys(folder.parent)
         raise ConfigError(
             f"the member's directory {folder} does not exist",
             where="join",
             hint=(f"members with keys here: {', '.join(known)}; or " if known else "")
             + f"create keys with: torchbft init --name {folder.name}",
+            code="missing-member-directory",
         )
     run.check_signed()
     launch.PeerKeys.load(folder).check(run, launch.peer_name(run, folder), folder)
@@ -64,17 +61,19 @@ def connect(
     head: str = "",
     metrics_port: int = 0,
 ) -> NodeLink:
-    """Start the node of ``folder`` for the run file ``run``; returns the trainer's end.
+    """Start a member's node in a child process, and return the link to it.
 
-    ``listen``: HOST:PORT, by default the roster's address of this peer. ``head``: HEIGHT:HASH of a
-    block of CometBFT's chain to trust, if this peer has no chain. ``metrics_port``: serves
-    figures for Prometheus on loopback.
+    Args:
+        run: Path of the run file.
+        folder: The member's directory.
+        listen: HOST:PORT to listen on; by default the member's address in the run file.
+        head: HEIGHT:HASH of a CometBFT block to trust, if this member has no chain yet.
+        metrics_port: Loopback port for Prometheus metrics; 0 disables them.
+
+    Raises:
+        ConfigError: ``run`` is not a path.
     """
-    if not isinstance(run, str | Path):
-        raise ConfigError(
-            "a node is started from the path of a run file", where="join", hint=_PASS_PATH
-        )
-    spawned = launch.spawn(Path(run).resolve(), folder.resolve(), listen, head, metrics_port)
+    spawned = launch.spawn(_run_path(run), folder.resolve(), listen, head, metrics_port)
     return _SpawnedLink(*spawned)
 
 
@@ -83,6 +82,21 @@ def stop_node(link: NodeLink) -> None:
     link.leave()
     if isinstance(link, _SpawnedLink):
         launch.terminate(link.process)
+
+
+def _run_path(run: object) -> Path:
+    if not isinstance(run, str | Path):
+        raise ConfigError(
+            f"starting a node needs the path of a run file, got a {type(run).__name__}",
+            where="join",
+            hint='pass the path, as in torchbft.join("run.toml", ...), or a running node as link=',
+            code="run-file-required",
+        )
+    return Path(run).resolve()
+
+
+def _members_with_keys(peers: Path) -> list[str]:
+    return sorted(path.parent.name for path in peers.glob("*/identity.key"))
 
 
 class _SpawnedLink(ProcessLink):

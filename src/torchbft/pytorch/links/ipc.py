@@ -1,4 +1,4 @@
-"""The trainer's end of a node that runs in another process (``node/link.py``)."""
+"""The trainer's link to a node in another process. ``node/ipc.py`` defines the messages."""
 
 from __future__ import annotations
 
@@ -10,24 +10,7 @@ from typing import Literal, cast
 
 import numpy as np
 
-from torchbft.node.ipc import (
-    MAX_TEXT_CHARS,
-    Abstain,
-    BeginRun,
-    CloseRound,
-    DataDigest,
-    EndRun,
-    Evaluation,
-    IpcDelivery,
-    IpcEndpoint,
-    IpcMessage,
-    Leave,
-    OpenRound,
-    SubmitUpdate,
-    TrainerHello,
-    TrainerWarning,
-    VoteStop,
-)
+from torchbft.node import ipc
 from torchbft.primitives.errors import (
     ConfigError,
     HaltError,
@@ -39,50 +22,50 @@ from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.state import AgreedState
 
-NODE_ENDED = "the node of this peer has ended"
-_REFUSALS: dict[str, type[TorchbftError]] = {"refused": ConfigError, "storage": StorageError}
+NODE_ENDED = "this member's node has exited"
+_JOIN_ERRORS: dict[str, type[TorchbftError]] = {"refused": ConfigError, "storage": StorageError}
 
-_log = logging.getLogger("torchbft")
+_log = logging.getLogger(__name__)
 
 
 class ProcessLink:
-    """``NodeLink`` and ``ControlLink`` over an ``IpcEndpoint``. All calls block."""
+    """Implements ``NodeLink`` and ``ControlLink`` over a socket and shared memory."""
 
-    def __init__(self, endpoint: IpcEndpoint) -> None:
+    def __init__(self, endpoint: ipc.IpcEndpoint) -> None:
         self._endpoint = endpoint
         self._state: AgreedState | None = None
         self._left = False
-        self._unread: deque[IpcDelivery | None] = deque()
+        self._unread: deque[ipc.IpcDelivery | None] = deque()
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
 
     def start(self, initial: AgreedState) -> AgreedState:
-        with contextlib.suppress(HaltError):  # the node went first, and may have said why
-            self._endpoint.send(TrainerHello(initial.root()), initial.mapped or initial.encode())
+        """See ``NodeLink.start``. Raises the node's own error if it could not join."""
+        self._send(ipc.TrainerHello(initial.root()), initial.mapped or initial.encode())
         delivery = self._receive()
         if delivery is None:
-            raise HaltError(NODE_ENDED, where="join", hint="its last lines are in node.log")
-        if isinstance(delivery.message, EndRun):
-            refused = delivery.message
-            raise _REFUSALS.get(refused.status, HaltError)(refused.reason, hint=refused.hint)
-        if not isinstance(delivery.message, BeginRun):
+            raise HaltError(NODE_ENDED, where="join", hint="see node.log", code="node-exited")
+        if isinstance(delivery.message, ipc.EndRun):
+            rejection = delivery.message
+            raise _JOIN_ERRORS.get(rejection.status, HaltError)(
+                rejection.reason, hint=rejection.hint, code="node-start-failed"
+            )
+        if not isinstance(delivery.message, ipc.BeginRun):
             raise _unexpected(delivery)
-        start = _state(delivery, initial, 1) if delivery.blobs[1:] else initial
-        self._state = _state(delivery, start)
+        start = _read_state(delivery, initial, 1) if delivery.blobs[1:] else initial
+        self._state = _read_state(delivery, start)
         return self._state
 
     def next_round(self) -> RoundStart | RunOver:
+        """See ``NodeLink.next_round``."""
         delivery = self._receive()
-        if delivery is None or isinstance(delivery.message, EndRun):
+        if delivery is None or _ends_run(delivery):
             return self._over(delivery)
-        if not isinstance(delivery.message, OpenRound):
+        if not isinstance(opened := delivery.message, ipc.OpenRound):
             raise _unexpected(delivery)
-        opened = delivery.message
-        self._state = _state(delivery, self._known())
-        positions = (
-            np.frombuffer(delivery.take(1), dtype="<i8").tolist() if opened.assigned else None
-        )
-        peers = tuple(PeerId(name) for name in opened.peers)
+        self._state = _read_state(delivery, self._last_state())
+        positions = np.frombuffer(delivery.take(1), "<i8").tolist() if opened.assigned else None
+        peers = tuple(map(PeerId, opened.peers))
         return RoundStart(opened.round, positions, self._state, peers, opened.seed)
 
     def submit(
@@ -93,21 +76,20 @@ class ProcessLink:
         local_root: bytes,
         seconds: float = 0.0,
     ) -> None:
-        with contextlib.suppress(HaltError):  # the node went first, and ``outcome`` says why
-            self._endpoint.send(SubmitUpdate(round, trace_root, local_root, seconds), payload)
+        """See ``NodeLink.submit``."""
+        self._send(ipc.SubmitUpdate(round, trace_root, seconds), payload)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
+        """See ``NodeLink.outcome``."""
         delivery = self._receive()
-        if delivery is None or isinstance(delivery.message, EndRun):
+        if delivery is None or _ends_run(delivery):
             return self._over(delivery)
         closed = delivery.message
-        if not isinstance(closed, CloseRound) or closed.round != round:
+        if not isinstance(closed, ipc.CloseRound) or closed.round != round:
             raise _unexpected(delivery)
-        self._state = _state(delivery, self._known())
-        members = tuple(PeerId(name) for name in closed.members)
-        return RoundOutcome(
-            round, closed.accepted, closed.void, closed.reason, self._state, members
-        )
+        self._state = _read_state(delivery, self._last_state())
+        peers = tuple(map(PeerId, closed.members))
+        return RoundOutcome(round, closed.accepted, closed.void, closed.reason, self._state, peers)
 
     def report(
         self,
@@ -117,39 +99,45 @@ class ProcessLink:
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        self._send(Evaluation(round, loss, accuracy, train_loss, seconds))
+        """See ``NodeLink.report``."""
+        self._send(ipc.Evaluation(round, loss, accuracy, train_loss, seconds))
 
     def abstain(self, round: int, reason: str) -> None:
-        self._send(Abstain(round, reason[:MAX_TEXT_CHARS]))
+        """See ``ControlLink.abstain``."""
+        self._send(ipc.Abstain(round, reason[: ipc.MAX_TEXT_CHARS]))
 
     def vote_stop(self) -> None:
-        self._send(VoteStop())
+        """See ``ControlLink.vote_stop``."""
+        self._send(ipc.VoteStop())
 
     def announce_data(self, digest: bytes) -> None:
-        self._send(DataDigest(digest))
+        """See ``ControlLink.announce_data``."""
+        self._send(ipc.DataDigest(digest))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """See ``ControlLink.poll``."""
         deadline = time.monotonic() + timeout
         while self._ended is None and not self._left:
             if not self._endpoint.has_message(deadline - time.monotonic()):
                 break
             self._read()
-            if self._unread and _is_last(self._unread[-1]):
+            if self._unread and _ends_run(self._unread[-1]):
                 while self._unread:  # the final state may have come with an earlier message
                     delivery = self._unread.popleft()
-                    if delivery is None or _is_last(delivery):
+                    if delivery is None or _ends_run(delivery):
                         self._over(delivery)
                     else:
-                        self._state = _state(delivery, self._known())
+                        self._state = _read_state(delivery, self._last_state())
         return self._ended
 
     def leave(self) -> None:
+        """Ask the node to shut down, and close the socket."""
         if not self._left:
             self._left = True
-            self._send(Leave())
+            self._send(ipc.Leave())
             self._endpoint.close()
 
-    def _receive(self) -> IpcDelivery | None:
+    def _receive(self) -> ipc.IpcDelivery | None:
         if self._left or self._ended is not None:
             return None
         while not self._unread:
@@ -158,42 +146,44 @@ class ProcessLink:
 
     def _read(self) -> None:
         delivery = self._endpoint.receive()
-        if delivery is not None and isinstance(delivery.message, TrainerWarning):
+        if delivery is not None and isinstance(delivery.message, ipc.TrainerWarning):
             _log.warning("%s", delivery.message.text)
         else:
             self._unread.append(delivery)
 
-    def _send(self, message: IpcMessage) -> None:
+    def _send(self, message: ipc.IpcMessage, *blobs: bytes | memoryview) -> None:
         with contextlib.suppress(HaltError):  # the node has exited; the next receive reports it
-            self._endpoint.send(message)
+            self._endpoint.send(message, *blobs)
 
-    def _known(self) -> AgreedState:
+    def _last_state(self) -> AgreedState:
         if self._state is None:
-            raise MisuseError("call start() first", where="trainer link")
+            raise MisuseError("call start() first", where="trainer link", code="not-started")
         return self._state
 
-    def _over(self, delivery: IpcDelivery | None) -> RunOver:
+    def _over(self, delivery: ipc.IpcDelivery | None) -> RunOver:
         if delivery is None:
-            self._ended = self._ended or RunOver("stopped", NODE_ENDED, self._known())
+            self._ended = self._ended or RunOver("stopped", NODE_ENDED, self._last_state())
             return self._ended
-        message = cast(EndRun, delivery.message)
+        message = cast(ipc.EndRun, delivery.message)
         if delivery.blobs:
-            self._state = _state(delivery, self._known())
+            self._state = _read_state(delivery, self._last_state())
         status = cast(Literal["finished", "halted", "stopped"], message.status)
-        self._ended = RunOver(status, message.reason, self._known())
+        self._ended = RunOver(status, message.reason, self._last_state())
         return self._ended
 
 
-def _is_last(delivery: IpcDelivery | None) -> bool:
-    return delivery is None or isinstance(delivery.message, EndRun)
+def _ends_run(delivery: ipc.IpcDelivery | None) -> bool:
+    return delivery is None or isinstance(delivery.message, ipc.EndRun)
 
 
-def _state(delivery: IpcDelivery, like: AgreedState, index: int = 0) -> AgreedState:
-    """Read a message's state from shared memory; its layout must be the one this trainer has.
-    Empty memory stands for the state that the message before brought."""
+def _read_state(delivery: ipc.IpcDelivery, like: AgreedState, index: int = 0) -> AgreedState:
+    """Decode a message's state, which must have the layout of ``like``, from shared memory.
+
+    In ``OpenRound`` and ``EndRun``, an empty buffer means that the state is still ``like``.
+    """
     data, state = delivery.view(index), like
     try:
-        if data.nbytes or not isinstance(delivery.message, OpenRound | EndRun):
+        if data.nbytes or not isinstance(delivery.message, ipc.OpenRound | ipc.EndRun):
             values = like.initial_values
             state = AgreedState.decode(data, like.layout, initial_values=values, trusted=True)
     finally:
@@ -202,6 +192,6 @@ def _state(delivery: IpcDelivery, like: AgreedState, index: int = 0) -> AgreedSt
     return state
 
 
-def _unexpected(delivery: IpcDelivery) -> MisuseError:
-    name = type(delivery.message).__name__
-    return MisuseError(f"{name} came out of turn from the node", where="trainer link")
+def _unexpected(delivery: ipc.IpcDelivery) -> MisuseError:
+    problem = f"the node sent an unexpected {type(delivery.message).__name__} message"
+    return MisuseError(problem, where="trainer link", code="unexpected-message")

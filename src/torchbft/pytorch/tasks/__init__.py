@@ -1,4 +1,4 @@
-"""Tasks that torchbft ships, by name."""
+"""The built-in tasks, which are imported on demand by name."""
 
 from __future__ import annotations
 
@@ -17,23 +17,31 @@ _TASKS = {
     "lora": "LoraFineTuning",
 }
 DEFAULT_LANGUAGE_MODEL = "distilbert/distilgpt2"
-"""Of the task ``lora``: Apache-2.0, ungated, and small enough for four members on a laptop CPU."""
+"""Default model of the ``lora`` task: Apache-2.0, ungated, and small enough for a laptop CPU."""
 
 
 def names() -> tuple[str, ...]:
-    """The names that ``get_task`` knows."""
+    """Return the names of the built-in tasks."""
     return tuple(_TASKS)
 
 
 def get_task(name: str) -> Task:
-    """The task of this name (``fashion-mnist`` means ``fashion_mnist``). Raises ConfigError."""
+    """Create a built-in task.
+
+    Args:
+        name: One of ``names()``. Hyphens may replace underscores.
+
+    Raises:
+        ConfigError: The name is unknown, or the task's data is not installed.
+    """
     module = name.replace("-", "_")
     if module not in _TASKS:
         raise ConfigError(
-            f"no task is named {name[:40]!r}",
+            f"unknown task {name[:40]!r}",
             where="task",
-            hint=f"one of {', '.join(_TASKS)}, or file.py:Class for your own",
+            hint=f"use one of {', '.join(_TASKS)}, or file.py:Class for your own",
+            code="unknown-task",
         )
-    home = importlib.import_module(f"torchbft.pytorch.tasks.{module}")
-    task: Task = getattr(home, _TASKS[module])()
+    loaded = importlib.import_module(f"torchbft.pytorch.tasks.{module}")
+    task: Task = getattr(loaded, _TASKS[module])()
     return task

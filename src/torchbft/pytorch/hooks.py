@@ -1,0 +1,43 @@
+"""Run a ``TrainerHook``, which simulates an attacker, on a member's updates.
+
+Shape suffix: D parameter values.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+
+from torch import Tensor
+
+from torchbft.pytorch.links.base import TrainerHook
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+HISTORY_ROUNDS = 16
+"""The number of earlier aggregates that a hook is given."""
+
+
+class HookRunner:
+    """Calls a hook with what a real attacker would know: the aggregates of earlier rounds."""
+
+    def __init__(self, hook: TrainerHook, pipeline: UpdatePipeline) -> None:
+        self._hook, self._codec, self._outer = hook, pipeline.codec, pipeline.outer
+        self._history: deque[tuple[Tensor, StateLayout]] = deque(maxlen=HISTORY_ROUNDS)
+
+    def record(self, before: AgreedState, after: AgreedState) -> None:
+        """Recover a round's aggregate by inverting the outer optimizer's step."""
+        before = before.select(after.layout.slices)
+        if self._outer.momentum == 0:
+            aggregate_D = (before.parameters_D - after.parameters_D) / self._outer.lr
+        else:
+            aggregate_D = after.outer_momentum_D - before.outer_momentum_D * self._outer.momentum
+        self._history.append((aggregate_D, after.layout))
+
+    def alter(self, round: int, update: Update, layout: StateLayout) -> Update | bytes:
+        """Return what the hook sends instead of ``update``."""
+        history = tuple(layout.realign(values_D, own) for values_D, own in self._history)
+        sent = self._hook.update(round, update, self._codec, layout, history)
+        return replace(sent, layout=sent.layout or layout) if isinstance(sent, Update) else sent
