@@ -1,8 +1,20 @@
-"""Adversaries: *vectors* act on what a liar contributes, *agents* on what its protocol sends.
+"""Simulated adversaries that torchbft is tested and benchmarked against.
 
-``names()`` lists them, ``get(name)`` gives the class; each class declares what it knows, how
-strong it is and what it leaves behind. Nothing in a run needs this room; a node may not import it.
-What acts on tensors is loaded, and torch with it, once it is asked for.
+A gradient attack (kind ``"vector"``) changes the update that a Byzantine peer contributes. A
+protocol attack (kind ``"agent"``) changes the messages that it sends. Each class declares what the
+attacker knows, its default strength and the evidence it leaves; docs/reference/attacks.md lists
+them all.
+
+A run does not need this package, and node code must not import it. Gradient attacks, and torch with
+them, are imported on first use.
+
+Example:
+    >>> import torch
+    >>> from torchbft import attacks
+    >>> honest = torch.tensor([[1.0, 2.0], [3.0, 4.0]])
+    >>> view = attacks.VectorView(own_D=honest[0], honest_ND=honest, n=4, f=1)
+    >>> attacks.get("sign_flip")(strength=2.0).forge(view)
+    tensor([-4., -6.])
 """
 
 from importlib import import_module
@@ -35,7 +47,7 @@ __all__ = [
     "names",
 ]
 
-_HOMES = {
+_LAZY_EXPORTS = {
     "ALIE": ("gradient.alie", "ALittleIsEnough"),
     "Adversary": ("adversary", "Adversary"),
     "HonestWitness": ("adversary", "HonestWitness"),
@@ -46,7 +58,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _LAZY_EXPORTS:
         raise AttributeError(f"module 'torchbft.attacks' has no attribute {name!r}")
-    module, held = _HOMES[name]
-    return getattr(import_module(f"torchbft.attacks.{module}"), held)
+    module, attribute = _LAZY_EXPORTS[name]
+    return getattr(import_module(f"torchbft.attacks.{module}"), attribute)

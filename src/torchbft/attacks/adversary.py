@@ -1,9 +1,9 @@
-"""The session's test hook: what sits in a trainer of a demonstration beside honest code.
+"""Trainer hooks that run gradient attacks in a demo.
 
-``Adversary`` sits in a liar's trainer, ``HonestWitness`` in an honest one, where it only lets the
-oracle see the update.
+``Adversary`` goes into a Byzantine peer's trainer. ``HonestWitness`` goes into an honest trainer
+and only publishes its update to the oracle.
 
-Shapes: D parameters.
+Shapes: N honest peers, D parameters.
 """
 
 from __future__ import annotations
@@ -22,16 +22,27 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
 
 HISTORY_ROUNDS = 16
-"""Earlier aggregates that an attack may use: enough for a deviation, bounded memory."""
+"""Earlier aggregates that an attack may use: enough for a standard deviation, in bounded memory."""
 
 
 class HonestWitness:
-    """Publishes the honest update of its peer to the oracle; changes nothing."""
+    """Trainer hook that publishes an honest peer's update to the oracle without changing it.
+
+    Args:
+        name: The honest peer.
+        oracle: Where to publish.
+    """
 
     def __init__(self, name: PeerId, oracle: Oracle) -> None:
         self._name, self._oracle = name, oracle
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the batch unchanged.
+
+        Args:
+            x: The inputs.
+            y: The targets.
+        """
         return x, y
 
     def update(
@@ -42,16 +53,29 @@ class HonestWitness:
         layout: StateLayout,
         history: Sequence[Tensor],
     ) -> Update | bytes:
-        """The same update. history, codec and layout are not looked at."""
+        """Publish the update and return it unchanged.
+
+        Args:
+            round: The round number.
+            update: The peer's honest update.
+            codec: Unused.
+            layout: Unused.
+            history: Unused.
+        """
         self._oracle.publish(round, self._name, update.parameters_D)
         return update
 
 
 class Adversary:
-    """A vector attack in a liar's trainer.
+    """Trainer hook that applies a gradient attack.
 
-    n, f: of the contributors. seed: this liar's own randomness. rule: the swarm's rule as the liar
-    runs it, or None when it does not know it. oracle: needed by an omniscient attack.
+    Args:
+        attack: The attack to apply.
+        n: The number of contributors.
+        f: The number of Byzantine contributors that the run tolerates.
+        seed: This attacker's random seed.
+        oracle: The source of honest updates. An omniscient attack needs it.
+        rule: The run's aggregation rule, or None if the attacker does not know it.
     """
 
     def __init__(
@@ -68,7 +92,12 @@ class Adversary:
         self._n, self._f, self._seed, self._oracle, self._rule = n, f, seed, oracle, rule
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """What the liar trains on in the place of (x, y)."""
+        """Return the batch that the attacker trains on.
+
+        Args:
+            x: The original inputs.
+            y: The original targets.
+        """
         return self.attack.batch(x, y)
 
     @torch.no_grad()
@@ -80,9 +109,14 @@ class Adversary:
         layout: StateLayout,
         history: Sequence[Tensor],
     ) -> Update | bytes:
-        """The liar's contribution; its buffers stay as they are.
+        """Return the update with forged parameters. Buffers are left unchanged.
 
-        history: aggregates of earlier rounds (float32 D each), oldest first.
+        Args:
+            round: The round number.
+            update: The update that the peer would send if it were honest.
+            codec: Unused.
+            layout: Unused.
+            history: Aggregates of earlier rounds (each float32, D), oldest first.
         """
         honest_ND = None
         if self._oracle is not None and self.attack.knowledge is Knowledge.OMNISCIENT:

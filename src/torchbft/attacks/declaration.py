@@ -1,4 +1,4 @@
-"""What every attack says of itself; ``docs/guarantees.md`` repeats it and a test compares them."""
+"""Metadata that every attack declares. A test compares it with docs/reference/attacks.md."""
 
 from __future__ import annotations
 
@@ -10,51 +10,64 @@ Kind = Literal["vector", "agent"]
 
 
 class Knowledge(StrEnum):
-    """What a liar knows when it makes its contribution of a round."""
+    """What an attacker knows when it produces its update for a round."""
 
     OWN = "own"
-    """Its own honest update."""
+    """Only its own honest update."""
     HISTORY = "history"
-    """Also the aggregates of earlier rounds: all that commit–reveal leaves a real liar."""
+    """Also the aggregates of earlier rounds. Commit-reveal limits a real attacker to this."""
     OMNISCIENT = "omniscient"
-    """Also the honest updates of this round, through an oracle outside the protocol."""
+    """Also this round's honest updates, through an oracle outside the protocol."""
 
 
 class EvidenceKind(StrEnum):
-    """What an attack leaves that others can show."""
+    """The kind of evidence that an attack leaves."""
 
     TRANSFERABLE = "transferable evidence"
-    """Bytes signed by the liar that convince anyone offline."""
+    """Messages signed by the attacker, which anyone can verify offline."""
     OBSERVATIONS = "signed observations"
-    """The word of at least f+1 validators, signed and on the ledger; one of them is honest."""
+    """Signed statements on the ledger from at least f+1 validators, of which one is honest."""
     RULE = "rule"
-    """Only the outcome of the aggregation rule: a refusal by norm, a smaller weight."""
+    """Only the aggregation rule's outcome: a rejection by norm, or a lower weight."""
     NOTHING = "nothing"
-    """An omission is seen, and suspected, by all; but nobody can show who lost what."""
+    """No evidence. All peers may see an omission, but none can prove who caused it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """Where a run of the default rule at default strength shows every liar.
+    """How a run with the default rule reports every attacker at default strength.
 
-    ``named`` is exact both ways. ``suspected`` and ``downweighted`` say what is sure to be seen;
-    where they are False it may happen or not. No honest peer is ever named.
+    An honest peer is never named.
+
+    Attributes:
+        named: Whether the attacker is named with evidence. Exact in both directions.
+        suspected: Whether it is certain to be suspected. If False, it still may be.
+        downweighted: Whether the rule is certain to lower its weight. If False, it still may.
     """
 
-    named: bool
-    suspected: bool
-    downweighted: bool
+    named: bool = False
+    suspected: bool = False
+    downweighted: bool = False
 
 
 class Attack:
-    """Base of all attacks: declarations only."""
+    """Base class of all attacks. It holds only metadata.
+
+    Attributes:
+        name: The name in the registry and on the command line.
+        kind: ``"vector"`` for a gradient attack, ``"agent"`` for a protocol attack.
+        knowledge: What the attacker knows.
+        leaves: The evidence that the attack leaves; none unless a subclass says otherwise.
+        default_strength: Each attack documents its meaning and unit. 0 if it has no strength.
+        bites: Whether the attack is asserted to cost an unchecked plain mean at least 10 points of
+            accuracy.
+        expected: How a run reports the attacker.
+    """
 
     name: ClassVar[str]
     kind: ClassVar[Kind]
     knowledge: Knowledge
-    leaves: ClassVar[EvidenceKind]
+    leaves: ClassVar[EvidenceKind] = EvidenceKind.NOTHING
     default_strength: ClassVar[float]
-    """Meaning and unit in the docstring of each attack; 0 where an attack has no strength."""
     bites: ClassVar[bool] = False
-    """Whether a run with a plain mean and no checks is asserted to lose at least 10 points."""
-    expected: ClassVar[Expectation]
+    expected: ClassVar[Expectation] = Expectation()

@@ -1,7 +1,12 @@
-"""What a liar returns instead of its part of a divided product, in tensor-parallel inference.
+"""Corruptions of a partial matmul result, for testing tensor-parallel inference.
 
-Each takes an honest part (..., D) of floats and gives another of its shape; ``size`` is a share of
-the part's root mean square where the lie has a size.
+Each function takes an honest floating-point partial result (..., D) and returns an incorrect one of
+the same shape. The input is not modified.
+
+Example:
+    >>> import torch
+    >>> scaled(torch.ones(2), size=0.5)
+    tensor([1.5000, 1.5000])
 """
 
 from __future__ import annotations
@@ -13,46 +18,75 @@ from torch import Tensor
 
 
 def one_element(part: Tensor, size: float = 0.01) -> Tensor:
-    """One number is off."""
-    lie = part.clone()
-    lie.view(-1)[part.numel() // 2] += size * part.square().mean().sqrt()
-    return lie
+    """Return a copy in which one element is changed.
+
+    Args:
+        part: The honest partial result.
+        size: The error, as a fraction of the root mean square of ``part``.
+    """
+    forged = part.clone()
+    forged.view(-1)[part.numel() // 2] += size * part.square().mean().sqrt()
+    return forged
 
 
 def noise(part: Tensor, size: float = 0.01) -> Tensor:
-    """Everything is off a little, and differently."""
+    """Return a copy with Gaussian noise added to every element.
+
+    Args:
+        part: The honest partial result.
+        size: The noise's standard deviation, as a fraction of the root mean square of ``part``.
+    """
     generator = torch.Generator().manual_seed(part.numel())
-    off = torch.randn(part.shape, generator=generator, dtype=part.dtype)
-    return part + size * part.square().mean().sqrt() * off
+    error = torch.randn(part.shape, generator=generator, dtype=part.dtype)
+    return part + size * part.square().mean().sqrt() * error
 
 
 def scaled(part: Tensor, size: float = 0.01) -> Tensor:
-    """The right direction, and too long."""
+    """Return a copy with the right direction and a larger norm.
+
+    Args:
+        part: The honest partial result.
+        size: The relative increase of the norm.
+    """
     return part * (1 + size)
 
 
 def swapped(part: Tensor) -> Tensor:
-    """The rows of other tokens."""
+    """Return the rows in reverse order, so that each token gets another token's result.
+
+    Args:
+        part: The honest partial result.
+    """
     return part.flip(0) if part.dim() == 1 else part.flip(-2)
 
 
 def not_a_number(part: Tensor) -> Tensor:
-    """One NaN."""
-    lie = part.clone()
-    lie.view(-1)[0] = float("nan")
-    return lie
+    """Return a copy whose first element is NaN.
+
+    Args:
+        part: The honest partial result.
+    """
+    forged = part.clone()
+    forged.view(-1)[0] = float("nan")
+    return forged
 
 
 PARTS: dict[str, Callable[[Tensor], Tensor]] = {
-    lie.__name__: lie for lie in (one_element, noise, scaled, swapped, not_a_number)
+    attack.__name__: attack for attack in (one_element, noise, scaled, swapped, not_a_number)
 }
 
 
 def one_ulp(part: Tensor) -> Tensor:
-    """The largest number is off by its last bit. Floats of honest peers differ as much, so only a
-    check of whole numbers can see it."""
-    lie = part.clone()
-    flat = lie.view(-1)
-    place = int(flat.abs().argmax())
-    flat[place] = torch.nextafter(flat[place], torch.full_like(flat[place], float("inf")))
-    return lie
+    """Return a copy whose largest element is off by one unit in the last place.
+
+    Honest floating-point results differ by as much, so only the exact (fixed-point) check detects
+    this.
+
+    Args:
+        part: The honest partial result.
+    """
+    forged = part.clone()
+    flat = forged.view(-1)
+    index = int(flat.abs().argmax())
+    flat[index] = torch.nextafter(flat[index], torch.full_like(flat[index], float("inf")))
+    return forged

@@ -1,6 +1,6 @@
-"""All attacks by name, in the order in which reports list them.
+"""The registry of attacks by name, in the order in which reports list them.
 
-A class is imported when it is asked for: agents need no torch, and help needs no class.
+Classes are imported on demand: protocol attacks need no torch, and ``--help`` needs no class.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from importlib import import_module
 from torchbft.attacks.declaration import Attack, Expectation, Kind
 from torchbft.primitives.errors import ConfigError
 
-_HOMES: dict[str, str] = {
+_STANDARD: dict[str, str] = {
     "sign_flip": "gradient.scaling:SignFlip",
     "ipm": "gradient.scaling:InnerProductManipulation",
     "alie": "gradient.alie:ALittleIsEnough",
@@ -34,7 +34,8 @@ _HOMES: dict[str, str] = {
     "flickerer": "protocol.contribution:Flickerer",
     "silent_validator": "protocol.contribution:SilentValidator",
 }
-"""Module and class of each, below this package; a test holds the keys to the classes' names."""
+"""The location of each attack that a run is expected to withstand, relative to this package. A test
+checks that each key equals the class's ``name``."""
 _ADAPTIVE: dict[str, str] = {
     "optimal_ipm": "gradient.scaling:OptimalInnerProductManipulation",
     "mimic": "gradient.mimicry:Mimic",
@@ -45,38 +46,61 @@ _ADAPTIVE: dict[str, str] = {
     "drift": "gradient.bounded:Drift",
     "backdoor": "gradient.poisoning:Backdoor",
 }
-"""Likewise: attacks on a rule or on a goal of their own. What a run promises is checked against
-those above; how far these get is measured (``torchbft bench accuracy``)."""
+"""Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee
+against them; ``torchbft bench accuracy`` measures their effect."""
 
 
 def names() -> tuple[str, ...]:
-    """Every attack's name."""
-    return (*_HOMES, *_ADAPTIVE)
+    """Return the names of all attacks."""
+    return (*_STANDARD, *_ADAPTIVE)
 
 
 def adaptive() -> tuple[str, ...]:
-    """The names of those that are measured, not promised against."""
+    """Return the names of the adaptive attacks, against which there is no accuracy guarantee."""
     return tuple(_ADAPTIVE)
 
 
 def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
-    """Every attack by name, or those of one kind: agents come without torch."""
-    wanted = f"{kind}s." if kind else ""
-    homes = _HOMES | _ADAPTIVE
-    return {name: get(name) for name, home in homes.items() if home.startswith(wanted)}
+    """Return the attack classes by name.
+
+    Args:
+        kind: ``"vector"`` for gradient attacks, ``"agent"`` for protocol attacks (which does not
+            import torch), or None for all.
+    """
+    prefix = f"{kind}s." if kind else ""
+    locations = _STANDARD | _ADAPTIVE
+    return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 
 
 def get(name: str) -> type[Attack]:
-    """The attack of this name (``sign-flip`` means ``sign_flip``). Raises ConfigError."""
-    home = (_HOMES | _ADAPTIVE).get(name.replace("-", "_"))
-    if home is None:
+    """Return the attack class with the given name.
+
+    Args:
+        name: The attack's name. Hyphens are read as underscores.
+
+    Raises:
+        ConfigError: If there is no such attack.
+
+    Example:
+        >>> get("sign-flip").default_strength
+        4.0
+    """
+    location = (_STANDARD | _ADAPTIVE).get(name.replace("-", "_"))
+    if location is None:
         hint = f"choose one of {', '.join(names())}"
         raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)
-    module, _, held = home.partition(":")
-    found: type[Attack] = getattr(import_module(f"torchbft.attacks.{module}"), held)
-    return found
+    module, _, class_name = location.partition(":")
+    attack: type[Attack] = getattr(import_module(f"torchbft.attacks.{module}"), class_name)
+    return attack
 
 
 def expectation(attack: str | type[Attack]) -> Expectation:
-    """Where a demo at default strength shows the liars: named, suspected, down-weighted."""
+    """Return how a demo at default strength reports the attackers.
+
+    Args:
+        attack: An attack's name or class.
+
+    Raises:
+        ConfigError: If there is no such attack.
+    """
     return (get(attack) if isinstance(attack, str) else attack).expected

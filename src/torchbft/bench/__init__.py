@@ -1,1 +1,1 @@
-"""Benchmarks that run from a grid file: how accurate a model gets under attack, rule by rule."""
+"""Measurements behind the command line: accuracy under attack, speed, baselines, calibration."""

@@ -1,8 +1,10 @@
-"""Reference accuracies: a cohort of peers trained one after another in one process.
+"""Reference accuracies from a cohort of peers that train one after another in one process.
 
-No ledger, no network: what a trusted aggregator would reach with the same task, data, inner and
-outer steps. With ``checks=False`` it is the undefended baseline: every update enters a plain mean
-as it is, NaN included.
+There is no ledger and no network. The result is what a trusted aggregator would reach with the same
+task, data, inner steps and outer steps. With ``checks=False`` it is the undefended baseline: every
+update enters a plain mean, even if it contains NaN.
+
+Shapes: D parameters, B floating-point buffer values, I integer buffer values.
 """
 
 from __future__ import annotations
@@ -29,12 +31,19 @@ from torchbft.tensors.update import Update
 from torchbft.tensors.update_rows import UpdateRows, buffer_rows
 
 Publish = Callable[[int, PeerId, Tensor], None]
-"""Called with (round, peer, update float32 D) for each honest update, before the liars' turn."""
+"""Called with (round, peer, update) for each honest update, before the attackers act."""
 
 
 @dataclass(frozen=True)
 class CohortResult:
-    """Held-out loss and accuracy (0 … 1, NaN-free or None) after each evaluated round."""
+    """Held-out metrics after each evaluated round, and the final state.
+
+    Attributes:
+        rounds: The evaluated rounds.
+        losses: The loss after each.
+        accuracies: The accuracy in [0, 1] after each, or None if it is not available. Never NaN.
+        state: The final agreed state.
+    """
 
     rounds: tuple[int, ...]
     losses: tuple[float, ...]
@@ -43,12 +52,12 @@ class CohortResult:
 
     @property
     def accuracy(self) -> float | None:
-        """At the end."""
+        """The final accuracy."""
         return self.accuracies[-1]
 
 
 @dataclass(frozen=True)
-class _Member:
+class _CohortMember:
     peer: PeerId
     work: LocalRound
     step: TaskStep
@@ -70,22 +79,31 @@ def simulate(
     shards: Mapping[str, MapStyle] | None = None,
     evaluate_every: int = 1,
 ) -> CohortResult:
-    """Train a cohort and return how its model does.
+    """Train a cohort and evaluate its model.
 
-    ``peers``: names, by default the run's contributors. ``rule`` and ``f``: what aggregates (the
-    trusted mean). ``liars``: their test hooks, by name; they act after the honest ones.
-    ``shards``: private data by name; otherwise slices of the task's train set. ``evaluate_every``:
-    rounds between evaluations; 0 evaluates at the end alone.
+    Args:
+        task: The model, data and loss.
+        run: The run whose training settings apply.
+        peers: The peers' names. By default, the run's contributors.
+        rounds: The number of rounds. By default, the run's.
+        rule: The aggregation rule.
+        f: The f that the rule is called with.
+        liars: The trainer hook of each Byzantine peer. These peers train after the honest ones.
+        publish: Receives each honest update.
+        checks: False skips the codec and its validation, and takes a plain mean.
+        shards: Each peer's private data. By default, peers get slices of the task's training set.
+        evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
     """
     names = [PeerId(peer) for peer in peers or [member.name for member in run.contributors]]
-    names.sort(key=lambda name: (name in (liars or {}), name))
-    cohort = _Cohort(task, run, names, rule, f, liars or {}, shards)
+    hooks = liars or {}
+    names.sort(key=lambda name: (name in hooks, name))
+    cohort = _Cohort(task, run, names, rule, f, hooks, shards)
     measured: list[tuple[int, float, float | None]] = []
     total = rounds or run.training.rounds
     for round in range(total):
         cohort.round(round, publish=publish, checks=checks)
         if round == total - 1 or (evaluate_every and (round + 1) % evaluate_every == 0):
-            measured.append((round, *cohort.evaluated()))
+            measured.append((round, *cohort.evaluate()))
     numbers, losses, accuracies = zip(*measured, strict=True)
     return CohortResult(numbers, losses, accuracies, cohort.state)
 
@@ -98,7 +116,7 @@ class _Cohort:
         names: Sequence[PeerId],
         rule: str,
         f: int,
-        liars: Mapping[str, TrainerHook],
+        hooks: Mapping[str, TrainerHook],
         shards: Mapping[str, MapStyle] | None,
     ) -> None:
         self._task, self._run, self._f, self._rule = task, run, f, get(rule)
@@ -108,15 +126,15 @@ class _Cohort:
         history = self._rule.init(initial.layout.parameter_count)
         self.state = dataclasses.replace(initial, rule_state=history)
         self._slices = None if shards is not None else Slices(run, len(task.train_set))
-        self._members = [self._member(name, liars.get(name), shards) for name in names]
+        self._members = [self._member(name, hooks.get(name), shards) for name in names]
 
     def _member(
         self, peer: PeerId, hook: TrainerHook | None, shards: Mapping[str, MapStyle] | None
-    ) -> _Member:
+    ) -> _CohortMember:
         model = build_model(self._task, self._run)
         optimizer = self._task.build_optimizer(model)
         data = self._task.train_set if shards is None else shards[peer]
-        return _Member(
+        return _CohortMember(
             peer,
             LocalRound(
                 model, [optimizer], (), self._run, start=self.state, hook=hook, traced=False
@@ -127,28 +145,29 @@ class _Cohort:
         )
 
     def round(self, round: int, *, publish: Publish | None, checks: bool) -> None:
+        """Train every member and aggregate their updates."""
         slices = self._slices.take(len(self._members)) if self._slices else None
         decoded: list[tuple[PeerId, Update]] = []
         for index, member in enumerate(self._members):
-            positions = slices[index] if slices else self._own(member, round)
-            update = self._trained(member, round, positions, checks=checks)
-            if publish is not None and member.hook is None and update is not None:
-                publish(round, member.peer, update.parameters_D)
+            positions = slices[index] if slices else self._private_positions(member, round)
+            update = self._train(member, round, positions, checks=checks)
             if update is not None:
                 decoded.append((member.peer, update))
-        taken = {peer for peer, _ in decoded}
-        self.state = self._checked(decoded) if checks else self._unchecked(decoded)
+                if publish is not None and member.hook is None:
+                    publish(round, member.peer, update.parameters_D)
+        accepted = {peer for peer, _ in decoded}
+        self.state = self._aggregate(decoded) if checks else self._plain_mean(decoded)
         for member in self._members:
-            member.work.settle(RoundOutcome(round, member.peer in taken, False, "", self.state))
+            member.work.settle(RoundOutcome(round, member.peer in accepted, False, "", self.state))
 
-    def _own(self, member: _Member, round: int) -> list[int]:
+    def _private_positions(self, member: _CohortMember, round: int) -> list[int]:
         seed = private_seed(self._run, member.peer)
         return own_positions(member.feed.samples, round, round_samples(self._run), seed)
 
-    def _trained(
-        self, member: _Member, round: int, positions: Sequence[int], *, checks: bool
+    def _train(
+        self, member: _CohortMember, round: int, positions: Sequence[int], *, checks: bool
     ) -> Update | None:
-        """What the member's contribution says; None when nobody could read it."""
+        """Train one member and return its update, or None if the payload is undecodable."""
         member.work.begin(RoundStart(round, positions, self.state))
         for index, batch in enumerate(member.feed.batches(positions)):
             if member.hook is not None:
@@ -163,7 +182,7 @@ class _Cohort:
         except DecodeError:
             return None
 
-    def _checked(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
+    def _aggregate(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
         state, _ = advance(
             self.state,
             decoded,
@@ -174,7 +193,7 @@ class _Cohort:
         )
         return state
 
-    def _unchecked(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
+    def _plain_mean(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
         before = self.state.select(
             {n for each in (self.state.layout, *layouts) for n in each.slices}
@@ -206,6 +225,7 @@ class _Cohort:
             before.credit_digest,
         )
 
-    def evaluated(self) -> tuple[float, float | None]:
+    def evaluate(self) -> tuple[float, float | None]:
+        """Return the held-out loss and accuracy of the current state."""
         self.state.load_into(self._model)
         return evaluate(self._task, self._model)

@@ -1,10 +1,10 @@
-"""How far apart honest answers are on this machine, and how near a cheat's come.
+"""Calibrate the tolerance ε within which two workers' outputs count as equal.
 
-Honest machines run one model with other thread counts, vector widths, batches or precisions; all of
-that is done here, in processes of their own where torch must start anew. A cheat that wants to save
-memory or time rounds the weights. ε is put between the two.
+Honest workers run the same model with different thread counts, SIMD widths, batch sizes and
+precisions. This module runs all those variants, in subprocesses where torch must be restarted. It
+also runs cheats that round the weights to save memory or time. ε is placed between the two groups.
 
-Shapes: T positions, V words or classes.
+Shapes: T positions, V tokens or classes.
 """
 
 from __future__ import annotations
@@ -34,29 +34,37 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.verification.tolerance import NUMERIC, Tolerance
 
 WIDTHS = ("default", "avx2", "avx512")
-"""Vector widths that torch can be told to use, the first being none at all."""
+"""Values of ``ATEN_CPU_CAPABILITY``, from no SIMD to the widest."""
 
 BATCH = 16
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 ALPHAS = (0.1, 0.3, 0.5, 0.7, 0.9)
-"""Not 0 or 1, with which a lie in the text alone, or in the logits alone, would not be seen."""
+"""Candidate weights of text against logits. 0 and 1 would each ignore one of the two."""
 
-BEYOND = 4
-"""Times the honest spread: nearer cheats are taken for honest ones, so that ε is at least twice the
-spread that was seen."""
+MIN_SEPARATION = 4
+"""A cheat within this multiple of the honest spread is treated as honest, which keeps ε at least
+twice the observed spread."""
 
 ROUNDING = 2.0**-52
-"""What a distance of equal answers may come to, since it is worked out in float64."""
+"""The distance that equal outputs may have because of float64 rounding."""
 
-SECONDS = 600
-"""Bound of one process."""
+TIMEOUT_SECONDS = 600
+"""Timeout of one subprocess."""
 
 
 @dataclass(frozen=True)
 class Calibration:
-    """One distance. honest: the largest to an answer that was computed plainly; lies: by cheat, the
-    smallest. Both from one half of the requests; the shares are of the other half: of honest
-    answers beyond ε, and of each cheat's."""
+    """The calibration of one distance.
+
+    Half of the requests set ε, and the other half test it.
+
+    Attributes:
+        tolerance: The distance with its ε.
+        honest: The largest distance of an honest variant from the baseline, on the first half.
+        cheats: The smallest distance of each cheat from the baseline, on the first half.
+        false_alarms: The fraction of honest outputs beyond ε, on the second half.
+        detected: The fraction of each cheat's outputs beyond ε, on the second half.
+    """
 
     tolerance: Tolerance
     honest: float
@@ -66,90 +74,112 @@ class Calibration:
 
 
 Answers = Sequence[tuple[list[int], Tensor]]
-"""To each request: the likeliest word at each position, and the logits (T, V)."""
+"""For each request, the most likely token at each position and the logits (T, V)."""
 
 
 def calibrate(
     task: str, state: Path | None, steps: int, samples: int, dtypes: Sequence[str]
 ) -> list[Calibration]:
-    """Measure every distance for a task's model: an agreed state, or one trained here. The first
-    finding is that of texts with logits, at the alpha that tells most apart."""
+    """Calibrate every distance for a task's model.
+
+    Args:
+        task: The task's name or location.
+        state: A checkpoint to load, or None to train the model here.
+        steps: The number of training steps if there is no checkpoint.
+        samples: The number of requests.
+        dtypes: The precisions that honest workers may use.
+
+    Returns:
+        One calibration per distance. The first is ``text_and_logits``, with the alpha that
+        separates cheats best.
+
+    Raises:
+        ConfigError: If the model fails in a variant or does not return a single tensor.
+    """
     loaded = load_task(task)
     model = _model(loaded, state, steps)
-    with tempfile.TemporaryDirectory() as folder:
-        weights = Path(folder) / "model.safetensors"
+    with tempfile.TemporaryDirectory() as directory:
+        weights = Path(directory) / "model.safetensors"
         save_file({name: value.clone() for name, value in model.state_dict().items()}, weights)
         with ThreadPoolExecutor() as pool:
-            ways = [pool.submit(_elsewhere, w, task, weights, samples, dtypes) for w in widths()]
-        plain, *variants = [answers for way in ways for answers in way.result()]
-    lies: dict[str, Answers] = {
-        "another word": [([-1, *words[1:]], logits) for words, logits in plain]
+            futures = [
+                pool.submit(_run_variants, w, task, weights, samples, dtypes)
+                for w in supported_widths()
+            ]
+        baseline, *variants = [answers for future in futures for answers in future.result()]
+    cheats: dict[str, Answers] = {
+        "another word": [([-1, *tokens[1:]], logits) for tokens, logits in baseline]
     }
-    cheats = {
-        "int8 weights": rounded(model),
+    cheap_models = {
+        "int8 weights": quantized(model),
         "bfloat16 weights": copy.deepcopy(model).bfloat16().float(),
     }
-    for name, cheat in cheats.items():
+    for name, cheat in cheap_models.items():
         if name.split()[0] not in dtypes:
-            lies[name] = with_words(outputs(loaded, cheat, samples, 1, torch.float32))
+            cheats[name] = with_tokens(outputs(loaded, cheat, samples, 1, torch.float32))
     mixed = [Tolerance("text_and_logits", alpha=alpha) for alpha in ALPHAS]
-    best = max((found(each, plain, variants, lies) for each in mixed), key=separation)
-    del lies["another word"]  # the others look at logits alone
-    return [best, *(found(Tolerance(name), plain, variants, lies) for name in NUMERIC)]
+    best = max((fit_tolerance(each, baseline, variants, cheats) for each in mixed), key=separation)
+    del cheats["another word"]  # the other distances use only the logits
+    return [best, *(fit_tolerance(Tolerance(name), baseline, variants, cheats) for name in NUMERIC)]
 
 
-def widths() -> tuple[str, ...]:
-    """Those that this processor has: told to use a wider one, torch dies of it."""
+def supported_widths() -> tuple[str, ...]:
+    """Return the SIMD widths that this CPU supports. A wider one would crash torch."""
     widest = torch.backends.cpu.get_cpu_capability().lower()
     return WIDTHS[: WIDTHS.index(widest) + 1] if widest in WIDTHS else WIDTHS[:1]
 
 
-def found(
-    tolerance: Tolerance, plain: Answers, variants: Sequence[Answers], lies: Mapping[str, Answers]
+def fit_tolerance(
+    tolerance: Tolerance,
+    baseline: Answers,
+    variants: Sequence[Answers],
+    cheats: Mapping[str, Answers],
 ) -> Calibration:
-    """Put ε between honest answers and cheats, on one half of the requests; try it on the other."""
+    """Choose ε on the first half of the requests and test it on the second half."""
     pairs = tolerance.distance == "text_and_logits"
 
-    def apart(other: Answers) -> list[float]:
-        both = zip(plain, other, strict=True)
+    def distances_to(other: Answers) -> list[float]:
+        both = zip(baseline, other, strict=True)
         return [tolerance(a, b) if pairs else tolerance(a[1], b[1]) for a, b in both]
 
-    half = len(plain) // 2
-    honest = [apart(variant) for variant in variants]
-    lying = {name: apart(lie) for name, lie in lies.items()}
+    half = len(baseline) // 2
+    honest = [distances_to(variant) for variant in variants]
+    cheating = {name: distances_to(cheat) for name, cheat in cheats.items()}
     spread = max(max(distances[:half]) for distances in honest)
-    nearest = {name: min(distances[:half]) for name, distances in lying.items()}
-    epsilon = between(spread, nearest.values())
+    nearest = {name: min(distances[:half]) for name, distances in cheating.items()}
+    epsilon = choose_epsilon(spread, nearest.values())
 
-    def beyond(distances: Sequence[float]) -> float:
+    def fraction_beyond(distances: Sequence[float]) -> float:
         return sum(distance > epsilon for distance in distances) / len(distances)
 
     return Calibration(
         Tolerance(tolerance.distance, epsilon, tolerance.alpha),
         spread,
         nearest,
-        beyond([distance for distances in honest for distance in distances[half:]]),
-        {name: beyond(distances[half:]) for name, distances in lying.items()},
+        fraction_beyond([distance for distances in honest for distance in distances[half:]]),
+        {name: fraction_beyond(distances[half:]) for name, distances in cheating.items()},
     )
 
 
-def between(honest: float, lies: Iterable[float]) -> float:
-    """ε: as many times the honest spread as the nearest cheat is times ε. A cheat that is not well
-    beyond the spread cannot be told apart; ε is twice the spread if none can."""
+def choose_epsilon(honest: float, cheats: Iterable[float]) -> float:
+    """Return ε, the geometric mean of the honest spread and the nearest cheat's distance.
+
+    Cheats close to the honest spread are undetectable and ignored. If all are, ε is twice the
+    spread.
+    """
     spread = max(honest, ROUNDING)
-    beyond = [distance for distance in lies if distance > BEYOND * spread]
-    return math.sqrt(spread * min(beyond)) if beyond else 2 * spread
+    detectable = [distance for distance in cheats if distance > MIN_SEPARATION * spread]
+    return math.sqrt(spread * min(detectable)) if detectable else 2 * spread
 
 
-def separation(finding: Calibration) -> tuple[float, float]:
-    """How many times the honest spread the nearest cheat is away, in powers of two; of equals the
-    alpha nearest to one half."""
-    ratio = min(finding.cheats.values()) / max(finding.honest, ROUNDING)
-    return round(math.log2(max(ratio, ROUNDING))), -abs(finding.tolerance.alpha - 0.5)
+def separation(calibration: Calibration) -> tuple[float, float]:
+    """Return a sort key: log2 of nearest cheat over honest spread, then alpha nearest 0.5."""
+    ratio = min(calibration.cheats.values()) / max(calibration.honest, ROUNDING)
+    return round(math.log2(max(ratio, ROUNDING))), -abs(calibration.tolerance.alpha - 0.5)
 
 
 def machine_info() -> dict[str, Any]:
-    """Where it was measured."""
+    """Describe the machine that the calibration runs on."""
     return {
         "machine": platform.machine(),
         "cores": os.cpu_count(),
@@ -158,13 +188,10 @@ def machine_info() -> dict[str, Any]:
     }
 
 
-def save_calibration(finding: Calibration, measured: Mapping[str, Any], path: Path) -> None:
-    """Keep it where ``torchbft.vote`` finds it, with what it was measured on."""
-    facts = {"honest": finding.honest, "lies": dict(finding.cheats), **measured}
-    msgspec.structs.replace(finding.tolerance, measured=facts).save(path)
-
-
-# -- answers
+def save_calibration(calibration: Calibration, measured: Mapping[str, Any], path: Path) -> None:
+    """Save the tolerance for ``torchbft.vote``, together with how it was measured."""
+    details = {"honest": calibration.honest, "lies": dict(calibration.cheats), **measured}
+    msgspec.structs.replace(calibration.tolerance, measured=details).save(path)
 
 
 def _model(task: Task, state: Path | None, steps: int) -> nn.Module:
@@ -183,8 +210,8 @@ def _model(task: Task, state: Path | None, steps: int) -> nn.Module:
     return model.eval()
 
 
-def rounded(model: nn.Module) -> nn.Module:
-    """A copy whose weights are rounded to 255 levels for each tensor."""
+def quantized(model: nn.Module) -> nn.Module:
+    """Return a copy of the model with each tensor's weights quantized to 255 levels."""
     cheaper = copy.deepcopy(model)
     with torch.no_grad():
         for weights in cheaper.parameters():
@@ -196,74 +223,75 @@ def rounded(model: nn.Module) -> nn.Module:
 def outputs(
     task: Task, model: nn.Module, samples: int, batch: int, dtype: torch.dtype
 ) -> list[Tensor]:
-    """The model's output to the last samples of the train set, one (T, V) for each."""
+    """Return the model's output (T, V) for each of the last ``samples`` training samples."""
     seen: list[Tensor] = []
 
-    def cast(_: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...]:
-        return tuple(it.to(dtype) if _is_float(it) else it for it in given)
+    def cast(_: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        return tuple(value.to(dtype) if _is_float(value) else value for value in args)
 
-    def keep(_: nn.Module, given: object, output: Any) -> None:
+    def keep(_: nn.Module, args: object, output: Any) -> None:
         if not isinstance(output, Tensor) or output.dim() < 2:
             message = "the model must return one tensor of shape (batch, ..., classes)"
             raise ConfigError(message, code="unsupported-model-output")
-        seen.extend(it.reshape(-1, output.shape[-1]).float() for it in output)
+        seen.extend(value.reshape(-1, output.shape[-1]).float() for value in output)
 
     hooks = [model.register_forward_pre_hook(cast), model.register_forward_hook(keep)]
     feed, rng = Feed(task.train_set, batch), torch.Generator().manual_seed(0)
     with torch.no_grad():
-        for given in feed.batches(range(feed.samples - samples, feed.samples)):
-            task.loss(model.to(dtype), given, rng)
+        for inputs in feed.batches(range(feed.samples - samples, feed.samples)):
+            task.loss(model.to(dtype), inputs, rng)
     for hook in hooks:
         hook.remove()
     return seen
 
 
-def _is_float(given: object) -> bool:
-    return isinstance(given, Tensor) and given.is_floating_point()
+def _is_float(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_floating_point()
 
 
-def with_words(logits: Iterable[Tensor]) -> Answers:
+def with_tokens(logits: Iterable[Tensor]) -> Answers:
+    """Pair each tensor of logits with its most likely tokens."""
     return [(logits_TV.argmax(-1).tolist(), logits_TV) for logits_TV in logits]
 
 
-def _elsewhere(
+def _run_variants(
     width: str, task: str, weights: Path, samples: int, dtypes: Sequence[str]
 ) -> list[Answers]:
-    """All variants of a process with this vector width."""
+    """Run all variants for one SIMD width in a subprocess and return their outputs."""
     out = weights.with_name(f"{width}.safetensors")
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", __name__, task, str(weights), str(samples), str(out), *dtypes],
         env={**os.environ, "ATEN_CPU_CAPABILITY": width},
         capture_output=True,
         text=True,
-        timeout=SECONDS,
+        timeout=TIMEOUT_SECONDS,
         check=False,
     )
-    if done.returncode:
-        told = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
-        message = f"the model failed with ATEN_CPU_CAPABILITY={width}: {told[-1]}"
+    if process.returncode:
+        stderr_lines = process.stderr.strip().splitlines() or [f"exit code {process.returncode}"]
+        message = f"the model failed with ATEN_CPU_CAPABILITY={width}: {stderr_lines[-1]}"
         raise ConfigError(message, code="measurement-failed")
-    found = load_file(out)
-    names = dict.fromkeys(name.rpartition("/")[0] for name in sorted(found))
-    return [with_words(found[f"{name}/{i}"] for i in range(samples)) for name in names]
+    saved = load_file(out)
+    names = dict.fromkeys(name.rpartition("/")[0] for name in sorted(saved))
+    return [with_tokens(saved[f"{name}/{i}"] for i in range(samples)) for name in names]
 
 
-def _variants(task: str, weights: str, samples: str, out: str, *dtypes: str) -> None:
-    """What a process of its own does: every count of threads, batch and precision."""
+def _save_variants(task: str, weights: str, samples: str, out: str, *dtypes: str) -> None:
+    """Save the outputs for every thread count, batch size and dtype (runs in a subprocess)."""
     loaded = load_task(task)
     model = loaded.build_model()
     model.load_state_dict(load_file(weights))
     model.eval()
-    found: dict[str, Tensor] = {}
+    saved: dict[str, Tensor] = {}
     for threads in {1, 2, os.cpu_count() or 1}:
         torch.set_num_threads(threads)
         for batch in (1, BATCH):
             for dtype in dtypes:
-                given = outputs(loaded, model, int(samples), batch, DTYPES[dtype])
+                logits = outputs(loaded, model, int(samples), batch, DTYPES[dtype])
                 name = f"{dtype}, {threads} threads, batches of {batch}"
-                found |= {f"{name}/{i}": it.contiguous() for i, it in enumerate(given)}
-    save_file(found, out)
+                saved |= {f"{name}/{i}": value.contiguous() for i, value in enumerate(logits)}
+    save_file(saved, out)
 
 
 if __name__ == "__main__":
-    _variants(*sys.argv[1:])
+    _save_variants(*sys.argv[1:])

@@ -1,19 +1,26 @@
-"""Grids: a TOML file of axes becomes settings, and settings become lines of a results file.
+"""Expand a TOML grid into settings, run them, and append the results to a file.
 
-    [setting]                        # the same in every run; see ``Setting``
+A grid looks like this::
+
+    [setting]                        # shared by all runs; see Setting
     steps = 300
-    [axes]                           # every combination runs
+    [axes]                           # every combination is run
     gamma = [0.0, 1.0]
     attack = ["sign_flip", { name = "alie", search = "line", label = "optimal_alie" }]
     seed = [0, 1, 2]
-    [groups]                         # worst cases are taken over each group; without: over all
+    [groups]                         # tables show each group's worst case; default: all attacks
     anchor = ["sign_flip", "optimal_alie"]
-    [[targets]]                      # what a table is compared with
+    [[targets]]                      # accuracies that the results are compared with
     gamma = 0.0
     group = "anchor"
     accuracy = 0.734
 
-A run is done once its line is in the results file; a second start does the rest.
+A setting is complete once its line is in the results file, so an interrupted grid can be resumed.
+
+Example:
+    >>> grid = parse({"setting": {"steps": 10}, "axes": {"seed": [0, 1]}})
+    >>> [(setting.steps, setting.seed) for setting in grid.settings]
+    [(10, 0), (10, 1)]
 """
 
 from __future__ import annotations
@@ -35,50 +42,63 @@ from typing import Any
 
 import msgspec
 
-from torchbft.bench.setting import Setting, settings_of, varying
+from torchbft.bench.setting import Setting, parse_setting, varying_fields
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.primitives.toml import decode_toml
 
 MAX_RUNS = 100_000
-"""Of one grid; more is a typing error."""
+"""A larger grid is assumed to be a typo."""
 EXAMPLES = files("torchbft.bench") / "grids"
-"""Files that come with torchbft."""
+"""The directory of the bundled accuracy grids."""
 Guard = Callable[[str], AbstractContextManager[object]]
-"""Given the name of a rule, stands around its code, in whichever process that runs."""
+"""Maps a rule's name to a context manager that wraps the rule's code, also in worker processes."""
 
 
 @dataclass(frozen=True)
 class Grid:
-    """All settings of a file, in order; groups of attacks' labels by name; targets as they stand
-    in the file."""
+    """A parsed grid file.
+
+    Attributes:
+        settings: All combinations of the axes, in order.
+        groups: The attack labels of each group.
+        targets: The ``[[targets]]`` tables, unchanged.
+    """
 
     settings: tuple[Setting, ...]
     groups: dict[str, tuple[str, ...]]
     targets: tuple[dict[str, Any], ...]
 
 
-def examples(folder: Traversable = EXAMPLES) -> list[str]:
-    """The names of the grids that come with torchbft."""
-    return sorted(place.name.removesuffix(".toml") for place in folder.iterdir())
+def examples(directory: Traversable = EXAMPLES) -> list[str]:
+    """Return the names of the bundled grids."""
+    return sorted(path.name.removesuffix(".toml") for path in directory.iterdir())
 
 
 def load(name: str | Path) -> Grid:
-    """The grid of a file, or of one that comes with torchbft. Raises ConfigError."""
+    """Load a grid from a path or by the name of a bundled grid.
+
+    Raises:
+        ConfigError: If the grid cannot be read or is invalid.
+    """
     return parse(read_toml(name))
 
 
-def read_toml(name: str | Path, folder: Traversable = EXAMPLES) -> dict[str, Any]:
-    """What a TOML file holds, or one of a folder by its name. Raises ConfigError."""
-    known = examples(folder)
-    place = folder / f"{name}.toml" if str(name) in known else Path(name)
+def read_toml(name: str | Path, directory: Traversable = EXAMPLES) -> dict[str, Any]:
+    """Decode a TOML file, given its path or the name of a file in ``directory``.
+
+    Raises:
+        ConfigError: If the file cannot be read or is not TOML.
+    """
+    bundled = examples(directory)
+    path = directory / f"{name}.toml" if str(name) in bundled else Path(name)
     try:
-        return decode_toml(place.read_text(encoding="utf-8"), dict[str, Any])
+        return decode_toml(path.read_text(encoding="utf-8"), dict[str, Any])
     except OSError as error:
         raise ConfigError(
             f"cannot read the grid ({error.strerror})",
             code="grid-not-found",
             where=str(name),
-            hint=f"pass a TOML file or a bundled grid: {', '.join(known)}",
+            hint=f"pass a TOML file or a bundled grid: {', '.join(bundled)}",
         ) from None
     except (UnicodeDecodeError, DecodeError) as error:
         raise ConfigError(
@@ -86,25 +106,29 @@ def read_toml(name: str | Path, folder: Traversable = EXAMPLES) -> dict[str, Any
         ) from None
 
 
-def parse(read: dict[str, Any]) -> Grid:
-    """The grid of a decoded file. Raises ConfigError and names what is wrong."""
-    axes: dict[str, list[Any]] = read.get("axes", {})
-    if unknown := sorted(set(read) - {"setting", "axes", "groups", "targets"}):
+def parse(document: dict[str, Any]) -> Grid:
+    """Build a grid from a decoded TOML document.
+
+    Raises:
+        ConfigError: If a table, axis, group or setting is invalid.
+    """
+    axes: dict[str, list[Any]] = document.get("axes", {})
+    if unknown := sorted(set(document) - {"setting", "axes", "groups", "targets"}):
         raise _invalid(f"unknown tables {unknown}; expected setting, axes, groups and targets")
     if empty := [name for name, axis in axes.items() if not (isinstance(axis, list) and axis)]:
         raise _invalid(f"axes {empty} must be non-empty lists of values")
     combinations = list(itertools.islice(itertools.product(*axes.values()), MAX_RUNS + 1))
     if len(combinations) > MAX_RUNS:
         raise _invalid(f"the axes have more than {MAX_RUNS} combinations")
-    fixed = read.get("setting", {})
+    fixed = document.get("setting", {})
     settings = tuple(
-        settings_of({**fixed, **dict(zip(axes, values, strict=True))}) for values in combinations
+        parse_setting({**fixed, **dict(zip(axes, values, strict=True))}) for values in combinations
     )
-    groups = {name: tuple(labels) for name, labels in read.get("groups", {}).items()}
+    groups = {name: tuple(labels) for name, labels in document.get("groups", {}).items()}
     labels = tuple(dict.fromkeys(setting.label for setting in settings))
     if missing := sorted({label for group in groups.values() for label in group} - {*labels}):
         raise _invalid(f"groups refer to attacks that the grid does not run: {missing}")
-    return Grid(settings, groups or {"all": labels}, tuple(read.get("targets", ())))
+    return Grid(settings, groups or {"all": labels}, tuple(document.get("targets", ())))
 
 
 def _invalid(message: str) -> ConfigError:
@@ -113,14 +137,19 @@ def _invalid(message: str) -> ConfigError:
 
 @dataclass(frozen=True)
 class Results:
-    """What a results file holds, by the key of the setting."""
+    """A JSON Lines file of results, indexed by the key of their setting."""
 
     path: Path
     lines: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     @classmethod
     def open(cls, path: Path) -> Results:
-        """Read what is there. A last line without an end, of a run that was stopped, is cut off."""
+        """Load the file if it exists, and truncate a partial last line left by an interruption.
+
+        Raises:
+            StorageError: If the file cannot be read.
+            ConfigError: If a line is not a result.
+        """
         results = cls(path)
         try:
             raw = path.read_bytes() if path.exists() else b""
@@ -132,15 +161,15 @@ class Results:
             raise StorageError(message, code="unreadable-results", where=str(path)) from None
         for number, line in enumerate(raw.splitlines(), start=1):
             try:
-                read = json.loads(line)
-                results.lines[read["key"]] = read
+                document = json.loads(line)
+                results.lines[document["key"]] = document
             except (ValueError, KeyError, TypeError):
                 message = f"line {number} is not a benchmark result; move the file away"
                 raise ConfigError(message, code="invalid-results", where=str(path)) from None
         return results
 
     def add(self, line: dict[str, Any]) -> None:
-        """Append one result; it is there once this returns."""
+        """Append one result to the file."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with self.path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")
@@ -155,36 +184,46 @@ def run(
     report: Callable[[str], None] = lambda text: None,
     guard: Guard = nullcontext,
 ) -> None:
-    """Run the settings that have no result yet; ``jobs`` processes of one thread, 0: all cores.
+    """Run the settings that have no result yet.
 
-    Raises before the first run if one of them cannot be carried out.
+    Args:
+        settings: The settings to complete.
+        results: Receives each result as soon as it is available.
+        jobs: The number of single-threaded processes, or 0 for one per core.
+        report: Receives a progress line after each run.
+        guard: Wraps the code of each rule.
+
+    Raises:
+        ConfigError: Before the first run, if a setting is invalid.
+        PreconditionError: Before the first run, if a rule or attack does not fit its setting.
     """
     from torchbft.bench.training import check
 
-    left = [setting for setting in settings if setting.key not in results.lines]
-    for setting in left:
+    pending = [setting for setting in settings if setting.key not in results.lines]
+    for setting in pending:
         with guard(setting.rule), redirect_stdout(sys.stderr):
             check(setting)
-    fields = varying(settings)
-    with closing(_lines(left, jobs or os.cpu_count() or 1, guard)) as lines:  # or others run on
+    fields = varying_fields(settings)
+    # Closing the generator cancels the pending runs if this loop is interrupted.
+    with closing(_run_all(pending, jobs or os.cpu_count() or 1, guard)) as lines:
         for number, line in enumerate(lines, start=1):
             results.add(line)
-            shown = "diverged" if line.get("diverged") else f"{100 * line['accuracy']:.1f} %"
-            done = settings_of(line["setting"])
+            accuracy = "diverged" if line.get("diverged") else f"{100 * line['accuracy']:.1f} %"
+            done = parse_setting(line["setting"])
             name = f"{done.row(fields)} γ={done.gamma} {done.label} seed {done.seed}"
-            report(f"{number} of {len(left)}: {name}: {shown}, {line['cpu_s']:.0f} s")
+            report(f"{number} of {len(pending)}: {name}: {accuracy}, {line['cpu_s']:.0f} s")
 
 
-def _lines(
+def _run_all(
     settings: list[Setting], jobs: int, guard: Guard
 ) -> Generator[dict[str, Any], None, None]:
     if jobs == 1 or len(settings) < 2:
-        yield from (one(setting, guard) for setting in settings)
+        yield from (run_setting(setting, guard) for setting in settings)
         return
-    context = get_context("forkserver")  # torch is loaded once, in a process that never used it
+    context = get_context("forkserver")  # imports torch once, before any thread starts
     context.set_forkserver_preload(["torchbft.bench.training"])
     with ProcessPoolExecutor(min(jobs, len(settings)), context) as pool:
-        futures = [pool.submit(one, setting, guard) for setting in settings]
+        futures = [pool.submit(run_setting, setting, guard) for setting in settings]
         try:
             for future in as_completed(futures):
                 yield future.result()
@@ -192,16 +231,16 @@ def _lines(
             pool.shutdown(wait=False, cancel_futures=True)
 
 
-def one(setting: Setting, guard: Guard = nullcontext) -> dict[str, Any]:
-    """Run one setting; its line for the results file.
+def run_setting(setting: Setting, guard: Guard = nullcontext) -> dict[str, Any]:
+    """Run one setting and return its line for the results file.
 
-    On one thread: models this small only wait for a second one, up to ten times as long.
+    Uses one thread, because a second one makes such small models up to ten times slower.
     """
     import torch
 
     from torchbft.bench.training import train
 
-    key = setting.key  # now, since the file of a rule may be edited meanwhile
+    key = setting.key  # computed first, because the rule's file may be edited during the run
     start, threads = process_time(), torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -1,7 +1,7 @@
-"""The same aggregation rules in ByzFL, ByzPy and krum, as far as they are installed.
+"""Adapters for the same aggregation rules in ByzFL, ByzPy and krum, if those are installed.
 
-``make libraries`` installs them into an environment of their own, without what they ask for: byzpy
-pins torch < 2.6, krum wants Python 3.12, byzfl imports torchvision.
+``make libraries`` installs them in a separate environment and ignores their requirements: byzpy
+pins torch < 2.6, krum requires Python 3.12, and byzfl imports torchvision.
 """
 
 from __future__ import annotations
@@ -22,39 +22,42 @@ from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 Call = Callable[[torch.Tensor], Any]
 
 ITERATIONS = 10
-"""Of the libraries' iterative rules, and of our centred clipping."""
-MOST_SETS = 1000
-"""MDA and SMEA of the libraries look at all sets of rows, some with a pass over the rows for each:
-n=10 has 45, n=20 has 15504."""
-MOST_PRUNED_ROWS = 20
-"""ByzPy reads the sets from one matrix of distances, and gets so far in seconds."""
+"""Iterations of the libraries' iterative rules and of torchbft's centred clipping."""
+MAX_SUBSETS = 1000
+"""The libraries' MDA and SMEA enumerate all subsets of updates, some with a pass over the data per
+subset. There are 45 subsets at n=10 and 15504 at n=20."""
+MAX_BYZPY_UPDATES = 20
+"""ByzPy evaluates subsets on one distance matrix, which takes seconds up to this n."""
 
 
-def liars(rule: str, n: int) -> int:
-    """n/4, or the most that the rule allows."""
+def benchmark_f(rule: str, n: int) -> int:
+    """Return the f to benchmark a rule with: n/4, or less if the rule requires it."""
     fewer = {"mean": 0, "bulyan": (n - 3) // 4, "bucketing": (n - 1) // 4}
     return fewer.get(rule.partition("+")[0], n // 4)
 
 
 def libraries(rule: str, n: int, f: int) -> dict[str, Call]:
-    """The same rule in other libraries, as far as they are installed and have it."""
+    """Return each installed library's implementation of a rule, by the library's name."""
     builders = BUILDERS
-    if rule in ("mda", "smea") and comb(n, f) > MOST_SETS:
-        builders = {"byzpy": _byzpy} if n <= MOST_PRUNED_ROWS else {}
-    found: dict[str, Call] = {}
+    if rule in ("mda", "smea") and comb(n, f) > MAX_SUBSETS:
+        builders = {"byzpy": _byzpy} if n <= MAX_BYZPY_UPDATES else {}
+    calls: dict[str, Call] = {}
     for name, builder in builders.items():
         with suppress(ImportError):
             call = builder(rule, n, f)
             if call is not None:
-                found[name] = call
-    return found
+                calls[name] = call
+    return calls
 
 
-def of_library(name: str, n: int, f: int) -> Call:
-    """The rule of a name such as ``byzfl:nnm+median``, for n rows; it keeps its own history.
+def library_rule(name: str, n: int, f: int) -> Call:
+    """Return a library's rule, such as ``byzfl:nnm+median``, for n updates.
 
-    Input and result are copied, since libraries write to both. Raises ConfigError if the library
-    is missing or has no such rule; the call raises it where the library fails.
+    The returned function keeps the rule's history. It copies its input and result, because the
+    libraries modify both, and raises ``ConfigError`` if the library fails.
+
+    Raises:
+        ConfigError: If the library is unknown, is not installed or lacks the rule.
     """
     library, _, rule = name.partition(":")
     if library not in BUILDERS:
@@ -81,7 +84,7 @@ def of_library(name: str, n: int, f: int) -> Call:
 
 
 def _byzfl(rule: str, n: int, f: int) -> Call | None:
-    # its own benchmark, which its package imports, wants torchvision and data sets
+    # Stub out byzfl.benchmark: the package imports it, and it needs torchvision and datasets.
     sys.modules.setdefault("byzfl.benchmark", types.ModuleType("byzfl.benchmark"))
     rules = importlib.import_module("byzfl.aggregators.aggregators")
     stages = importlib.import_module("byzfl.aggregators.preaggregators")
@@ -148,11 +151,11 @@ def _krum(rule: str, n: int, f: int) -> Call | None:
         return None
     module, name, options = names[rule]
     cls = getattr(importlib.import_module(f"krum.primitives.aggregators.{module}"), name)
-    out_of = cache(torch.empty)  # like ours it takes the matrix, and a place for the result
+    output_buffer = cache(torch.empty)  # like torchbft's rules, these take an output buffer
 
     def call(x_ND: torch.Tensor) -> Any:
         own = {"pivot": x_ND[0]} if rule == "nna" else {}
-        return cls.aggregate(x_ND, out_of(x_ND.shape[1]), n=n, f=f, **options, **own)
+        return cls.aggregate(x_ND, output_buffer(x_ND.shape[1]), n=n, f=f, **options, **own)
 
     return call
 

@@ -1,4 +1,4 @@
-"""One cell of a grid: what is trained, against whom, with which rule."""
+"""One point of an accuracy grid: the task, the attack and the aggregation rule."""
 
 from __future__ import annotations
 
@@ -17,19 +17,28 @@ _MINIMUMS = {"honest": 1, "f": 0, "clean_samples": 1, "local_steps": 1, "steps":
 
 
 class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """ByzFL's recipe for distributed SGD, of which every field may be an axis.
+    """The parameters of one run of ByzFL's distributed SGD recipe. Any field can be a grid axis.
 
-    standardise: inputs by their mean and deviation over the train set. honest, f: honest peers, and
-    liars beside them; the rule is told f. gamma: share of the data that is dealt at random, the
-    rest is sorted by label. momentum: of a contribution of that kind, m ← momentum·m + (1 −
-    momentum)·g. local_steps: SGD steps behind a pseudo-gradient; ``steps`` counts them all. attack:
-    a name of ``torchbft.attacks`` with its options, or ``none``, where the f seats are empty and
-    the rule is told f all the same. strength, knowledge: of the attack; its own without, and no
-    more knowledge than it has a use for. rule: a name of ``robust.get``; behind ``byzfl:``,
-    ``byzpy:`` or ``krum:`` that library's code runs. ``file.py:Name`` is a rule of your own, or its
-    class. clean_samples: what the aggregator holds, drawn from the train set. On them it works
-    as a peer does for the root of ``fltrust``, and takes the loss that is the score of ``zeno``.
-    ``nna`` is the first honest peer's.
+    Attributes:
+        task: The name of an image task.
+        standardise: Whether to normalize inputs by the training set's mean and deviation.
+        honest: The number of honest peers.
+        f: The number of additional Byzantine peers. The rule is called with this f.
+        gamma: The fraction of the data that is assigned at random. The rest is sorted by label.
+        rule: A name for ``robust.get``. With the prefix ``byzfl:``, ``byzpy:`` or ``krum:``, that
+            library's implementation runs. ``file.py:Name`` is your own rule or its class. ``nna``
+            aggregates from the point of view of the first honest peer.
+        clean_samples: The number of training samples that the aggregator holds. It trains on them
+            like a peer for the root gradient of ``fltrust``, and uses their loss as the score of
+            ``zeno``.
+        contribution: What peers send.
+        momentum: β in m ← β·m + (1 − β)·g, if peers send momentum.
+        local_steps: The number of SGD steps per pseudo-gradient.
+        attack: The ``name`` of an attack and its options. With ``none`` the Byzantine peers are
+            absent, but the rule is still called with f.
+        strength: Overrides the attack's default strength.
+        knowledge: Overrides the attack's default knowledge, up to the level that it can use.
+        steps: The total number of SGD steps, local steps included.
     """
 
     task: str = "digits"
@@ -65,20 +74,28 @@ class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
             raise ValueError(f"attack must have a name, got {self.attack}")
 
     @property
-    def label(self) -> str:
-        """Of the attack, as tables show it."""
-        options = {k: v for k, v in self.attack.items() if k not in ("name", "label")}
-        shown = ",".join(f"{key}={value}" for key, value in options.items())
-        name = str(self.attack["name"])
-        return str(self.attack.get("label", f"{name}({shown})" if shown else name))
+    def attack_options(self) -> dict[str, Any]:
+        """The keyword arguments for the attack's constructor."""
+        return {key: value for key, value in self.attack.items() if key not in ("name", "label")}
 
-    def row(self, shown: list[str]) -> str:
-        """Its row of a table: the rule, and these fields."""
-        return " ".join([self.rule, *(f"{name}={getattr(self, name)}" for name in shown)])
+    @property
+    def label(self) -> str:
+        """The attack's label in tables."""
+        options = ",".join(f"{key}={value}" for key, value in self.attack_options.items())
+        name = str(self.attack["name"])
+        return str(self.attack.get("label", f"{name}({options})" if options else name))
+
+    def row(self, fields: list[str]) -> str:
+        """Return this setting's row title in a table: the rule and the given fields."""
+        return " ".join([self.rule, *(f"{name}={getattr(self, name)}" for name in fields)])
 
     @property
     def rule_file(self) -> tuple[Path, bytes] | None:
-        """Where a rule of the user's own is, and its source. Raises ConfigError."""
+        """The path and source of a user-defined rule, or None.
+
+        Raises:
+            ConfigError: If the file cannot be read.
+        """
         path = Path(self.rule.rpartition(":")[0])
         try:
             return (path.resolve(), path.read_bytes()) if path.suffix == ".py" else None
@@ -87,32 +104,36 @@ class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
             raise ConfigError(message, code="rule-file-not-found", where=str(path)) from None
 
     @property
-    def by_library(self) -> bool:
-        """Whether another library's code runs."""
+    def uses_library(self) -> bool:
+        """Whether another library implements the rule."""
         return ":" in self.rule and ".py:" not in self.rule
 
     @property
-    def our_rule(self) -> str:
-        """The rule's name without a library or a file."""
+    def rule_name(self) -> str:
+        """The rule's name without the library or file prefix."""
         return self.rule.rpartition(":")[2]
 
     @property
     def key(self) -> str:
-        """Names this setting in a results file (hex); an edit of the rule's file changes it."""
-        own = file[1:] if (file := self.rule_file) else ()
+        """The setting's identifier in a results file. Editing a rule's file changes it."""
+        source = file[1:] if (file := self.rule_file) else ()
         fields = msgspec.json.encode(self, order="deterministic")
-        return sha256("bench/setting", fields, *own).hex()[:24]
+        return sha256("bench/setting", fields, *source).hex()[:24]
 
 
-def varying(settings: Sequence[Setting]) -> list[str]:
-    """Fields in which some settings differ, beside those that a table always tells apart."""
+def varying_fields(settings: Sequence[Setting]) -> list[str]:
+    """Return the fields in which the settings differ, except those that tables always show."""
     always = ("rule", "gamma", "attack", "seed")
     names = [name for name in Setting.__struct_fields__ if name not in always]
     return [name for name in names if len({getattr(each, name) for each in settings}) > 1]
 
 
-def settings_of(values: dict[str, Any]) -> Setting:
-    """A setting from what a grid file says. Raises ConfigError, which names the field."""
+def parse_setting(values: dict[str, Any]) -> Setting:
+    """Build a setting from the values in a grid file.
+
+    Raises:
+        ConfigError: If a key is unknown or a value is invalid.
+    """
     attack = values.get("attack", NO_ATTACK)
     values = {**values, "attack": {"name": attack} if isinstance(attack, str) else attack}
     try:

@@ -1,19 +1,23 @@
-"""CPU time of the aggregation rules, beside a pass over memory and beside other libraries.
+"""Measure the CPU time of aggregation rules against a memory pass and against other libraries.
 
-One thread; contenders take turns in one process, and of each the least CPU time of some repetitions
-counts, so that a loaded machine changes all alike. ``passes`` is time over that of reading the
-matrix once; ``peak_matrices`` the memory used beside input and result, in input matrices (Linux).
-``speedup_vs_best_library`` compares ``fast`` with the fastest library whose result is finite.
+All contenders alternate on one thread of one process, and each one's minimum over several
+repetitions counts, so load on the machine affects them equally. In a result:
 
-A grid is a TOML file:
+- ``passes`` is the rule's time divided by the time to read the matrix once.
+- ``peak_matrices`` is the memory used besides input and output, in input matrices (Linux only).
+- ``speedup_vs_best_library`` compares ``fast`` mode with the fastest library whose result is
+  finite.
+
+A grid is a TOML file::
 
     repetitions = 3
-    [axes]                       # every combination runs
+    [axes]                       # every combination is run
     rule = ["krum", "nnm+median", "nnm"]
     n = [10, 30]
     d = [1_000_000]
 
-Combinations in which n is too small or too large for the rule are left out, unless all are.
+Combinations whose n the rule does not support are skipped. It is an error if that leaves none for a
+rule.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ import torch
 
 from torchbft import robust
 from torchbft.bench.grid import Results, read_toml
-from torchbft.bench.libraries import ITERATIONS, Call, liars, libraries
+from torchbft.bench.libraries import ITERATIONS, Call, benchmark_f, libraries
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, PreconditionError
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.tensors import kernels
@@ -46,28 +50,29 @@ from torchbft.tensors.aggregation.compose import get_stage
 from torchbft.tensors.exact import all_finite
 
 EXAMPLES = files("torchbft.bench") / "speeds"
-MOST_REPETITIONS, ENOUGH_S = 50, 0.5
-"""The least of many turns is steadier, and on short updates they cost nothing."""
+MAX_REPETITIONS, ENOUGH_S = 50, 0.5
+"""Fast calls are repeated up to these limits, because a minimum over many is more stable."""
 LONG_MS = 5_000.0
-"""Who has taken so long in all has had its turns: some libraries need minutes for one call."""
+"""A contender is not called again after this total time. Some libraries take minutes per call."""
 SPEEDUPS = {"fast": "speedup_vs_best_library", "deterministic": "deterministic_speedup"}
-"""Where a result compares each mode with the best library."""
+"""For each mode, the result field that compares it with the best library."""
 READ = "read"
 """The contender that only reads the matrix."""
 IN_PLACE = "arc in place"
-"""Overwrites its input, as ByzFL's does."""
+"""ARC overwriting its input, as ByzFL's implementation does."""
 COUNTERPARTS = {IN_PLACE: "arc", "bucketing(from_rows=false)": "bucketing"}
-"""Variants of ours that do what the libraries do under the plain name."""
+"""For variants of torchbft's stages, the name of the equivalent in the libraries."""
 CLEAR_PEAK = "5"
-"""Written to clear_refs it sets the peak of resident memory back (man 5 proc)."""
+"""Writing this to ``clear_refs`` resets the peak resident set size (man 5 proc)."""
 SHARE_OF_MEMORY = 0.6
-"""Of what is free, for one process: some libraries ask for 24 times their input."""
+"""The fraction of free memory that a measurement may use. Some libraries need 24x their input."""
 
 
 class Point(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One row of the table: a rule on n updates of d float32 coordinates.
+    """One measurement: a rule applied to n updates of d float32 coordinates.
 
-    repetitions: at least as many; more of what takes little time.
+    Attributes:
+        repetitions: The minimum number of repetitions. Fast calls get more.
     """
 
     rule: str
@@ -77,16 +82,20 @@ class Point(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def key(self) -> str:
-        """Names it in a results file."""
+        """The point's identifier in a results file."""
         return f"{self.rule} n={self.n} d={self.d}"
 
     @property
     def f(self) -> int:
-        """Liars that the rule is told of."""
-        return liars(COUNTERPARTS.get(self.rule, self.rule), self.n)
+        """The f that the rule is called with."""
+        return benchmark_f(COUNTERPARTS.get(self.rule, self.rule), self.n)
 
     def subject(self) -> robust.Rule | robust.PreAggregation:
-        """What is measured. Raises PreconditionError if nothing has that name."""
+        """Return the rule or pre-aggregation stage to measure.
+
+        Raises:
+            PreconditionError: If the name is unknown.
+        """
         if self.rule == robust.CentredClipping.name:
             return robust.CentredClipping(iterations=ITERATIONS)
         with suppress(PreconditionError):
@@ -95,66 +104,79 @@ class Point(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(name: str | Path) -> list[Point]:
-    """The points of a grid file, or of a grid that comes with torchbft. Raises ConfigError."""
-    read = read_toml(name, EXAMPLES)
-    axes = read.pop("axes", {})
+    """Load the points of a grid from a path or by the name of a bundled grid.
+
+    Raises:
+        ConfigError: If the grid cannot be read or is invalid.
+    """
+    document = read_toml(name, EXAMPLES)
+    axes = document.pop("axes", {})
     try:
         combinations = itertools.product(*axes.values())
-        rows = [{**read, **dict(zip(axes, values, strict=True))} for values in combinations]
+        rows = [{**document, **dict(zip(axes, values, strict=True))} for values in combinations]
         points = msgspec.convert(rows, list[Point])
     except (TypeError, AttributeError, msgspec.ValidationError) as error:
         message = f"expected a grid with the axes rule, n and d: {error}"
         raise ConfigError(message, code="invalid-grid", where=str(name)) from None
-    fitting = [point for point in points if point.subject().withstands(n=point.n, f=point.f)]
+    supported = [point for point in points if point.subject().withstands(n=point.n, f=point.f)]
     for point in points:
-        if all(other.rule != point.rule for other in fitting):
+        if all(other.rule != point.rule for other in supported):
             point.subject().check(n=point.n, f=point.f)
-    return fitting
+    return supported
 
 
 def run(points: Sequence[Point], results: Results, report: Callable[[str], None]) -> None:
-    """Measure what has no result yet, one after another in a process of one thread.
+    """Measure the points that have no result yet, in one single-threaded subprocess.
 
-    A result with other libraries, versions or vectors than there are now counts as none.
+    A result obtained with other libraries, versions or SIMD widths is measured again.
+
+    Raises:
+        ConfigError: If a measurement fails, typically for lack of memory.
     """
-    now = versions()
-    left = [point for point in points if results.lines.get(point.key, {}).get("versions") != now]
-    if not left:
+    current = versions()
+    pending = [
+        point for point in points if results.lines.get(point.key, {}).get("versions") != current
+    ]
+    if not pending:
         return
     with subprocess.Popen(
-        [sys.executable, "-m", __name__, msgspec.json.encode(left).decode()],
+        [sys.executable, "-m", __name__, msgspec.json.encode(pending).decode()],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         stdout=subprocess.PIPE,
         text=True,
     ) as process:
         assert process.stdout is not None
-        for number, point in enumerate(left, start=1):
-            place = f"{number} of {len(left)}"
-            with warn_if_slow(LONG_MS / 1e3, partial(report, f"{place}: measuring {point.key}…")):
+        for number, point in enumerate(pending, start=1):
+            progress = f"{number} of {len(pending)}"
+            with warn_if_slow(
+                LONG_MS / 1e3, partial(report, f"{progress}: measuring {point.key}…")
+            ):
                 raw = process.stdout.readline()
-            found = json.loads(raw) if raw else {"error": f"exit code {process.wait()}"}
-            if "error" in found:
+            result = json.loads(raw) if raw else {"error": f"exit code {process.wait()}"}
+            if "error" in result:
                 raise ConfigError(
-                    f"the measurement failed: {found['error']}",
+                    f"the measurement failed: {result['error']}",
                     code="measurement-failed",
                     where=point.key,
                     hint=f"the updates alone take {4e-9 * point.n * point.d:.2g} GB: free memory,"
                     " or use a smaller grid; earlier results are kept",
                 )
-            results.add(found | {"versions": now})
-            report(f"{place}: {format_result(found)}")
+            results.add(result | {"versions": current})
+            report(f"{progress}: {format_result(result)}")
 
 
 def cpu_ms(call: Call, updates_ND: torch.Tensor) -> float:
-    """CPU time of one call; the time that passed if that clock stood still, as a coarse one or a
-    virtual machine's may."""
-    began, start = time.perf_counter(), time.process_time()
+    """Return the CPU time of one call, or the wall time if the CPU clock did not advance.
+
+    That happens with a coarse clock or in a virtual machine.
+    """
+    wall_start, start = time.perf_counter(), time.process_time()
     call(updates_ND)
-    return 1e3 * (time.process_time() - start or time.perf_counter() - began)
+    return 1e3 * (time.process_time() - start or time.perf_counter() - wall_start)
 
 
 def peak_bytes(call: Call, updates_ND: torch.Tensor) -> int:
-    """Resident memory at its highest during the call, less that before; 0 where unknown."""
+    """Return how far the resident set grew during a call, or 0 if that is unknown."""
     try:
         Path("/proc/self/clear_refs").write_text(CLEAR_PEAK)
         before = _status("VmRSS")
@@ -169,16 +191,14 @@ def _status(field: str) -> int:
     return 1024 * int(next(line for line in lines if line.startswith(field)).split()[1])
 
 
-def usable(call: Call, updates_ND: torch.Tensor) -> float:
-    """CPU time of a first call. Raises ValueError if it gives no numbers."""
-    kept: list[Any] = []
-    took = cpu_ms(lambda x_ND: kept.append(call(x_ND)), updates_ND)
-    (found,) = kept
-    if not all(
-        all_finite(torch.as_tensor(x)) for x in (found if isinstance(found, list) else [found])
-    ):
+def _checked_cpu_ms(call: Call, updates_ND: torch.Tensor) -> float:
+    """Return the CPU time of a first call, and raise ``ValueError`` if its result is not finite."""
+    returned: list[Any] = []
+    elapsed = cpu_ms(lambda x_ND: returned.append(call(x_ND)), updates_ND)
+    outputs = returned[0] if isinstance(returned[0], list) else returned
+    if not all(all_finite(torch.as_tensor(output)) for output in outputs):
         raise ValueError("the result is not finite")
-    return took
+    return elapsed
 
 
 def _reason(error: Exception) -> str:
@@ -199,17 +219,17 @@ def _ours(point: Point, updates_ND: torch.Tensor) -> dict[str, Call]:
     return {mode: partial(call, f=point.f, mode=mode) for mode in SPEEDUPS}
 
 
-def _draw_(updates_ND: torch.Tensor) -> torch.Tensor:
+def _fill_random_(updates_ND: torch.Tensor) -> torch.Tensor:
     return updates_ND.normal_(generator=torch.Generator().manual_seed(len(updates_ND))).add_(0.1)
 
 
-def _in_turns(
+def _interleave(
     ours: dict[str, Call], others: dict[str, Call], updates_ND: torch.Tensor, repetitions: int
 ) -> tuple[dict[str, list[float]], dict[str, str]]:
-    """The time of each call in ms, and why libraries failed.
+    """Return each contender's call times in ms, and the error of each library that failed.
 
-    The libraries run before each of our modes: right behind the other one a mode finds its code in
-    the caches, and takes a fifth less on short updates.
+    The libraries run before each of torchbft's modes. Directly after the other mode, a mode would
+    find its code in the CPU caches and run about 20 % faster on small updates.
     """
     before: dict[str, Call] = {READ: torch.sum, **others}
     order = [each for mode in ours.items() for each in (*before.items(), mode)]
@@ -217,32 +237,32 @@ def _in_turns(
     failed: dict[str, str] = {}
     start, turns = time.process_time(), 0
     while turns <= repetitions or (
-        turns < MOST_REPETITIONS and time.process_time() - start < ENOUGH_S
+        turns < MAX_REPETITIONS and time.process_time() - start < ENOUGH_S
     ):
         for key, call in order:
             if key in failed or sum(times.get(key, ())) > LONG_MS:
                 continue
             writes = updates_ND._version
             try:
-                took = (cpu_ms if key in times else usable)(call, updates_ND)
+                elapsed = (cpu_ms if key in times else _checked_cpu_ms)(call, updates_ND)
             except INPUT_ERRORS as error:
                 if key not in others:
                     raise
                 failed[key] = _reason(error)
             else:
-                times.setdefault(key, []).append(took)
-            if updates_ND._version != writes:  # clipped in place
-                _draw_(updates_ND)
+                times.setdefault(key, []).append(elapsed)
+            if updates_ND._version != writes:  # the call modified its input
+                _fill_random_(updates_ND)
         turns += 1
     return times, failed
 
 
 def measure(point: Point) -> dict[str, Any]:
-    """Time one rule in both modes, a read pass and the libraries, in turns. The seed is n."""
+    """Time a rule in both modes, a read pass and the libraries. The updates are seeded by n."""
     name, n, d, f = point.rule, point.n, point.d, point.f
-    updates_ND = _draw_(torch.empty(n, d))
+    updates_ND = _fill_random_(torch.empty(n, d))
     ours = _ours(point, updates_ND)
-    times, failed = _in_turns(
+    times, failed = _interleave(
         ours, libraries(COUNTERPARTS.get(name, name), n, f), updates_ND, point.repetitions
     )
     best = {key: min(each) for key, each in times.items()}
@@ -271,18 +291,18 @@ def measure(point: Point) -> dict[str, Any]:
 
 
 def versions() -> dict[str, str]:
-    """What ran."""
-    found = {"python": platform.python_version(), "cpu": torch.backends.cpu.get_cpu_capability()}
-    serving = kernels.active()
-    found["kernels"] = kernels.OFF if serving is None else kernels.LEVELS[serving.level]
+    """Return the versions and CPU features that a result depends on."""
+    info = {"python": platform.python_version(), "cpu": torch.backends.cpu.get_cpu_capability()}
+    active = kernels.active()
+    info["kernels"] = kernels.OFF if active is None else kernels.LEVELS[active.level]
     for package in ("torch", "numpy", "byzfl", "byzpy", "krum"):
         with suppress(PackageNotFoundError):
-            found[package] = version(package)
-    return found
+            info[package] = version(package)
+    return info
 
 
 def slower_than_libraries(results: Sequence[dict[str, Any]]) -> dict[str, list[str]]:
-    """For each mode, the keys of the results in which a library was faster."""
+    """Return, for each mode, the keys of the results in which a library was faster."""
     return {
         mode: [result["key"] for result in results if (result[field] or 1.0) < 1.0]
         for mode, field in SPEEDUPS.items()
@@ -290,7 +310,7 @@ def slower_than_libraries(results: Sequence[dict[str, Any]]) -> dict[str, list[s
 
 
 def format_result(result: dict[str, Any]) -> str:
-    """One row of the table."""
+    """Format one result as a table row."""
     speedup = result["speedup_vs_best_library"]
     against = f"{speedup:6.2f}x {result['best_library']}" if speedup else "     – no library"
     if speedup:
@@ -307,22 +327,22 @@ def format_result(result: dict[str, Any]) -> str:
     )
 
 
-def _bound_memory() -> None:
-    """Let a library run out of memory instead of the machine."""
+def _limit_memory() -> None:
+    """Limit the address space, so that a library fails before the machine runs out of memory."""
     try:
         import resource
 
         words = Path("/proc/meminfo").read_text().split()
         free = 1024 * int(words[words.index("MemAvailable:") + 1])
-        most = _status("VmSize") + int(SHARE_OF_MEMORY * free)
-        resource.setrlimit(resource.RLIMIT_AS, (most, most))
+        limit = _status("VmSize") + int(SHARE_OF_MEMORY * free)
+        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     except (ImportError, OSError):
-        return  # not Linux: nothing is known of memory there
+        return  # free memory is known only on Linux
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    _bound_memory()
+    _limit_memory()
     try:
         for each in msgspec.json.decode(sys.argv[1], type=list[Point]):
             print(json.dumps(measure(each)), flush=True)

@@ -1,4 +1,4 @@
-"""Tables of results: mean over seeds, worst case over a group of attacks, beside the targets."""
+"""Accuracy tables: means over seeds, worst cases over groups of attacks, and target checks."""
 
 from __future__ import annotations
 
@@ -10,12 +10,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchbft.bench.grid import Grid
-from torchbft.bench.setting import NO_ATTACK, varying
+from torchbft.bench.setting import NO_ATTACK, varying_fields
 
 
 @dataclass(frozen=True)
 class Measured:
-    """Accuracy in percent over some seeds: mean, and standard error of the mean (None of one)."""
+    """Accuracy over several seeds, in percent.
+
+    Attributes:
+        accuracy: The mean.
+        error: The standard error of the mean, or None for a single seed.
+        seeds: The number of seeds.
+        attack_success_rate: The mean success rate of a backdoor, if the attack is one.
+    """
 
     accuracy: float
     error: float | None
@@ -28,7 +35,12 @@ class Measured:
 
 @dataclass(frozen=True)
 class AccuracyCell:
-    """One row and column: what each attack left, and the worst of each group, by name."""
+    """The results for one row (a rule) and one column (a value of gamma).
+
+    Attributes:
+        attacks: The accuracy under each attack, by label.
+        worst: The label of each group's worst attack, for groups whose results are complete.
+    """
 
     row: str
     gamma: float
@@ -36,16 +48,16 @@ class AccuracyCell:
     worst: dict[str, str]
 
     def worst_case(self, group: str) -> Measured | None:
-        """What the worst attack of a group left; None while one of them is missing."""
+        """Return the accuracy under the group's worst attack, or None if results are missing."""
         return self.attacks[self.worst[group]] if group in self.worst else None
 
 
-def measured(lines: Iterable[Mapping[str, Any]]) -> Measured:
-    """Of the results of one setting with several seeds."""
-    found = list(lines)
-    values = [100.0 * line["accuracy"] for line in found]
+def summarize(lines: Iterable[Mapping[str, Any]]) -> Measured:
+    """Summarize the results of one setting over its seeds."""
+    results = list(lines)
+    values = [100.0 * line["accuracy"] for line in results]
     error = statistics.stdev(values) / math.sqrt(len(values)) if len(values) > 1 else None
-    rates = [line["attack_success_rate"] for line in found]
+    rates = [line["attack_success_rate"] for line in results]
     known = [100.0 * rate for rate in rates if rate is not None]
     return Measured(
         statistics.fmean(values), error, len(values), statistics.fmean(known) if known else None
@@ -53,41 +65,33 @@ def measured(lines: Iterable[Mapping[str, Any]]) -> Measured:
 
 
 def build_cells(grid: Grid, lines: Mapping[str, Mapping[str, Any]]) -> list[AccuracyCell]:
-    """The table, row by row. Results that are missing are left out, and worst cases with them: one
-    over fewer seeds would look better, or worse."""
-    shown = varying(grid.settings)
-    found: dict[tuple[str, float], dict[str, list[Mapping[str, Any]]]] = {}
-    wanted = Counter((each.row(shown), each.gamma, each.label) for each in grid.settings)
+    """Build the table row by row from the results that exist.
+
+    A group has no worst case until all its results exist, because one computed from fewer seeds or
+    attacks would be misleading.
+    """
+    fields = varying_fields(grid.settings)
+    results: dict[tuple[str, float], dict[str, list[Mapping[str, Any]]]] = {}
+    wanted = Counter((each.row(fields), each.gamma, each.label) for each in grid.settings)
     for setting in grid.settings:
-        place = found.setdefault((setting.row(shown), setting.gamma), {})
+        by_label = results.setdefault((setting.row(fields), setting.gamma), {})
         if setting.key in lines:
-            place.setdefault(setting.label, []).append(lines[setting.key])
-    return [
-        _cell(
-            grid, row, gamma, {label: measured(runs) for label, runs in by_attack.items()}, wanted
-        )
-        for (row, gamma), by_attack in found.items()
-    ]
-
-
-def _cell(
-    grid: Grid,
-    row: str,
-    gamma: float,
-    attacks: dict[str, Measured],
-    wanted: Counter[tuple[str, float, str]],
-) -> AccuracyCell:
-    whole = {label for label in attacks if attacks[label].seeds == wanted[row, gamma, label]}
-    worst = {
-        group: min(labels, key=lambda label: attacks[label].accuracy)
-        for group, labels in grid.groups.items()
-        if whole >= {*labels}
-    }
-    return AccuracyCell(row, gamma, attacks, worst)
+            by_label.setdefault(setting.label, []).append(lines[setting.key])
+    cells = []
+    for (row, gamma), by_attack in results.items():
+        attacks = {label: summarize(runs) for label, runs in by_attack.items()}
+        complete = {label for label in attacks if attacks[label].seeds == wanted[row, gamma, label]}
+        worst = {
+            group: min(labels, key=lambda label: attacks[label].accuracy)
+            for group, labels in grid.groups.items()
+            if complete >= {*labels}
+        }
+        cells.append(AccuracyCell(row, gamma, attacks, worst))
+    return cells
 
 
 def format_table(grid: Grid, table: list[AccuracyCell]) -> str:
-    """The table for people: worst cases first, then every attack."""
+    """Format the table as text: first the worst cases, then every attack."""
     gammas = sorted({cell.gamma for cell in table})
     rows = list(dict.fromkeys(cell.row for cell in table))
     at = {(cell.row, cell.gamma): cell for cell in table}
@@ -95,49 +99,44 @@ def format_table(grid: Grid, table: list[AccuracyCell]) -> str:
     parts = []
     for group in grid.groups:
         head = f"worst of {group} (accuracy in percent, at γ = {', '.join(map(str, gammas))})"
-        parts += [head, *(_line(row, width, gammas, at, group) for row in rows), ""]
+        parts.append(head)
+        for row in rows:
+            columns = [_format_worst(at.get((row, gamma)), group) for gamma in gammas]
+            parts.append("  ".join([f"{row:{width}}", *columns]))
+        parts.append("")
     for cell in table:
-        shown = ", ".join(
-            f"{label} {value}" + opened(value) for label, value in sorted(cell.attacks.items())
+        entries = ", ".join(
+            f"{label} {value}" + format_success_rate(value)
+            for label, value in sorted(cell.attacks.items())
         )
-        parts.append(f"{cell.row:{width}}  γ={cell.gamma}: {shown}")
+        parts.append(f"{cell.row:{width}}  γ={cell.gamma}: {entries}")
     return "\n".join(parts)
 
 
-def opened(value: Measured) -> str:
-    """What to say behind the accuracy under a backdoor, which that does not show."""
+def format_success_rate(value: Measured) -> str:
+    """Return a suffix with a backdoor's success rate, which accuracy alone does not show."""
     rate = value.attack_success_rate
     return "" if rate is None else f" (succeeds {rate:.1f} %)"
 
 
-def _line(
-    row: str,
-    width: int,
-    gammas: list[float],
-    at: Mapping[tuple[str, float], AccuracyCell],
-    group: str,
-) -> str:
-    shown = []
-    for gamma in gammas:
-        cell = at.get((row, gamma))
-        worst = None if cell is None else cell.worst_case(group)
-        named = "" if cell is None else cell.worst.get(group, "")
-        shown.append(f"{'–' if worst is None else str(worst):>11} {named:14}")
-    return f"{row:{width}}  " + "  ".join(shown)
+def _format_worst(cell: AccuracyCell | None, group: str) -> str:
+    if cell is None or group not in cell.worst:
+        return f"{'–':>11} {'':14}"
+    return f"{cell.worst_case(group)!s:>11} {cell.worst[group]:14}"
 
 
 def check_targets(grid: Grid, table: list[AccuracyCell]) -> list[dict[str, Any]]:
-    """Each target beside what was measured for its row, and whether it was reached."""
-    judged = []
+    """Compare each target with the measured worst case of every row that it applies to."""
+    checks = []
     for target in grid.targets:
         for cell in table:
-            fits = target["gamma"] == cell.gamma and target.get("rule", cell.row) == cell.row
-            worst = cell.worst_case(str(target["group"])) if fits else None
+            applies = target["gamma"] == cell.gamma and target.get("rule", cell.row) == cell.row
+            worst = cell.worst_case(str(target["group"])) if applies else None
             if worst is None:
                 continue
-            none = cell.attacks.get(NO_ATTACK)
+            baseline = cell.attacks.get(NO_ATTACK)
             wanted, honest = 100.0 * target["accuracy"], 100.0 * target.get("without_attack", 0.0)
-            judged.append(
+            checks.append(
                 {
                     "row": cell.row,
                     "gamma": cell.gamma,
@@ -146,10 +145,10 @@ def check_targets(grid: Grid, table: list[AccuracyCell]) -> list[dict[str, Any]]
                     "standard_error": worst.error,
                     "seeds": worst.seeds,
                     "target": wanted,
-                    "without_attack": none and none.accuracy,
+                    "without_attack": baseline and baseline.accuracy,
                     "without_attack_target": honest,
                     "reached": worst.accuracy >= wanted
-                    and (not honest or (none is not None and none.accuracy >= honest)),
+                    and (not honest or (baseline is not None and baseline.accuracy >= honest)),
                 }
             )
-    return judged
+    return checks

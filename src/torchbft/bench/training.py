@@ -1,13 +1,14 @@
-"""Distributed SGD under attack in one process: ByzFL's recipe on our rules and attacks.
+"""Single-process distributed SGD under attack: ByzFL's recipe with torchbft's rules and attacks.
 
-Each step every honest peer computes a gradient on a batch of its own shard; the liars see what
-their attack may see, and send one vector f times; the rule aggregates; the model takes a step.
-Deviations from ByzFL 1.0: batches have one size and run over the ends of a pass; the accuracy is
-that of the last model, not of the best. Source: González et al. 2025, "ByzFL", section 4 and the
-defaults of its code.
+In each step, every honest peer computes a gradient on a batch from its own shard. The attackers see
+what their knowledge allows and all send the same vector. The rule aggregates, and the model takes a
+step. Source: González et al. 2025, "ByzFL", section 4, and the defaults in its code.
 
-Shapes: P honest peers (then the aggregator, where it has data), T steps, B samples of a batch,
-D parameters, S of them that liars search on, C classes.
+Differences from ByzFL 1.0: all batches have the same size and wrap around the end of an epoch, and
+the reported accuracy is that of the last model rather than the best.
+
+Shapes: P honest peers (plus the aggregator, if it has data), T steps, B batch size, N updates, D
+parameters, S coordinates that attackers search on, C classes.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from torch.nn import functional
 from torchbft import attacks
 from torchbft.attacks.adversary import HISTORY_ROUNDS
 from torchbft.attacks.declaration import Knowledge
-from torchbft.attacks.gradient.known import StatefulRule, searched
+from torchbft.attacks.gradient.known import StatefulRule, subsample
 from torchbft.attacks.gradient.poisoning import Backdoor
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
-from torchbft.bench.libraries import of_library
+from torchbft.bench.libraries import library_rule
 from torchbft.bench.setting import NO_ATTACK, Setting
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
@@ -38,13 +39,18 @@ from torchbft.pytorch.tasks import get_task
 from torchbft.tensors import aggregation
 
 OWN, ROOT, SCORE = "own", "root", "score"
-"""The inputs of rules that a grid has."""
+"""The rule inputs that a grid can supply."""
 
 
 @dataclass(frozen=True)
 class TrainingOutcome:
-    """What came of one run. accuracy: of the last model on held-out data, 0 … 1; 0 if values that
-    are no numbers ended it (``diverged``). attack_success_rate: of a backdoor."""
+    """The result of one training run.
+
+    Attributes:
+        accuracy: The final model's held-out accuracy in [0, 1], or 0 if it diverged.
+        diverged: Whether NaN or Inf ended the run.
+        attack_success_rate: The success rate of a backdoor, if the attack is one.
+    """
 
     accuracy: float
     diverged: bool
@@ -52,7 +58,7 @@ class TrainingOutcome:
 
 
 @dataclass(frozen=True)
-class _Data:
+class _TaskData:
     images: Tensor
     labels: Tensor
     test_images: Tensor
@@ -62,21 +68,23 @@ class _Data:
 
 
 @cache
-def _data(task: str, *, standardise: bool) -> _Data:
-    found: Any = get_task(task)
-    if not hasattr(found, "prepare"):
+def _data(task: str, *, standardise: bool) -> _TaskData:
+    loaded: Any = get_task(task)
+    if not hasattr(loaded, "prepare"):
         raise _invalid("task", f"{task} is not an image task; use digits or fashion_mnist")
-    images, labels = found.train_set.tensors
-    test_images, test_labels = found.test_set.tensors
-    prepare = _standardised(found.prepare, images) if standardise else found.prepare
-    return _Data(images, labels, test_images, test_labels, found.build_model, prepare)
+    images, labels = loaded.train_set.tensors
+    test_images, test_labels = loaded.test_set.tensors
+    prepare = _standardised(loaded.prepare, images) if standardise else loaded.prepare
+    return _TaskData(images, labels, test_images, test_labels, loaded.build_model, prepare)
 
 
 def _standardised(
     prepare: Callable[[Tensor], Tensor], images: Tensor
 ) -> Callable[[Tensor], Tensor]:
-    """``prepare``, then each value by its mean and deviation over these images; one that is the
-    same in all of them is only centred."""
+    """Return ``prepare`` followed by per-feature standardization over ``images``.
+
+    A constant feature is only centred.
+    """
     values = prepare(images)
     mean, deviation = values.mean(dim=0), values.std(dim=0)
     scale = torch.where(deviation > 0.0, deviation, 1.0)
@@ -84,11 +92,16 @@ def _standardised(
 
 
 def check(setting: Setting) -> None:
-    """Raise ConfigError or PreconditionError if rule, attack and data do not fit the setting."""
-    rule, liars = _rule(setting), setting.f if _attack(setting) else 0
+    """Check that a setting's rule, attack and data are compatible, without training.
+
+    Raises:
+        ConfigError: If the rule, attack or task is unknown or unsuitable.
+        PreconditionError: If the rule or attack does not support the setting's numbers.
+    """
+    rule, attackers = _rule(setting), setting.f if _attack(setting) else 0
     if needed := ", ".join(sorted({*rule.last.inputs} - {OWN, ROOT, SCORE})):
         raise _invalid("rule", f"{rule.name} needs the inputs {needed}, which a grid cannot supply")
-    n, f = setting.honest + liars, _declared(setting)
+    n, f = setting.honest + attackers, _declared_f(setting)
     if not rule.withstands(n=n, f=f):
         rule.check(n=setting.honest + setting.f, f=f)  # raises if f more peers would not help
         raise PreconditionError(
@@ -97,8 +110,8 @@ def check(setting: Setting) -> None:
             where="grid",
             hint=f"add honest peers, or remove the attack {NO_ATTACK!r} from the grid",
         )
-    if setting.by_library:
-        of_library(setting.rule, n, f)(torch.eye(n))
+    if setting.uses_library:
+        library_rule(setting.rule, n, f)(torch.eye(n))
     samples = len(_data(setting.task, standardise=setting.standardise).labels)
     for key, count in (("honest", setting.honest), ("clean_samples", setting.clean_samples)):
         if count > samples:
@@ -110,7 +123,10 @@ def _invalid(key: str, message: str) -> ConfigError:
 
 
 def train(setting: Setting) -> TrainingOutcome:
-    """Run one setting. Deterministic in the setting on one machine; uses torch's threads."""
+    """Train one setting. On a given machine the result depends only on the setting.
+
+    Uses torch's current number of threads.
+    """
     return _Training(setting).run()
 
 
@@ -129,44 +145,51 @@ class _Training:
         )
         self._rule = _rule(setting, self._score)
         if {ROOT, SCORE} & {*self._rule.last.inputs}:
-            drawn = sha256("bench/root", self._seed)
-            self._shards += [own_positions(len(self._data.labels), 0, setting.clean_samples, drawn)]
+            root_seed = sha256("bench/root", self._seed)
+            self._shards += [
+                own_positions(len(self._data.labels), 0, setting.clean_samples, root_seed)
+            ]
         self._order_PTB = torch.stack(
             [self._order(peer, shard) for peer, shard in enumerate(self._shards)]
         )
         self._momentum_PD = torch.zeros(len(self._shards), len(self._parameters_D))
         self._rate = 1.0 if setting.contribution == "pseudo_gradient" else setting.learning_rate
         self._state = self._rule.init(len(self._parameters_D))
-        self._theirs = cache(partial(of_library, setting.rule)) if setting.by_library else None
+        self._library_rule = (
+            cache(partial(library_rule, setting.rule)) if setting.uses_library else None
+        )
         self._history: list[Tensor] = []
         self._attack = _attack(setting)
 
     def _order(self, peer: int, shard: list[int]) -> Tensor:
-        """The samples of a peer's batches, step by step (T, B)."""
+        """Return the sample indices of a peer's batches for every step (T, B)."""
         steps, size = self._setting.steps, self._setting.batch_size
         seed = sha256("bench/order", self._seed, peer.to_bytes(4, "big"))
-        places = own_positions(len(shard), 0, steps * size, seed)
-        return torch.tensor(shard)[torch.tensor(places)].view(steps, size)
+        positions = own_positions(len(shard), 0, steps * size, seed)
+        return torch.tensor(shard)[torch.tensor(positions)].view(steps, size)
 
     def run(self) -> TrainingOutcome:
+        """Train for all steps and evaluate the final model."""
         for round in range(self._setting.steps // self._setting.local_steps):
             updates_ND = self._contributions(round)
-            finite_N, f = torch.isfinite(updates_ND).all(dim=1), _declared(self._setting)
-            refused = int((~finite_N).sum())  # as in a run: each is one liar less
-            if refused > f or not bool(finite_N[: self._setting.honest].all()):
+            finite_N, f = torch.isfinite(updates_ND).all(dim=1), _declared_f(self._setting)
+            rejected = int((~finite_N).sum())  # as in a real run, each one lowers f
+            if rejected > f or not bool(finite_N[: self._setting.honest].all()):
                 return TrainingOutcome(0.0, True)
-            self._apply(updates_ND[finite_N], f - refused)
+            self._apply(updates_ND[finite_N], f - rejected)
         if not bool(torch.isfinite(self._parameters_D).all()):
             return TrainingOutcome(0.0, True)
         test = (self._data.test_images, self._data.test_labels)
-        opened = None
+        success_rate = None
         if isinstance(self._attack, Backdoor):
-            opened = self._accuracy(*self._attack.held_out(*test))
-        return TrainingOutcome(self._accuracy(*test), False, opened)
+            success_rate = self._accuracy(*self._attack.held_out(*test))
+        return TrainingOutcome(self._accuracy(*test), False, success_rate)
 
     def _gradients(self, parameters_PD: Tensor, x: Tensor, y: Tensor) -> Tensor:
-        """Each peer's gradient (P, D) at its own parameters on its own batch; parameters (1, D)
-        are those of all. The batches pass together through one model for each peer."""
+        """Return each peer's gradient (P, D) at its own parameters on its own batch.
+
+        Parameters of shape (1, D) are shared by all peers. One ``vmap`` call covers all peers.
+        """
         at_PD = parameters_PD.expand(len(x), -1).detach().requires_grad_()
         inputs = self._data.prepare(x.flatten(0, 1))
         inputs = inputs.view(*x.shape[:2], *inputs.shape[1:])
@@ -175,97 +198,100 @@ class _Training:
         return torch.autograd.grad(total / y.shape[1], at_PD)[0]
 
     def _outputs(self, parameters_D: Tensor, inputs: Tensor) -> Tensor:
-        """What the model says with these parameters."""
+        """Return the model's outputs for the given parameters."""
         sizes = [shape.numel() for shape in self._shapes.values()]
         parts = zip(self._shapes.items(), torch.split(parameters_D, sizes), strict=True)
         named = {name: values.view(shape) for (name, shape), values in parts}
-        found: Tensor = torch.func.functional_call(self._model, named, (inputs,))
-        return found
+        outputs: Tensor = torch.func.functional_call(self._model, named, (inputs,))
+        return outputs
 
     @torch.no_grad()
     def _accuracy(self, x: Tensor, y: Tensor) -> float:
-        found = self._outputs(self._parameters_D, self._data.prepare(x)).argmax(dim=1) == y
-        return float(found.double().mean()) if len(y) else 0.0
+        correct = self._outputs(self._parameters_D, self._data.prepare(x)).argmax(dim=1) == y
+        return float(correct.double().mean()) if len(y) else 0.0
 
     def _batches(self, step: int) -> tuple[Tensor, Tensor]:
-        """A batch (P, B, ...) of images and (P, B) of labels, each from its peer's own shard."""
+        """Return every peer's batch for a step: images (P, B, ...) and labels (P, B)."""
         index_PB = self._order_PTB[:, step]
         return self._data.images[index_PB], self._data.labels[index_PB]
 
     def _contributions(self, round: int) -> Tensor:
-        """Honest updates, then the liars' (float32 N, D)."""
+        """Return the honest updates followed by the attackers' (float32, N x D)."""
         if self._setting.contribution == "pseudo_gradient":
-            honest_PD, poisoned_PD = self._walked(round)
+            honest_PD, poisoned_PD = self._pseudo_gradients(round)
         else:
             x, y = self._batches(round)
             at = self._parameters_D[None]
             honest_PD = poisoned_PD = self._gradients(at, x, y)
-            if self._poisons():
-                poisoned_PD = self._gradients(at, *self._poisoned(x, y))
+            if self._is_poisoning():
+                poisoned_PD = self._gradients(at, *self._poison(x, y))
         if self._setting.contribution == "momentum":
             beta = self._setting.momentum
             self._momentum_PD.mul_(beta).add_(honest_PD, alpha=1.0 - beta)
             honest_PD = self._momentum_PD.clone()
-        self._supply(honest_PD, round)
+        self._set_rule_inputs(honest_PD, round)
         honest_PD, poisoned_PD = (each[: self._setting.honest] for each in (honest_PD, poisoned_PD))
         if self._attack is None or not bool(torch.isfinite(honest_PD).all()):
-            return honest_PD  # a model that an attack has ruined needs no further lie
-        own_D = poisoned_PD.mean(dim=0) if self._poisons() else honest_PD[0]
-        lie_D = self._attack.forge(self._view(own_D, honest_PD, round))
-        return torch.cat([honest_PD, lie_D.expand(self._setting.f, -1)])
+            return honest_PD  # a diverged model needs no further attack
+        own_D = poisoned_PD.mean(dim=0) if self._is_poisoning() else honest_PD[0]
+        forged_D = self._attack.forge(self._view(own_D, honest_PD, round))
+        return torch.cat([honest_PD, forged_D.expand(self._setting.f, -1)])
 
-    def _supply(self, updates_PD: Tensor, round: int) -> None:
-        """Give the rule its inputs of this round."""
+    def _set_rule_inputs(self, updates_PD: Tensor, round: int) -> None:
+        """Set the rule's extra inputs for this round."""
         vectors = {OWN: updates_PD[0], ROOT: updates_PD[-1].nan_to_num()}
         self._state |= {name: vectors[name] for name in self._rule.last.inputs if name in vectors}
         self._root_D = vectors[ROOT]
         self._root_B = self._order_PTB[-1, round * self._setting.local_steps]
 
     def _score(self, update_D: Tensor) -> float:
-        """Zeno's, but for a constant: less the loss on the aggregator's batch after this step."""
+        """Return Zeno's score up to a constant: minus the clean-batch loss after this update."""
         inputs = self._data.prepare(self._data.images[self._root_B])
         logits_BC = self._outputs(self._parameters_D - self._rate * update_D, inputs)
         return -float(functional.cross_entropy(logits_BC, self._data.labels[self._root_B]))
 
-    def _known(self, f: int) -> StatefulRule:
-        """The rule as liars try it on some coordinates; a loss there is known to first order."""
+    def _attacker_rule(self, f: int) -> StatefulRule:
+        """Return the rule as attackers evaluate it on a subset of the coordinates.
+
+        On such a subset, Zeno's loss is approximated to first order.
+        """
         if not isinstance(self._rule, aggregation.Zeno):
             return StatefulRule(self._rule, f, self._state)
-        descent_S = self._rate * searched(self._root_D[None])[0]
+        descent_S = self._rate * subsample(self._root_D[None])[0]
         return StatefulRule(
             aggregation.Zeno(lambda x_S: float(descent_S @ x_S), self._rule.penalty), f
         )
 
-    def _walked(self, round: int) -> tuple[Tensor, Tensor]:
-        """Pseudo-gradients: how far each honest peer went in its local steps, and how far it would
-        have gone on the attack's batches."""
+    def _pseudo_gradients(self, round: int) -> tuple[Tensor, Tensor]:
+        """Return each peer's pseudo-gradient on clean batches, and on poisoned ones."""
         ends = []
         for poisons in (False, True):
-            if poisons and not self._poisons():
+            if poisons and not self._is_poisoning():
                 break
-            walked_PD = self._parameters_D.expand(len(self._shards), -1).clone()
+            local_PD = self._parameters_D.expand(len(self._shards), -1).clone()
             for local in range(self._setting.local_steps):
                 x, y = self._batches(round * self._setting.local_steps + local)
-                batch = self._poisoned(x, y) if poisons else (x, y)
-                gradient_PD = self._gradients(walked_PD, *batch)
-                walked_PD -= self._setting.learning_rate * gradient_PD
-            ends.append(self._parameters_D - walked_PD)
+                batch = self._poison(x, y) if poisons else (x, y)
+                gradient_PD = self._gradients(local_PD, *batch)
+                local_PD -= self._setting.learning_rate * gradient_PD
+            ends.append(self._parameters_D - local_PD)
         return ends[0], ends[-1]
 
-    def _poisons(self) -> bool:
+    def _is_poisoning(self) -> bool:
         return self._attack is not None and type(self._attack).batch is not VectorAttack.batch
 
-    def _poisoned(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def _poison(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         assert self._attack is not None
         pairs = [self._attack.batch(*pair) for pair in zip(x, y, strict=True)]
         images, labels = zip(*pairs, strict=True)
         return torch.stack(images), torch.stack(labels)
 
     def _view(self, own_D: Tensor, honest_PD: Tensor, round: int) -> VectorView:
-        f = _declared(self._setting)
+        f = _declared_f(self._setting)
 
-        def anew(rows_NS: Tensor) -> Any:  # or a liar's trials would enter the library's history
-            return of_library(self._setting.rule, len(rows_NS), f)(rows_NS)
+        def fresh_library_rule(rows_NS: Tensor) -> Any:
+            # A new instance per call keeps the attacker's trials out of the library's history.
+            return library_rule(self._setting.rule, len(rows_NS), f)(rows_NS)
 
         return VectorView(
             own_D=own_D,
@@ -275,12 +301,12 @@ class _Training:
             f=self._setting.f,
             round=round,
             seed=self._seed,
-            rule=anew if self._theirs else self._known(f),
+            rule=fresh_library_rule if self._library_rule else self._attacker_rule(f),
         )
 
     def _apply(self, updates_ND: Tensor, f: int) -> None:
-        if self._theirs:
-            result_D = self._theirs(len(updates_ND), f)(updates_ND)
+        if self._library_rule:
+            result_D = self._library_rule(len(updates_ND), f)(updates_ND)
         else:
             result_D = self._rule(updates_ND, f, state=self._state, mode="fast")
             self._state = self._rule.last.advance(self._state, result_D)
@@ -290,36 +316,35 @@ class _Training:
 
 
 def _rule(setting: Setting, score: Callable[[Tensor], float] = float) -> aggregation.Rule:
-    """The rule of a setting, ours for a library's. Raises ConfigError or PreconditionError."""
+    """Return the setting's rule, or torchbft's equivalent of another library's rule."""
     if (file := setting.rule_file) is None:
-        scores = setting.our_rule.startswith(aggregation.Zeno.name)
-        return aggregation.get(setting.our_rule, **({SCORE: score} if scores else {}))
-    found = getattr(import_source(*file), setting.our_rule, None)
-    rule = found() if isinstance(found, type) else found
+        scores = setting.rule_name.startswith(aggregation.Zeno.name)
+        return aggregation.get(setting.rule_name, **({SCORE: score} if scores else {}))
+    defined = getattr(import_source(*file), setting.rule_name, None)
+    rule = defined() if isinstance(defined, type) else defined
     if not isinstance(rule, aggregation.Rule):
         hint = "define a subclass of robust.SpanRule or CoordinateRule, or an instance of a rule"
-        message = f"the file has no rule named {setting.our_rule!r}"
+        message = f"the file has no rule named {setting.rule_name!r}"
         raise ConfigError(message, code="unknown-rule", where=str(file[0]), hint=hint)
     return rule
 
 
-def _declared(setting: Setting) -> int:
-    """What the rule is told: f; a plain mean bears none, so it is told 0."""
-    return 0 if setting.our_rule == aggregation.Mean.name else setting.f
+def _declared_f(setting: Setting) -> int:
+    """Return the f to call the rule with. A plain mean tolerates no attackers, so it gets 0."""
+    return 0 if setting.rule_name == aggregation.Mean.name else setting.f
 
 
 def _attack(setting: Setting) -> VectorAttack | None:
-    """The attack of a setting; None for none. Raises ConfigError for one that is no vector."""
-    options = {k: v for k, v in setting.attack.items() if k not in ("name", "label")}
-    name = str(setting.attack["name"])
+    """Return the setting's gradient attack, or None if there are no attackers."""
+    name, options = str(setting.attack["name"]), setting.attack_options
     if name == NO_ATTACK or setting.f == 0:
         return None
     kind = attacks.get(name)
     if not issubclass(kind, VectorAttack):
         raise _invalid("attack", f"{name} is a protocol attack; a grid runs gradient attacks only")
     given = () if setting.strength is None else (setting.strength,)
-    useless = [*Knowledge][[*Knowledge].index(kind.most_knowledge) + 1 :]
-    if setting.knowledge not in (None, *useless):
+    unused_levels = [*Knowledge][[*Knowledge].index(kind.most_knowledge) + 1 :]
+    if setting.knowledge not in (None, *unused_levels):
         options["knowledge"] = setting.knowledge
     try:
         return kind(*given, **options)

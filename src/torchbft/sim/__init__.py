@@ -1,1 +1,1 @@
-"""The host in one process: virtual clock, network, disk and faults, all from one seed."""
+"""Deterministic simulation in one process, with a virtual clock, network, disks and faults."""

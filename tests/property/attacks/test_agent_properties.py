@@ -1,4 +1,4 @@
-"""What holds for every agent, whatever its machine wants to send and whatever it hears."""
+"""Properties of every protocol attack, for arbitrary inputs and effects of its machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from torchbft.protocols.round.interface import OfferPayload, StateAdvanced, Trai
 from torchbft.protocols.round.messages import Attestation, Commitment, parse, sign
 
 AGENTS = [name for name, attack in attacks.known().items() if attack.kind == "agent"]
-PEERS = tuple(PeerId(name) for name in ("anna", "bert", "cleo", "liar"))
+PEERS = tuple(PeerId(name) for name in ("anna", "bert", "cleo", "mallory"))
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in PEERS}
 
 
@@ -29,13 +29,13 @@ class Scripted:
 
     def __init__(self, script: list[list[Effect]]) -> None:
         self.script = list(script)
-        self.told: list[Any] = []
+        self.inputs: list[Any] = []
 
     def start(self, now: float) -> list[Effect]:
         return []
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        self.told.append(event)
+        self.inputs.append(event)
         return self.script.pop(0) if self.script else []
 
     def deadline(self) -> float | None:
@@ -44,8 +44,8 @@ class Scripted:
 
 def statement(author: str, round: int, attests: bool) -> bytes:
     head = (WIRE_VERSION, b"\7" * 32, 0, round, author)
-    said = Attestation(*head, b"\1\1\2\0") if attests else Commitment(*head, b"\3" * 32, b"")
-    return TRANSACTION + sign(said, KEYS[PeerId(author)])
+    unsigned = Attestation(*head, b"\1\1\2\0") if attests else Commitment(*head, b"\3" * 32, b"")
+    return TRANSACTION + sign(unsigned, KEYS[PeerId(author)])
 
 
 messages = st.one_of(
@@ -73,16 +73,18 @@ def play(name: str, script: list[tuple[Any, list[Effect]]]) -> tuple[list[Effect
     kind = attacks.get(name)
     assert issubclass(kind, Agent)
     machine = Scripted([wanted for _, wanted in script])
-    liar = kind(machine, name=PEERS[3], keys=KEYS[PEERS[3]], seed=b"s", peers=PEERS, liars=[])
-    left = liar.start(0.0)
+    attacker = kind(
+        machine, name=PEERS[3], keys=KEYS[PEERS[3]], seed=b"s", peers=PEERS, byzantine=[]
+    )
+    emitted = attacker.start(0.0)
     for step, (event, _) in enumerate(script):
-        left += liar.handle(event, float(step))
-    for _ in range(64):  # let what is held back leave
-        at = liar.deadline()
+        emitted += attacker.handle(event, float(step))
+    for _ in range(64):  # flush the delayed effects
+        at = attacker.deadline()
         if at is None or at > 500.0:
             break
-        left += liar.handle(Tick(), at)
-    return left, machine
+        emitted += attacker.handle(Tick(), at)
+    return emitted, machine
 
 
 @pytest.mark.parametrize("name", AGENTS)
@@ -91,22 +93,22 @@ def play(name: str, script: list[tuple[Any, list[Effect]]]) -> tuple[list[Effect
 def test_agents_are_total_deterministic_and_sign_for_nobody_else(
     name: str, script: list[tuple[Any, list[Effect]]]
 ) -> None:
-    left, machine = play(name, script)
-    assert left == play(name, script)[0]
+    emitted, machine = play(name, script)
+    assert emitted == play(name, script)[0]
     wanted = [effect for _, effects in script for effect in effects]
     if not machine.script:  # every input reached the machine
-        assert [e for e in left if isinstance(e, Persist)] == [
+        assert [e for e in emitted if isinstance(e, Persist)] == [
             e for e in wanted if isinstance(e, Persist)
         ]
     known = {e.message for e in wanted if isinstance(e, Broadcast | Send)}
     known |= {event.message for event, _ in script if isinstance(event, Received)}
-    for effect in left:
+    for effect in emitted:
         if isinstance(effect, Broadcast | Send) and effect.message not in known:
             assert_not_forged(effect.message)
 
 
 def assert_not_forged(message: bytes) -> None:
-    """A message that the agent made up carries no other peer's valid signature."""
+    """Assert that a message made by the agent carries no other peer's valid signature."""
     try:
         parsed = parse(message[1:])
     except DecodeError:

@@ -1,4 +1,4 @@
-"""What holds for every vector attack and every view."""
+"""Properties of every gradient attack, for arbitrary views."""
 
 from __future__ import annotations
 
@@ -54,15 +54,15 @@ def test_shape_dtype_determinism_and_no_side_effects(name: str, view: attacks.Ve
 @pytest.mark.parametrize("name", ["gaussian", "nan", "inf"])
 @given(seeds=st.lists(st.binary(min_size=32, max_size=32), min_size=2, max_size=2, unique=True))
 @settings(max_examples=20, deadline=None)
-def test_other_seeds_and_rounds_give_other_lies(name: str, seeds: list[bytes]) -> None:
+def test_different_seeds_and_rounds_give_different_updates(name: str, seeds: list[bytes]) -> None:
     own_D = torch.ones(1000)
     attack = attacks.get(name)()
-    lies = [
+    updates = [
         attack.forge(attacks.VectorView(own_D=own_D, seed=seed, round=round))  # type: ignore[attr-defined]
         for seed in seeds
         for round in (0, 1)
     ]
-    assert len({lie_D.numpy().tobytes() for lie_D in lies}) == 4
+    assert len({forged_D.numpy().tobytes() for forged_D in updates}) == 4
 
 
 @given(view=views(), factor=st.sampled_from([0.25, 2.0, 1024.0]))

@@ -1,4 +1,4 @@
-"""The oracle folder and the hook that trainers of a demonstration carry."""
+"""The oracle directory and the trainer hooks that use it."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from torchbft.primitives.ids import PeerId
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
 
-A, B, LIAR = PeerId("anna"), PeerId("bert"), PeerId("liar")
+A, B = PeerId("anna"), PeerId("bert")
 
 
 class Clock:
-    """Time that passes only while someone sleeps; ``at`` runs actions when their time has come."""
+    """A fake clock that advances only in ``sleep`` and then runs the actions due in ``at``."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -45,7 +45,7 @@ def oracle(tmp_path: Path, clock: Clock) -> Oracle:
     return Oracle(tmp_path, [B, A], patience=1.0, clock=clock, sleep=clock.sleep)
 
 
-def test_rows_come_in_order_of_peer_id_whatever_the_order_of_publication(oracle: Oracle) -> None:
+def test_updates_are_ordered_by_peer_id_not_by_publication(oracle: Oracle) -> None:
     oracle.publish(4, B, torch.tensor([3.0, 4.0]))
     oracle.publish(4, A, torch.tensor([1.0, 2.0]))
     rows_ND = oracle.wait(4, 2)
@@ -53,7 +53,7 @@ def test_rows_come_in_order_of_peer_id_whatever_the_order_of_publication(oracle:
     assert rows_ND.tolist() == [[1.0, 2.0], [3.0, 4.0]]
 
 
-def test_a_liar_waits_for_the_last_honest_update(oracle: Oracle, clock: Clock) -> None:
+def test_an_attacker_waits_for_the_last_honest_update(oracle: Oracle, clock: Clock) -> None:
     oracle.publish(0, A, torch.ones(2))
     clock.at[0.5] = lambda: oracle.publish(0, B, torch.zeros(2))
     rows_ND = oracle.wait(0, 2)
@@ -62,9 +62,7 @@ def test_a_liar_waits_for_the_last_honest_update(oracle: Oracle, clock: Clock) -
     assert 0.5 <= clock.now < 0.6
 
 
-def test_the_wait_is_bounded_and_goes_on_with_those_that_are_there(
-    oracle: Oracle, clock: Clock
-) -> None:
+def test_the_wait_times_out_and_returns_the_available_updates(oracle: Oracle, clock: Clock) -> None:
     assert oracle.wait(0, 2) is None
     assert clock.now == pytest.approx(1.0, abs=0.01)
     oracle.publish(0, B, torch.ones(2))
@@ -82,21 +80,21 @@ def test_updates_of_other_rounds_and_lengths_are_not_served(oracle: Oracle) -> N
     assert rows_ND.tolist() == [[7.0, 7.0]]
 
 
-def test_old_rounds_are_removed_and_drafts_never_stay(oracle: Oracle) -> None:
+def test_old_rounds_and_temporary_files_are_removed(oracle: Oracle) -> None:
     for round in range(6):
         oracle.publish(round, A, torch.ones(2))
     names = sorted(path.name for path in oracle.folder.iterdir())
     assert names == [f"{round:010d}.anna.f32" for round in range(6 - ROUNDS_KEPT, 6)]
 
 
-def test_a_lost_folder_never_disturbs_an_honest_trainer(oracle: Oracle) -> None:
+def test_a_deleted_directory_does_not_disturb_an_honest_trainer(oracle: Oracle) -> None:
     oracle.close()
     assert not oracle.folder.exists()
     oracle.publish(0, A, torch.ones(2))
     assert oracle.wait(0, 2) is None
 
 
-def test_a_created_folder_is_private_and_fresh() -> None:
+def test_a_new_directory_is_private_and_unique() -> None:
     first, second = create_directory(), create_directory()
     try:
         assert first != second
@@ -107,7 +105,7 @@ def test_a_created_folder_is_private_and_fresh() -> None:
     assert not first.exists()
 
 
-def test_folders_of_dead_processes_are_removed_and_those_of_living_ones_kept() -> None:
+def test_only_directories_of_exited_processes_are_removed() -> None:
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     living = create_directory()
@@ -121,11 +119,11 @@ def test_folders_of_dead_processes_are_removed_and_those_of_living_ones_kept() -
         assert living.exists()
         assert odd.exists()
     finally:
-        for folder in (living, odd, fresh):
-            Oracle(folder, []).close()
+        for directory in (living, odd, fresh):
+            Oracle(directory, []).close()
 
 
-# --- the hook --------------------------------------------------------------------------------
+# Trainer hooks
 
 
 LAYOUT = StateLayout.from_module(nn.Linear(2, 1))
@@ -135,12 +133,12 @@ def update(values: list[float]) -> Update:
     return Update(torch.tensor(values), torch.zeros(0), torch.zeros(0, dtype=torch.int64))
 
 
-def test_witness_and_liar_meet_through_the_oracle(oracle: Oracle) -> None:
+def test_an_adversary_sees_what_witnesses_publish(oracle: Oracle) -> None:
     for name, values in ((A, [1.0, 2.0, 3.0]), (B, [3.0, 2.0, 1.0])):
         honest = update(values)
         witness = attacks.HonestWitness(name, oracle)
         assert witness.update(5, honest, None, LAYOUT, []) is honest
-    liar = attacks.Adversary(
+    attacker = attacks.Adversary(
         attacks.get("sign_flip")(),
         n=4,
         f=1,
@@ -148,18 +146,18 @@ def test_witness_and_liar_meet_through_the_oracle(oracle: Oracle) -> None:
         oracle=oracle,  # type: ignore[arg-type]
     )
     own = update([0.0, 0.0, 9.0])
-    forged = liar.update(5, own, None, LAYOUT, [])
+    forged = attacker.update(5, own, None, LAYOUT, [])
     assert isinstance(forged, Update)
     assert forged.parameters_D.tolist() == [-8.0, -8.0, -8.0]
     assert own.parameters_D.tolist() == [0.0, 0.0, 9.0]
 
 
-def test_a_liar_that_is_not_omniscient_never_looks_into_the_folder(
+def test_an_attacker_that_is_not_omniscient_never_waits_for_the_oracle(
     oracle: Oracle, clock: Clock
 ) -> None:
     for attack in (attacks.get("scaled")(), attacks.get("ipm")(knowledge="history")):  # type: ignore[call-arg]
-        liar = attacks.Adversary(attack, n=4, f=1, seed=b"s", oracle=oracle)  # type: ignore[arg-type]
-        liar.update(0, update([1.0, 1.0, 1.0]), None, LAYOUT, [torch.ones(3)])
+        attacker = attacks.Adversary(attack, n=4, f=1, seed=b"s", oracle=oracle)  # type: ignore[arg-type]
+        attacker.update(0, update([1.0, 1.0, 1.0]), None, LAYOUT, [torch.ones(3)])
     assert clock.now == 0.0
 
 
@@ -170,13 +168,13 @@ def test_the_hook_passes_batches_through_the_attack(oracle: Oracle) -> None:
     assert attacks.HonestWitness(A, oracle).batch(x, y) == (x, y)
 
 
-def test_two_omniscient_liars_agree_and_two_noisy_ones_do_not(oracle: Oracle) -> None:
+def test_omniscient_attackers_agree_and_random_ones_differ(oracle: Oracle) -> None:
     for name in (A, B):
         oracle.publish(0, name, torch.tensor([1.0, 2.0, 3.0]))
 
     def sent(name: str, seed: bytes) -> list[float]:
-        liar = attacks.Adversary(attacks.get(name)(), n=4, f=1, seed=seed, oracle=oracle)  # type: ignore[arg-type]
-        forged = liar.update(0, update([1.0, 1.0, 1.0]), None, LAYOUT, [])
+        attacker = attacks.Adversary(attacks.get(name)(), n=4, f=1, seed=seed, oracle=oracle)  # type: ignore[arg-type]
+        forged = attacker.update(0, update([1.0, 1.0, 1.0]), None, LAYOUT, [])
         assert isinstance(forged, Update)
         return forged.parameters_D.tolist()
 

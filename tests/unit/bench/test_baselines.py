@@ -1,4 +1,4 @@
-"""Reference runs: the same model as a session makes, and attacks that bite when nothing checks."""
+"""Baseline cohorts: they match a real session, and attacks succeed when nothing is checked."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def small_run(peers: int = 4, **tables: object) -> RunSpec:
 
 
 class Hook:
-    """A liar that sends ``forge`` of its honest parameters."""
+    """An attacker that sends ``forge`` of its honest update, or fixed bytes."""
 
     def __init__(self, forge: Callable[[Tensor], Tensor] | bytes) -> None:
         self.forge = forge
@@ -64,8 +64,8 @@ class Hook:
     def update(self, round: int, update: Update, *rest: object) -> Update | bytes:
         if isinstance(self.forge, bytes):
             return self.forge
-        lie = self.forge(update.parameters_D)
-        return Update(lie, update.float_buffers_B, update.int_buffers_I)
+        forged = self.forge(update.parameters_D)
+        return Update(forged, update.float_buffers_B, update.int_buffers_I)
 
 
 def test_a_cohort_of_one_trains_exactly_as_a_session_does() -> None:
@@ -100,7 +100,7 @@ def test_fewer_peers_and_rounds_may_be_asked_for() -> None:
     assert simulate(Points(), small_run(), rounds=2, evaluate_every=0).rounds == (1,)
 
 
-def test_an_undefended_mean_takes_what_liars_send() -> None:
+def test_an_attack_harms_the_undefended_mean_but_not_a_robust_rule() -> None:
     run, task = small_run(), Points()
     honest = simulate(task, run)
     flipped = {"peer-03": Hook(lambda own: own * -9.0)}
@@ -113,32 +113,32 @@ def test_an_undefended_mean_takes_what_liars_send() -> None:
     assert defended.accuracy > honest.accuracy - 0.05
 
 
-def test_nan_spoils_the_undefended_and_is_refused_by_the_checked() -> None:
+def test_nan_poisons_the_undefended_mean_and_is_rejected_with_checks() -> None:
     run, task = small_run(), Points()
-    liars = {"peer-03": Hook(lambda own: own * float("nan"))}
-    undefended = simulate(task, run, liars=liars, checks=False)
+    hooks = {"peer-03": Hook(lambda own: own * float("nan"))}
+    undefended = simulate(task, run, liars=hooks, checks=False)
     assert undefended.state.parameters_D.isnan().all()
-    checked = simulate(task, run, liars=liars)
+    checked = simulate(task, run, liars=hooks)
     alone = simulate(task, run, peers=["peer-00", "peer-01", "peer-02"])
     assert checked.state.parameters_D.isfinite().all()
     assert checked.accuracy == pytest.approx(alone.accuracy, abs=0.1)
 
 
-def test_unreadable_bytes_count_for_nobody() -> None:
+def test_an_undecodable_payload_is_ignored() -> None:
     run, task = small_run(), Points()
-    liars = {"peer-03": Hook(b"nothing")}
+    hooks = {"peer-03": Hook(b"nothing")}
     for checks in (True, False):
-        result = simulate(task, run, liars=liars, checks=checks, rounds=2)
+        result = simulate(task, run, liars=hooks, checks=checks, rounds=2)
         assert result.state.round == 2
         assert result.state.parameters_D.isfinite().all()
 
 
-def test_honest_updates_are_published_before_the_liars_turn() -> None:
+def test_honest_updates_are_published_before_attackers_act() -> None:
     seen: list[tuple[int, PeerId]] = []
 
     class Late(Hook):
         def update(self, round: int, update: Update, *rest: object) -> Update | bytes:
-            seen.append((round, PeerId("liar")))
+            seen.append((round, PeerId("mallory")))
             return super().update(round, update, *rest)
 
     simulate(
@@ -148,11 +148,11 @@ def test_honest_updates_are_published_before_the_liars_turn() -> None:
         liars={"peer-00": Late(lambda own: own)},
         publish=lambda round, peer, update_D: seen.append((round, peer)),
     )
-    one = ["peer-01", "peer-02", "peer-03", "liar"]
+    one = ["peer-01", "peer-02", "peer-03", "mallory"]
     assert seen == [(round, PeerId(name)) for round in range(2) for name in one]
 
 
-def test_private_shards_are_each_peers_own() -> None:
+def test_peers_train_on_their_private_shards() -> None:
     task = Points()
     run = small_run(2, data={"mode": "private"})
     halves = {

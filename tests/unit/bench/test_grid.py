@@ -1,4 +1,4 @@
-"""Grids, results that survive a stop, tables beside hand-made numbers, and plots."""
+"""Grid parsing, resumable results, tables checked against known numbers, and plots."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torchbft.bench import grid as grids
 from torchbft.bench import table as tables
 from torchbft.bench import training
 from torchbft.bench.plots import heat_maps
-from torchbft.bench.setting import Setting, settings_of
+from torchbft.bench.setting import Setting, parse_setting
 from torchbft.bench.training import TrainingOutcome
 from torchbft.primitives.errors import ConfigError
 
@@ -31,8 +31,8 @@ SMALL: dict[str, Any] = {
 }
 
 
-def made_up(setting: Setting) -> dict[str, Any]:
-    """A line as ``one`` writes it, with an accuracy worked out from the setting."""
+def fake_result(setting: Setting) -> dict[str, Any]:
+    """Return a result line with an accuracy derived from the setting."""
     harm = {"none": 0.0, "sign_flip": 0.2, "best": 0.1 + 0.2 * setting.gamma}[setting.label]
     return {
         "key": setting.key,
@@ -62,16 +62,16 @@ def test_every_combination_of_the_axes_is_a_setting_with_a_key_of_its_own() -> N
     }.items()],
 )  # fmt: skip
 def test_every_field_is_part_of_the_key(field: str, value: object) -> None:
-    assert settings_of({field: value}).key != Setting().key
+    assert parse_setting({field: value}).key != Setting().key
     assert field in Setting.__struct_fields__
 
 
-def test_the_fields_tested_above_are_all() -> None:
+def test_the_key_test_covers_every_field() -> None:
     assert len(Setting.__struct_fields__) == 18
 
 
 @pytest.mark.parametrize(
-    ("values", "words"),
+    ("values", "value"),
     [
         ({"speed": 1}, "speed"),
         ({"gamma": 2.0}, "2.0"),
@@ -81,14 +81,14 @@ def test_the_fields_tested_above_are_all() -> None:
         ({"contribution": "weights"}, "weights"),
     ],
 )
-def test_a_wrong_setting_is_named(values: dict[str, Any], words: str) -> None:
+def test_an_invalid_setting_is_rejected_with_its_value(values: dict[str, Any], value: str) -> None:
     with raises(ConfigError, "invalid-grid") as caught:
-        settings_of(values)
-    assert words in str(caught.value)
+        parse_setting(values)
+    assert value in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "value"),
     [
         ({"axis": {}}, "axis"),
         ({"axes": {"gamma": []}}, "gamma"),
@@ -97,19 +97,19 @@ def test_a_wrong_setting_is_named(values: dict[str, Any], words: str) -> None:
         ({"axes": {"seed": list(range(100_001))}, "groups": {}}, "100000"),
     ],
 )
-def test_a_wrong_grid_is_named(change: dict[str, Any], words: str) -> None:
+def test_an_invalid_grid_is_rejected_with_its_value(change: dict[str, Any], value: str) -> None:
     with raises(ConfigError, "invalid-grid") as caught:
         grids.parse(SMALL | change)
-    assert words in str(caught.value)
+    assert value in str(caught.value)
 
 
-def test_the_grids_that_come_along_can_be_read() -> None:
+def test_the_bundled_grids_load() -> None:
     assert "digits" in grids.examples()
     for name in grids.examples():
         assert grids.load(name).settings
 
 
-def test_a_grid_that_is_not_there_or_no_toml_is_one_clear_line(tmp_path: Path) -> None:
+def test_a_missing_or_malformed_grid_file_is_rejected(tmp_path: Path) -> None:
     with raises(ConfigError, "grid-not-found") as caught:
         grids.load(tmp_path / "none.toml")
     assert "digits" in caught.value.hint
@@ -118,40 +118,40 @@ def test_a_grid_that_is_not_there_or_no_toml_is_one_clear_line(tmp_path: Path) -
         grids.load(tmp_path / "bad.toml")
 
 
-def test_a_second_start_does_the_rest_and_a_half_line_is_done_again(
+def test_an_interrupted_grid_resumes_and_redoes_a_torn_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ran: list[str] = []
 
-    def one(setting: Setting, guard: object) -> dict[str, Any]:
+    def run_setting(setting: Setting, guard: object) -> dict[str, Any]:
         ran.append(setting.key)
         if len(ran) == 5:
             raise KeyboardInterrupt
-        return made_up(setting)
+        return fake_result(setting)
 
-    monkeypatch.setattr(grids, "one", one)
+    monkeypatch.setattr(grids, "run_setting", run_setting)
     settings, path = grids.parse(SMALL).settings, tmp_path / "new" / "results.jsonl"
     with pytest.raises(KeyboardInterrupt):
         grids.run(settings, grids.Results.open(path), jobs=1)
     assert len(path.read_text().splitlines()) == 4
-    path.write_text(path.read_text()[:-3])  # the power went while the fourth was written
-    said: list[str] = []
+    path.write_text(path.read_text()[:-3])  # a crash tore the fourth line
+    progress: list[str] = []
     results = grids.Results.open(path)
     assert len(results.lines) == 3
-    grids.run(settings, results, jobs=1, report=said.append)
+    grids.run(settings, results, jobs=1, report=progress.append)
     assert sorted(set(ran)) == sorted(setting.key for setting in settings)
     assert len(ran) == 5 + 9
     assert len(grids.Results.open(path).lines) == 12
-    assert said[-1].startswith("9 of 9: ")
+    assert progress[-1].startswith("9 of 9: ")
 
 
 def test_progress_names_the_fields_in_which_runs_differ(tmp_path: Path) -> None:
-    settings, said = [Setting(steps=1, rule="median", f=f) for f in (1, 2)], list[str]()
-    grids.run(settings, grids.Results(tmp_path / "results"), jobs=1, report=said.append)
-    assert said[1].startswith("2 of 2: median f=2 γ=1.0 none seed 0: ")
+    settings, progress = [Setting(steps=1, rule="median", f=f) for f in (1, 2)], list[str]()
+    grids.run(settings, grids.Results(tmp_path / "results"), jobs=1, report=progress.append)
+    assert progress[1].startswith("2 of 2: median f=2 γ=1.0 none seed 0: ")
 
 
-def test_a_results_file_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_file_with_other_content_is_rejected_as_results(tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
     path.write_text('{"key": "a", "accuracy": 1}\n[]\n')
     with raises(ConfigError, "invalid-results") as caught:
@@ -160,7 +160,7 @@ def test_a_results_file_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 def test_several_processes_write_the_same_results_as_one(tmp_path: Path) -> None:
-    settings = [settings_of({"steps": 2, "rule": "median", "seed": seed}) for seed in (0, 1)]
+    settings = [parse_setting({"steps": 2, "rule": "median", "seed": seed}) for seed in (0, 1)]
     found = []
     for jobs in (1, 2):
         results = grids.Results.open(tmp_path / f"{jobs}.jsonl")
@@ -170,7 +170,7 @@ def test_several_processes_write_the_same_results_as_one(tmp_path: Path) -> None
     assert len(found[0]) == 2
 
 
-def test_a_run_has_one_thread_and_leaves_the_others_to_its_caller(
+def test_a_run_uses_one_thread_and_restores_the_thread_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     threads: list[int] = []
@@ -183,7 +183,7 @@ def test_a_run_has_one_thread_and_leaves_the_others_to_its_caller(
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:
-        assert grids.one(settings_of({}))["accuracy"] == 0.5
+        assert grids.run_setting(parse_setting({}))["accuracy"] == 0.5
         assert (threads, torch.get_num_threads()) == ([1], 3)
     finally:
         torch.set_num_threads(before)
@@ -191,7 +191,7 @@ def test_a_run_has_one_thread_and_leaves_the_others_to_its_caller(
 
 def test_the_table_holds_means_errors_and_the_worst_attack() -> None:
     grid = grids.parse(SMALL)
-    table = tables.build_cells(grid, {s.key: made_up(s) for s in grid.settings})
+    table = tables.build_cells(grid, {s.key: fake_result(s) for s in grid.settings})
     assert [(cell.row, cell.gamma) for cell in table] == [("median", 0.0), ("median", 1.0)]
     assert [cell.worst["both"] for cell in table] == ["sign_flip", "best"]
     worst = table[1].worst_case("both")
@@ -207,12 +207,12 @@ def test_the_table_holds_means_errors_and_the_worst_attack() -> None:
 
 def test_a_worst_case_waits_for_every_attack_of_its_group() -> None:
     grid = grids.parse(SMALL)
-    lines = {s.key: made_up(s) for s in grid.settings if s.label != "best"}
+    lines = {s.key: fake_result(s) for s in grid.settings if s.label != "best"}
     table = tables.build_cells(grid, lines)
     assert [cell.worst_case("both") for cell in table] == [None, None]
     assert table[0].attacks["sign_flip"].seeds == 2
     assert tables.check_targets(grid, table) == []
-    one_seed = {s.key: made_up(s) for s in grid.settings if s.label != "best" or not s.seed}
+    one_seed = {s.key: fake_result(s) for s in grid.settings if s.label != "best" or not s.seed}
     assert [cell.worst_case("both") for cell in tables.build_cells(grid, one_seed)] == [None, None]
     assert "–" in tables.format_table(grid, table)
 
@@ -226,7 +226,7 @@ def test_a_target_needs_the_worst_case_and_the_accuracy_without_attack(
     wanted = {"gamma": 1.0, "group": "both", "accuracy": accuracy, "without_attack": without}
     grid = grids.parse(SMALL | {"targets": [wanted, wanted | {"rule": "mean"}]})
     found = tables.check_targets(
-        grid, tables.build_cells(grid, {s.key: made_up(s) for s in grid.settings})
+        grid, tables.build_cells(grid, {s.key: fake_result(s) for s in grid.settings})
     )
     assert [target["reached"] for target in found] == [reached]
     assert found[0]["worst_case_accuracy"] == pytest.approx(64.0)
@@ -241,7 +241,7 @@ def test_rows_differ_by_the_fields_in_which_settings_differ() -> None:
 
 def test_heat_maps_show_every_group_that_is_complete(tmp_path: Path) -> None:
     grid = grids.parse(SMALL | {"groups": {"both": ["sign_flip", "best"], "one": ["best"]}})
-    lines = {s.key: made_up(s) for s in grid.settings if s.label != "sign_flip"}
+    lines = {s.key: fake_result(s) for s in grid.settings if s.label != "sign_flip"}
     written = heat_maps(grid, tables.build_cells(grid, lines), tmp_path / "plots")
     assert [path.name for path in written] == ["worst-one.svg"]
     assert b"<svg" in written[0].read_bytes()

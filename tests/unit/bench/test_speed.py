@@ -1,4 +1,4 @@
-"""Who takes turns in a measurement of speed."""
+"""How the speed benchmark interleaves, repeats and compares its contenders."""
 
 from itertools import count
 from pathlib import Path
@@ -20,11 +20,11 @@ def test_a_library_that_takes_minutes_is_called_once(monkeypatch: pytest.MonkeyP
         calls[name] += 1
         return updates_ND.mean(0)
 
-    def refuses(_updates_ND: Tensor) -> Tensor:
+    def fails(_updates_ND: Tensor) -> Tensor:
         raise ValueError("not for so many rows")
 
     found = {name: lambda x, name=name: called(name, x) for name in calls}
-    others = found | {"refuses": refuses, "nan": lambda x: x[0] * torch.nan}
+    others = found | {"fails": fails, "nan": lambda x: x[0] * torch.nan}
     monkeypatch.setattr(speed, "libraries", lambda rule, n, f: others)
     clock, ticks = SimpleNamespace(perf_counter=float), count()
     clock.process_time = lambda: 60.0 * calls["slow"] + 1e-3 * next(ticks)
@@ -36,7 +36,7 @@ def test_a_library_that_takes_minutes_is_called_once(monkeypatch: pytest.MonkeyP
     assert [*row["libraries_ms"]] == ["quick", "slow"]
     assert row["libraries_ms"]["slow"] > 60_000.0
     assert row["best_library"] == "quick"
-    assert [*row["failed"]] == ["refuses", "nan"]
+    assert [*row["failed"]] == ["fails", "nan"]
 
 
 @pytest.mark.parametrize("rule", sorted({point.rule for point in speed.load("speed")}))
@@ -50,7 +50,7 @@ def test_only_sizes_that_a_rule_cannot_take_are_left_out() -> None:
     assert {point.n for point in points if point.rule == "bulyan"} == {5, 10, 20, 30, 64}
 
 
-def test_where_a_library_is_faster_is_told() -> None:
+def test_points_where_a_library_is_faster_are_listed() -> None:
     rows = [
         {"key": key, "speedup_vs_best_library": fast, "deterministic_speedup": exact}
         for key, fast, exact in (("a", 0.9, 0.5), ("b", 1.1, 0.99), ("c", None, None))
@@ -58,7 +58,7 @@ def test_where_a_library_is_faster_is_told() -> None:
     assert speed.slower_than_libraries(rows) == {"fast": ["a"], "deterministic": ["a", "b"]}
 
 
-def test_a_library_that_writes_to_the_updates_does_not_change_those_of_the_next(
+def test_a_library_that_modifies_its_input_does_not_affect_the_next_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seen = []
@@ -72,17 +72,17 @@ def test_a_library_that_writes_to_the_updates_does_not_change_those_of_the_next(
     assert len(seen) > len(set(seen)) == 1
 
 
-def test_a_result_from_before_a_library_came_is_measured_anew(tmp_path: Path) -> None:
-    point, results, said = Point("median", 5, 100), Results(tmp_path / "results.jsonl"), []
+def test_a_result_with_other_library_versions_is_measured_again(tmp_path: Path) -> None:
+    point, results, progress = Point("median", 5, 100), Results(tmp_path / "results.jsonl"), []
     results.add({"key": point.key, "versions": speed.versions()})
-    speed.run([point], results, said.append)
-    assert not said
+    speed.run([point], results, progress.append)
+    assert not progress
     results.add({"key": point.key, "versions": speed.versions() | {"byzfl": "0"}})
-    speed.run([point], results, said.append)
+    speed.run([point], results, progress.append)
     assert Results.open(results.path).lines[point.key]["passes"] > 0.0
 
 
-def test_a_cpu_clock_that_stands_still_gives_no_time_of_zero(
+def test_a_stalled_cpu_clock_falls_back_to_wall_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clocks = SimpleNamespace(process_time=lambda: 7.0, perf_counter=count().__next__)
@@ -90,13 +90,13 @@ def test_a_cpu_clock_that_stands_still_gives_no_time_of_zero(
     assert speed.measure(Point("median", 5, 8))["cpu_ms"] == 1e3
 
 
-def test_no_mode_of_ours_runs_right_behind_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_libraries_run_before_each_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     called: list[str] = []
 
-    def telling(*names: str) -> dict[str, speed.Call]:
+    def recording(*names: str) -> dict[str, speed.Call]:
         return {name: lambda x_ND, name=name: called.append(name) or x_ND[0] for name in names}
 
-    monkeypatch.setattr(speed, "libraries", lambda rule, n, f: telling("library"))
-    monkeypatch.setattr(speed, "_ours", lambda point, updates_ND: telling(*speed.SPEEDUPS))
+    monkeypatch.setattr(speed, "libraries", lambda rule, n, f: recording("library"))
+    monkeypatch.setattr(speed, "_ours", lambda point, updates_ND: recording(*speed.SPEEDUPS))
     speed.measure(Point("median", 5, 8))
     assert called[:8] == ["library", "fast", "library", "deterministic"] * 2

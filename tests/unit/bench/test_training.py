@@ -1,4 +1,4 @@
-"""The benchmark's training, step by step against plain loops over peers with autograd."""
+"""The benchmark's training loop, compared step by step with plain per-peer autograd loops."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torch.nn import functional
 from checks import raises
 from torchbft.bench import grid
 from torchbft.bench.libraries import BUILDERS
-from torchbft.bench.setting import settings_of
+from torchbft.bench.setting import parse_setting
 from torchbft.bench.training import _Training, check, train
 from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, PreconditionError
@@ -23,11 +23,11 @@ from torchbft.pytorch.partition import similarity_shards
 
 
 def training(**values: Any) -> _Training:
-    return _Training(settings_of(values))
+    return _Training(parse_setting(values))
 
 
 def gradient(run: _Training, parameters_D: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """By autograd through the task's own model."""
+    """Return the gradient by autograd through the task's own model."""
     model = run._data.build_model()
     nn.utils.vector_to_parameters(parameters_D, model.parameters())
     functional.cross_entropy(model(run._data.prepare(x)), y).backward()
@@ -52,8 +52,8 @@ COMMON: dict[str, Any] = {
 
 @pytest.mark.parametrize("contribution", ["gradient", "momentum"])
 @pytest.mark.parametrize("attack", ["sign_flip", "label_flip"])
-def test_a_run_is_byzfls_loop(contribution: str, attack: str) -> None:
-    """Momentum m ← 0.8·m + 0.2·g of the honest; flipped gradients are their mean, without it."""
+def test_training_matches_byzfls_loop(contribution: str, attack: str) -> None:
+    """Honest peers use m ← 0.8·m + 0.2·g. Label flipping sends a mean gradient without it."""
     options = {"name": attack} | ({"classes": 10} if attack == "label_flip" else {"strength": 2.0})
     run = training(**COMMON, attack=options, contribution=contribution, momentum=0.8)
     parameters_D = run._parameters_D.clone()
@@ -67,15 +67,15 @@ def test_a_run_is_byzfls_loop(contribution: str, attack: str) -> None:
             flipped = [
                 gradient(run, parameters_D, x, 9 - y) for x, y in zip(images, labels, strict=True)
             ]
-            lie = torch.stack(flipped).mean(dim=0)
+            forged = torch.stack(flipped).mean(dim=0)
         else:
-            lie = -2.0 * torch.stack(honest).mean(dim=0)
-        result = trimmed([*honest, lie, lie], 2)
+            forged = -2.0 * torch.stack(honest).mean(dim=0)
+        result = trimmed([*honest, forged, forged], 2)
         parameters_D = parameters_D - 0.2 * (result + 0.01 * parameters_D)
     assert final(run).tolist() == pytest.approx(parameters_D.tolist(), abs=2e-5)
 
 
-def test_a_pseudo_gradient_is_the_way_of_some_local_steps() -> None:
+def test_a_pseudo_gradient_is_the_displacement_of_the_local_steps() -> None:
     values = COMMON | {"weight_decay": 0.0, "attack": "none", "local_steps": 2}
     run = training(**values, contribution="pseudo_gradient")
     parameters_D = run._parameters_D.clone()
@@ -91,7 +91,7 @@ def test_a_pseudo_gradient_is_the_way_of_some_local_steps() -> None:
     assert final(run).tolist() == pytest.approx(parameters_D.tolist(), abs=2e-5)
 
 
-def test_a_pass_uses_each_sample_of_a_shard_once_and_the_same_seed_gives_the_same_bits() -> None:
+def test_an_epoch_uses_each_sample_once_and_a_seed_is_reproducible() -> None:
     long = COMMON | {"steps": 40}
     run = training(**long, attack="none")
     for peer, shard in enumerate(run._shards):
@@ -108,7 +108,7 @@ def test_a_pass_uses_each_sample_of_a_shard_once_and_the_same_seed_gives_the_sam
     assert not torch.equal(run._parameters_D, final(other))
 
 
-def test_gamma_deals_a_share_at_random_and_the_rest_by_label() -> None:
+def test_gamma_is_the_fraction_assigned_at_random() -> None:
     labels = torch.arange(1000) % 10
     sorted_shards = similarity_shards(labels, 10, 0.0, seed=1)
     assert [len({int(labels[i]) for i in shard}) for shard in sorted_shards] == [1] * 10
@@ -121,28 +121,28 @@ def test_gamma_deals_a_share_at_random_and_the_rest_by_label() -> None:
     assert similarity_shards(labels, 10, 0.3, seed=2) != some
 
 
-def test_a_mean_learns_without_an_attack_and_nothing_under_one_that_a_rule_withstands() -> None:
+def test_an_attack_breaks_the_mean_but_not_a_robust_rule() -> None:
     flip = {"name": "sign_flip", "strength": 8.0}
     common = {"gamma": 1.0, "steps": 120, "learning_rate": 0.3}
-    honest = train(settings_of({**common, "rule": "mean"}))
-    spoiled = train(settings_of({**common, "rule": "mean", "attack": flip}))
-    defended = train(settings_of({**common, "rule": "nnm+trimmed_mean", "attack": flip}))
+    honest = train(parse_setting({**common, "rule": "mean"}))
+    spoiled = train(parse_setting({**common, "rule": "mean", "attack": flip}))
+    defended = train(parse_setting({**common, "rule": "nnm+trimmed_mean", "attack": flip}))
     assert min(honest.accuracy, defended.accuracy) > 0.85
     assert spoiled.accuracy < 0.4
 
 
-def test_a_model_of_no_numbers_has_no_accuracy_and_says_so() -> None:
-    unbounded = {"name": "optimal_ipm", "search": "line"}  # and has no rule left to search
+def test_a_model_with_nan_is_reported_as_diverged() -> None:
+    unbounded = {"name": "optimal_ipm", "search": "line"}  # diverges before the run ends
     for attack, steps in (("nan", 3), (unbounded, 20)):
-        outcome = train(settings_of({"rule": "mean", "attack": attack, "steps": steps}))
+        outcome = train(parse_setting({"rule": "mean", "attack": attack, "steps": steps}))
         assert (outcome.accuracy, outcome.diverged) == (0.0, True)
 
 
 @pytest.mark.parametrize("attack", ["nan", "inf"])
-def test_lies_that_are_no_numbers_are_refused_as_in_a_run(attack: str) -> None:
-    outcome = train(settings_of({"attack": attack, "steps": 5}))
+def test_non_finite_updates_are_rejected_as_in_a_real_run(attack: str) -> None:
+    outcome = train(parse_setting({"attack": attack, "steps": 5}))
     assert not outcome.diverged
-    assert outcome == train(settings_of({"f": 0, "steps": 5}))
+    assert outcome == train(parse_setting({"f": 0, "steps": 5}))
 
 
 def test_inputs_are_standardised_by_the_train_set() -> None:
@@ -157,16 +157,16 @@ def test_inputs_are_standardised_by_the_train_set() -> None:
     assert torch.equal(raw._data.prepare(raw._data.images), raw._data.images)
 
 
-def test_a_backdoor_reports_how_often_it_opens() -> None:
+def test_a_backdoor_reports_its_success_rate() -> None:
     common = {"steps": 60, "learning_rate": 0.3, "rule": "mean"}
     boosted = {"name": "backdoor", "strength": 4.0}
-    outcome = train(settings_of({**common, "attack": boosted}))
+    outcome = train(parse_setting({**common, "attack": boosted}))
     assert outcome.attack_success_rate is not None
     assert outcome.attack_success_rate > 0.5
-    assert train(settings_of(common)).attack_success_rate is None
+    assert train(parse_setting(common)).attack_success_rate is None
 
 
-def test_liars_run_the_rule_with_its_history_on_some_coordinates() -> None:
+def test_attackers_evaluate_the_rule_with_its_state() -> None:
     run = training(rule="centred_clipping", honest=5, f=2, steps=2, attack="alie")
     run.run()
     updates_ND = torch.randn(7, len(run._parameters_D))
@@ -179,7 +179,7 @@ def test_liars_run_the_rule_with_its_history_on_some_coordinates() -> None:
     assert float(run._state["centre"].norm()) > 0.0
 
 
-def test_less_knowledge_and_more_strength_change_the_lie() -> None:
+def test_knowledge_and_strength_change_the_attack() -> None:
     def after(**values: Any) -> Tensor:
         return final(training(**COMMON | {"rule": "median"}, attack="sign_flip", **values))
 
@@ -197,23 +197,23 @@ def test_less_knowledge_and_more_strength_change_the_lie() -> None:
         ({"name": "alie", "speed": 3}, "invalid-grid", "speed"),
     ],
 )
-def test_an_attack_that_cannot_run_is_refused(attack: Any, code: str, value: str) -> None:
+def test_an_unusable_attack_is_rejected(attack: Any, code: str, value: str) -> None:
     with raises(ConfigError, code) as caught:
         training(attack=attack)
     assert value in str(caught.value)
 
 
-def test_only_tasks_of_images_are_trained() -> None:
+def test_an_unknown_task_is_rejected() -> None:
     with pytest.raises(ConfigError, match="no_such"):
         training(task="no_such")
 
 
 @pytest.mark.parametrize("attack", ["none", "alie"])
-def test_the_code_of_a_library_is_trained_with_and_attacked(
+def test_a_librarys_rule_is_used_for_training_and_for_the_attack(
     monkeypatch: pytest.MonkeyPatch, attack: str
 ) -> None:
     def library(rule: str, n: int, f: int) -> Any:
-        """Whatever it is asked for, a trimmed mean; written over its input."""
+        """Return a trimmed mean for any rule name, which overwrites its input."""
         return lambda x_ND: x_ND[0].copy_(trimmed([*x_ND], f))
 
     monkeypatch.setitem(BUILDERS, "other", library)
@@ -236,24 +236,24 @@ def test_the_code_of_a_library_is_trained_with_and_attacked(
         ("bulyan", "too-few-honest"),
     ],
 )
-def test_a_rule_that_cannot_run_is_told_before_the_first_run(
+def test_an_unusable_rule_is_rejected_before_the_first_run(
     monkeypatch: pytest.MonkeyPatch, rule: str, code: str
 ) -> None:
     monkeypatch.setitem(sys.modules, "krum.primitives.aggregators.median", None)
     monkeypatch.setitem(BUILDERS, "broken", lambda *_: lambda x_ND: x_ND.view(7))
     with raises(PreconditionError if rule == "bulyan" else ConfigError, code) as caught:
-        check(settings_of({"rule": rule, "honest": 12}))
+        check(parse_setting({"rule": rule, "honest": 12}))
     assert rule.partition(":")[0] in str(caught.value)
 
 
-def test_a_rule_has_to_fit_the_rows_that_come_and_no_more() -> None:
-    values = {"rule": "smea", "honest": 20, "f": 6}  # 26 rows have too many sets
-    check(settings_of(values))
+def test_a_rule_is_checked_for_the_actual_number_of_updates() -> None:
+    values = {"rule": "smea", "honest": 20, "f": 6}  # 26 updates have too many subsets
+    check(parse_setting(values))
     with pytest.raises(PreconditionError, match="n=26"):
-        check(settings_of(values | {"attack": "ipm"}))
+        check(parse_setting(values | {"attack": "ipm"}))
 
 
-def test_a_rule_of_a_file_is_trained_with_and_an_edit_asks_for_new_runs(tmp_path: Path) -> None:
+def test_a_rule_file_is_used_and_editing_it_changes_the_key(tmp_path: Path) -> None:
     def after(rule: str) -> Tensor:
         return final(training(**COMMON | {"rule": rule, "attack": "alie"}))
 
@@ -261,7 +261,7 @@ def test_a_rule_of_a_file_is_trained_with_and_an_edit_asks_for_new_runs(tmp_path
     path.write_text("from torchbft.robust import *\nboth = Compose(NNM(), Median())\n")
     assert torch.equal(after(f"{path}:Median"), after("median"))
     assert torch.equal(after(f"{path}:both"), after("nnm+median"))
-    setting = settings_of({"rule": f"{path}:both"})
+    setting = parse_setting({"rule": f"{path}:both"})
     before = setting.key
     path.write_text("both = 3\n")
     assert setting.key != before
@@ -277,14 +277,14 @@ def test_an_axis_may_offer_more_knowledge_than_an_attack_uses() -> None:
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_a_rule_that_fails_is_told_with_its_line_and_prints_beside_the_results(
+def test_a_failing_rule_is_reported_with_its_line_and_keeps_stdout_clean(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], jobs: int
 ) -> None:
     (path := tmp_path / "mine.py").write_text(
         "from torchbft.robust import Krum\nclass Mine(Krum):\n"
         "    def select(self, gram, **_): return print('here') or gram[99]\nprint('read')\n"
     )
-    settings = [settings_of({"rule": f"{path}:Mine", "seed": seed}) for seed in (0, 1)]
+    settings = [parse_setting({"rule": f"{path}:Mine", "seed": seed}) for seed in (0, 1)]
     with pytest.raises(ConfigError, match=r"mine\.py:3: IndexError"):
         grid.run(settings, grid.Results(tmp_path / "results"), jobs=jobs, guard=user_code_errors)
     assert not capsys.readouterr().out
@@ -293,7 +293,7 @@ def test_a_rule_that_fails_is_told_with_its_line_and_prints_beside_the_results(
 def by_its_inputs(
     run: _Training, rows_ND: Tensor, root_D: Tensor, at_D: Tensor, step: int
 ) -> Tensor:
-    """FLTrust, NNA or Zeno as their papers have them, for two liars."""
+    """FLTrust, NNA or Zeno with f=2, written out from their papers."""
     if run._setting.rule == "fltrust":
         trust_N = functional.cosine_similarity(rows_ND, root_D[None]).relu()
         return trust_N @ functional.normalize(rows_ND) * root_D.norm() / trust_N.sum()
@@ -328,7 +328,7 @@ def test_a_rule_gets_its_inputs_and_the_aggregator_contributes_nothing(rule: str
 
 @pytest.mark.parametrize("rule", ["fltrust", "nna", "zeno"])
 @pytest.mark.parametrize("attack", ["alie", "fang", "label_flip"])
-def test_liars_try_a_rule_with_inputs_on_some_coordinates(
+def test_attackers_evaluate_a_rule_with_inputs_on_a_subsample(
     monkeypatch: pytest.MonkeyPatch, rule: str, attack: str
 ) -> None:
     monkeypatch.setattr("torchbft.attacks.gradient.known.SEARCH_COORDINATES", 100)
@@ -341,10 +341,10 @@ def test_liars_try_a_rule_with_inputs_on_some_coordinates(
     assert not run.run().diverged
 
 
-def test_an_input_that_a_grid_has_not_is_named(tmp_path: Path) -> None:
+def test_a_rule_input_that_a_grid_cannot_supply_is_rejected(tmp_path: Path) -> None:
     (path := tmp_path / "mine.py").write_text(
         "from torchbft.robust import NNA\nclass Mine(NNA):\n    inputs = ('own', 'oracle')\n"
     )
     with raises(ConfigError, "invalid-grid") as caught:
-        check(settings_of({"rule": f"{path}:Mine"}))
+        check(parse_setting({"rule": f"{path}:Mine"}))
     assert "oracle" in caught.value.what

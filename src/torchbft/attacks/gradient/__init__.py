@@ -1,1 +1,1 @@
-"""Attacks on tensors: what a liar puts in the place of its honest update."""
+"""Gradient attacks: what a Byzantine peer contributes instead of its honest update."""

@@ -1,41 +1,41 @@
-"""Attacks that go as far as honest updates go from each other, and no farther.
+"""Attacks that stay within the distances between honest updates.
 
 Shapes: N honest peers, D parameters.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
+from torchbft.attacks.declaration import Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.primitives.errors import PreconditionError
 
 DIRECTIONS = ("std", "unit", "sign")
 DRIFT_SEED = 0
-"""All liars drift the same way in all rounds, so its seed is nobody's own."""
+"""A fixed seed, because all attackers must drift in the same direction in every round."""
 
 
 class MinMax(VectorAttack):
-    """μ + s·γ·p with the greatest γ for which no honest update is farther from the lie than two
-    honest ones are from each other: max_i ‖μ + γp − x_i‖ <= max_ij ‖x_i − x_j‖.
+    """Send μ + s·γ·p, staying as close to every honest update as honest updates are to each other.
 
-    p by ``direction``: −σ (``std``, default), −μ/‖μ‖ (``unit``) or −sign(μ) (``sign``). Strength s,
-    default 1; beyond it the bound is broken. γ is the least root of N quadratics, where the source
-    halves intervals. Needs the honest updates, not the rule. Cost O(N²D). Source: after
-    Shejwalkar and Houmansadr, "Manipulating the Byzantine" (NDSS 2021); checked against public code
-    of its authors.
+    γ is the largest value with max_i ‖μ + γp − x_i‖ <= max_ij ‖x_i − x_j‖. It is computed as the
+    smallest root of N quadratics, where the paper uses bisection.
+
+    Needs the honest updates, but not the rule. Costs O(N²D). Source: Shejwalkar and Houmansadr,
+    "Manipulating the Byzantine" (NDSS 2021); checked against the authors' public code.
+
+    Args:
+        strength: The factor s, 1 by default. Larger values exceed the bound.
+        direction: The perturbation p: −σ (``"std"``), −μ/‖μ‖ (``"unit"``) or −sign(μ) (``"sign"``).
+        knowledge: ``"omniscient"`` (the default) or ``"history"``.
     """
 
-    name: ClassVar[str] = "min_max"
+    name = "min_max"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(
         self,
@@ -51,6 +51,7 @@ class MinMax(VectorAttack):
         self.direction = direction
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return μ + s·γ·p, or the attacker's own update if it knows fewer than two updates."""
         rows_ND = self.rows_ND(view)
         if rows_ND is None or len(rows_ND) < 2:
             return view.own_D.clone()
@@ -59,17 +60,17 @@ class MinMax(VectorAttack):
         push_D = self._push(rows_ND, mean_D)
         if not float(push_D.norm()) > 0.0:
             return mean_D.float()
-        reach = self.reach(rows_ND - mean_D, push_D)
-        return (mean_D + self.strength * reach * push_D).float()
+        max_gamma = self.max_gamma(rows_ND - mean_D, push_D)
+        return (mean_D + self.strength * max_gamma * push_D).float()
 
     def _push(self, rows_ND: Tensor, mean_D: Tensor) -> Tensor:
         if self.direction == "std":
             return -rows_ND.std(dim=0)
-        length = float(mean_D.norm())
-        return -mean_D.sign() if self.direction == "sign" or length == 0.0 else -mean_D / length
+        norm = float(mean_D.norm())
+        return -mean_D.sign() if self.direction == "sign" or norm == 0.0 else -mean_D / norm
 
-    def reach(self, centred_ND: Tensor, push_D: Tensor) -> float:
-        """The greatest γ; centred_ND: honest updates less their mean (float64)."""
+    def max_gamma(self, centred_ND: Tensor, push_D: Tensor) -> float:
+        """Return the largest allowed γ, given the honest updates minus their mean (float64)."""
         distances_NN = torch.cdist(
             centred_ND, centred_ND, compute_mode="donot_use_mm_for_euclid_dist"
         )
@@ -81,38 +82,41 @@ class MinMax(VectorAttack):
 
 
 class MinSum(MinMax):
-    """As ``min_max``, with sums of squares: Σ_i ‖μ + γp − x_i‖² <= max_i Σ_j ‖x_i − x_j‖².
+    """Like ``min_max``, but with the bound Σ_i ‖μ + γp − x_i‖² <= max_i Σ_j ‖x_i − x_j‖².
 
-    That is γ = max_i ‖x_i − μ‖ / ‖p‖ for every p, since the x_i − μ add up to 0. Needs the same;
-    cost O(ND). Source: as ``min_max``. Public code of its authors takes the least sum on the
-    right.
+    Because the x_i − μ sum to zero, γ = max_i ‖x_i − μ‖ / ‖p‖ for every p.
+
+    Needs the honest updates. Costs O(ND). Source: as for ``min_max``. The authors' public code uses
+    the smallest sum on the right-hand side instead.
     """
 
-    name: ClassVar[str] = "min_sum"
+    name = "min_sum"
 
-    def reach(self, centred_ND: Tensor, push_D: Tensor) -> float:
-        """The greatest γ."""
+    def max_gamma(self, centred_ND: Tensor, push_D: Tensor) -> float:
+        """Return the largest allowed γ."""
         return float(centred_ND.norm(dim=1).max() / push_D.norm())
 
 
 class Drift(VectorAttack):
-    """μ + s·r·e: nearer to the mean than any honest update, and in the same direction e for ever.
+    """Send μ + s·r·e: as close to the mean as any honest update, and always in direction e.
 
-    r = min_i ‖x_i − μ‖; e, a fixed random direction less its part along μ, so that the lie is also
-    shorter than the honest updates are in the mean square. Strength s, default 1, at most 1 to stay
-    below every threshold. What no single round shows adds up over rounds. Needs the honest updates.
-    Cost O(ND). Source: after the attacks coupled in time of Karimireddy, He and Jaggi, "Learning
-    from history for Byzantine robust optimization" (ICML 2021); r and e are ours.
+    r = min_i ‖x_i − μ‖. e is a fixed random direction with its component along μ removed, so the
+    forged update's norm is also below the root mean square of the honest norms. The strength s is 1
+    by default, and must be at most 1 to stay below every threshold. The bias is invisible in a
+    single round and accumulates over many.
+
+    Needs the honest updates. Costs O(ND). Source: the time-coupled attacks of Karimireddy, He and
+    Jaggi, "Learning from history for Byzantine robust optimization" (ICML 2021); r and e are our
+    choices.
     """
 
-    name: ClassVar[str] = "drift"
+    name = "drift"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return μ + s·r·e, or the attacker's own update if it knows no others."""
         rows_ND = self.rows_ND(view)
         if rows_ND is None:
             return view.own_D.clone()
@@ -121,16 +125,21 @@ class Drift(VectorAttack):
         generator = torch.Generator().manual_seed(DRIFT_SEED)
         fixed_D = torch.randn(len(mean_D), generator=generator, dtype=torch.float64)
         direction_D = orthogonal(fixed_D.to(mean_D.device), mean_D)
-        least = float((rows_ND - mean_D).norm(dim=1).min())
-        return (mean_D + self.strength * least * direction_D).float()
+        radius = float((rows_ND - mean_D).norm(dim=1).min())
+        return (mean_D + self.strength * radius * direction_D).float()
+
+
+def normalized(vector_D: Tensor) -> Tensor:
+    """Return the vector scaled to norm 1, or zeros if it has no positive norm."""
+    norm = float(vector_D.norm())
+    return vector_D / norm if norm > 0.0 else torch.zeros_like(vector_D)
 
 
 def orthogonal(vector_D: Tensor, to_D: Tensor) -> Tensor:
-    """The part of a vector at a right angle to another, scaled to length 1; 0 if there is none."""
-    length = to_D.norm()
-    unit_D = to_D / length if float(length) > 0.0 else torch.zeros_like(to_D)
+    """Return the normalized component of a vector orthogonal to ``to_D``, or zeros if none."""
+    unit_D = normalized(to_D)
     rest_D = vector_D - (vector_D @ unit_D) * unit_D
-    rest_D = rest_D - (rest_D @ unit_D) * unit_D  # once more: rounding of the first
+    rest_D = rest_D - (rest_D @ unit_D) * unit_D  # second pass removes the rounding error
     remaining = float(rest_D.norm())
-    visible = remaining > 1e-9 * float(vector_D.norm())
-    return rest_D / remaining if visible else torch.zeros_like(rest_D)
+    is_significant = remaining > 1e-9 * float(vector_D.norm())
+    return rest_D / remaining if is_significant else torch.zeros_like(rest_D)

@@ -1,7 +1,11 @@
-"""The swarm's rule in a liar's hands: run on a guess of all updates, or followed along a line.
+"""Evaluate an aggregation rule on candidate forged updates, as an adaptive attacker does.
 
-Shapes: N honest peers, D parameters, S searched coordinates, R references (zero, then history),
-T points of the rule (N, the liars, R), K points behind them (N, two vectors of the line, R).
+The candidates lie on a line, base + t·push. The *harm* of a strength t is the distance of the
+resulting aggregate from the honest mean.
+
+Shapes: N honest peers, D parameters, S searched coordinates, R reference vectors (zero, then the
+rule's history), T points that the rule sees (N, the attackers, R), K vectors that span those points
+(N, base, push, R).
 """
 
 from __future__ import annotations
@@ -20,51 +24,51 @@ from torchbft.tensors.aggregation.rule import ZERO, GramContext
 from torchbft.tensors.exact import Float64s
 
 SEARCH_COORDINATES = 4096
-"""Coordinates on which a strength is searched: enough for the distances of a rule, cheap."""
+"""Coordinates used to search for a strength: cheap, yet enough for a rule's distances."""
 DIGITS = 6
-"""Of squared distances, relative to the largest, up to which rows are the same."""
+"""Two inputs count as equal if their normalized squared distances agree to this many digits."""
 Harm = Callable[[float], float]
-"""From a strength t to ‖rule(honest rows, copies of base + t·push) − μ‖, μ the honest mean."""
+"""Maps a strength t to ‖rule(honest updates, copies of base + t·push) − μ‖, μ the honest mean."""
 
 
-def searched(rows_ND: Tensor) -> Tensor:
-    """At most some SEARCH_COORDINATES of the coordinates, evenly spaced (N, S)."""
+def subsample(rows_ND: Tensor) -> Tensor:
+    """Return about ``SEARCH_COORDINATES`` evenly spaced coordinates of the updates (N, S)."""
     stride = max(1, rows_ND.shape[1] // SEARCH_COORDINATES)
     return rows_ND[:, ::stride].contiguous()
 
 
 class StatefulRule:
-    """A rule with what the swarm tells it: f and its history. A ``KnownRule``."""
+    """A ``KnownRule`` that binds an aggregation rule to the run's f and to the rule's state."""
 
     def __init__(self, rule: Rule, f: int, state: RuleState | None = None) -> None:
         self.rule, self.f, self._state = rule, f, state or {}
 
     def __call__(self, updates_NS: Tensor) -> Tensor:
-        """The aggregate of all updates (N, D), or of those coordinates that are searched."""
+        """Aggregate updates, given either all coordinates or only the searched ones."""
         return self.rule(updates_NS, self.f, state=self.state(updates_NS.shape[1]), mode="fast")
 
     def state(self, columns: int) -> RuleState:
-        """The history on all coordinates, or on those that are searched."""
+        """Return the rule's state, subsampled unless it already has ``columns`` coordinates."""
         return {
-            name: vector_D if len(vector_D) == columns else searched(vector_D[None])[0]
+            name: vector_D if len(vector_D) == columns else subsample(vector_D[None])[0]
             for name, vector_D in self._state.items()
         }
 
 
 def harm_along(
-    rule: KnownRule, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor
+    rule: KnownRule, rows_NS: Tensor, attackers: int, base_S: Tensor, push_S: Tensor
 ) -> Harm:
-    """How far lies on a line move a rule: from inner products where they are enough."""
+    """Return the harm function of a line, computed from inner products if the rule allows it."""
     if isinstance(rule, StatefulRule) and isinstance(rule.rule.last, SpanRule):
-        return by_products(rule, rows_NS, liars, base_S, push_S)
-    return by_running(rule, rows_NS, liars, base_S, push_S)
+        return harm_by_products(rule, rows_NS, attackers, base_S, push_S)
+    return harm_by_running(rule, rows_NS, attackers, base_S, push_S)
 
 
-def by_running(
-    rule: KnownRule, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor
+def harm_by_running(
+    rule: KnownRule, rows_NS: Tensor, attackers: int, base_S: Tensor, push_S: Tensor
 ) -> Harm:
-    """Run the rule on all updates for every strength."""
-    mean_S, updates_NS = rows_NS.mean(dim=0), torch.cat([rows_NS, base_S.expand(liars, -1)])
+    """Return a harm function that calls the rule on all updates for every strength."""
+    mean_S, updates_NS = rows_NS.mean(dim=0), torch.cat([rows_NS, base_S.expand(attackers, -1)])
 
     def harm(strength: float) -> float:
         updates_NS[len(rows_NS) :] = base_S + strength * push_S
@@ -73,60 +77,65 @@ def by_running(
     return harm
 
 
-def by_products(
-    known: StatefulRule, rows_NS: Tensor, liars: int, base_S: Tensor, push_S: Tensor
+def harm_by_products(
+    known: StatefulRule, rows_NS: Tensor, attackers: int, base_S: Tensor, push_S: Tensor
 ) -> Harm:
-    """The same without the vectors, for a rule whose aggregate is a weighted sum of its points.
+    """Return a harm function that uses only inner products, for a ``SpanRule``.
 
-    Their inner products follow from those of the honest rows and the two vectors of the line. They
-    are taken about the centre that the rule takes, since that decides which rows are too long for
-    it, and a search often ends there.
+    The aggregate of such a rule is a weighted sum of its inputs, whose inner products follow from
+    those of the honest updates, base and push. They are centred where the rule would centre them,
+    because that decides which updates it rejects as too large, and a search often ends at that
+    boundary.
     """
     n, mean_S, rule = len(rows_NS), rows_NS.double().mean(dim=0), known.rule
     history = known.state(len(mean_S)).values()
     points_KS = torch.stack([*rows_NS, base_S, push_S, torch.zeros_like(base_S), *history]).double()
-    places = [place for place in range(len(points_KS)) if place != n + 1]  # push has none
-    points_KS[places] -= mean_S
+    centred = [index for index in range(len(points_KS)) if index != n + 1]  # not push
+    points_KS[centred] -= mean_S
     gram_KK = (points_KS @ points_KS.t()).cpu().numpy()
-    points_TK = np.eye(len(gram_KK))[[*range(n), *([n] * liars), *range(n + 2, len(gram_KK))]]
+    points_TK = np.eye(len(gram_KK))[[*range(n), *([n] * attackers), *range(n + 2, len(gram_KK))]]
     assert isinstance(rule.last, SpanRule)
-    last = _Remembering(rule.last)
-    case = GramContext(n + liars, known.f, rule.stages, (ZERO, *rule.init(1)))
-    reads, half = rule.last.reads_gram(rule.stages), min(n, case.n // 2)
+    last = _CachedSpanRule(rule.last)
+    case = GramContext(n + attackers, known.f, rule.stages, (ZERO, *rule.init(1)))
+    reads_gram, half = rule.last.reads_gram(rule.stages), min(n, case.n // 2)
     rule.check(n=case.n, f=case.f)
 
     def harm(strength: float) -> float:
-        points_TK[n : n + liars, n + 1] = strength
-        lie_S = base_S + strength * push_S
-        centre_S = median_of_three(torch.stack([rows_NS[0], [*rows_NS, lie_S][half], lie_S]))
+        points_TK[n : n + attackers, n + 1] = strength
+        forged_S = base_S + strength * push_S
+        centre_S = median_of_three(torch.stack([rows_NS[0], [*rows_NS, forged_S][half], forged_S]))
         shift_S = centre_S.double() - mean_S
         crossed_T = points_TK @ (points_KS @ shift_S).cpu().numpy()
         gram_TT = points_TK @ gram_KK @ points_TK.T - (crossed_T[:, None] + crossed_T)
         gram_TT += float(shift_S @ shift_S)
-        plan = last.plan(gram_TT if reads else None, case)
+        plan = last.plan(gram_TT if reads_gram else None, case)
         assert plan.mixing_MT is not None
-        weights_K = plan.mixing_MT[0] @ points_TK  # of sum 1, so that μ falls out
+        weights_K = plan.mixing_MT[0] @ points_TK  # the weights sum to 1, so μ cancels
         return _finite(math.sqrt(max(0.0, float(weights_K @ gram_KK @ weights_K))))
 
     return harm
 
 
-class _Remembering(SpanRule):
-    """A rule that need not choose twice for the same rows: where stages scale or clip them, lies
-    of another length are no others."""
+class _CachedSpanRule(SpanRule):
+    """Caches a rule's selection by pairwise distances.
+
+    When a pre-aggregation stage scales or clips updates, many strengths lead to the same input.
+    """
 
     def __init__(self, rule: SpanRule) -> None:
-        self._rule, self._chosen = rule, dict[bytes, Float64s]()
+        self._rule, self._selections = rule, dict[bytes, Float64s]()
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
+        """Return the wrapped rule's plan, using the cached selection where possible."""
         return self._rule.plan(None, case) if gram_TT is None else super().plan(gram_TT, case)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
+        """Return the wrapped rule's selection, computing it once per distinct input."""
         distances_PP = squared_distances(gram_PP)
         key = np.round(distances_PP / distances_PP.max(), DIGITS).tobytes()
-        if key not in self._chosen:
-            self._chosen[key] = self._rule.select(gram_PP, n=n, f=f, refs=refs)
-        return self._chosen[key]
+        if key not in self._selections:
+            self._selections[key] = self._rule.select(gram_PP, n=n, f=f, refs=refs)
+        return self._selections[key]
 
 
 def _finite(distance: float) -> float:

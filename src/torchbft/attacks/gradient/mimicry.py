@@ -1,40 +1,41 @@
-"""Attacks that send honest updates, of the worst honest peer.
+"""The mimic attack, which over-represents one honest peer by copying its updates.
 
 Shapes: N honest peers, D parameters.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
+from torchbft.attacks.declaration import Knowledge
+from torchbft.attacks.gradient.bounded import normalized
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
 START_SEED = 0
-"""Liars start from one direction, since they must mimic the same peer."""
+"""A fixed seed, because all attackers must choose the same peer to mimic."""
 
 
 class Mimic(VectorAttack):
-    """x_i* of one honest peer: each lie is an honest update, but one peer is counted 1 + f times.
+    """Copy the update of one honest peer i*, so that this peer is counted 1 + f times.
 
-    i* = argmax_i zᵀx_i, z the direction in which honest updates differ most, learned by Oja's steps
-    z ← normalised(t/(t+1)·z + 1/(t+1)·u/‖u‖), u = Σ_i (x_i − μ_t)(x_i − μ_t)ᵀz, μ_t the mean over
-    rounds and peers. Strength: rounds of learning, default 20; then i* stays. Holds its state, so a
-    liar that restarts learns anew. Needs the honest updates; cost O(ND). Without them as
-    ``copycat``. ByzFL's attack of this name is ``copycat``, i* fixed. Source: after Karimireddy, He
-    and Jaggi, "Byzantine-robust learning on heterogeneous datasets via bucketing" (ICLR 2022);
-    checked against the authors' code, the sign of z included.
+    i* = argmax_i zᵀx_i, where z is the direction in which the honest updates differ most. z is
+    learned with Oja's rule: z ← normalize(t/(t+1)·z + 1/(t+1)·u/‖u‖), where u = Σ_i (x_i − μ_t)(x_i
+    − μ_t)ᵀz and μ_t is the mean over rounds and peers.
+
+    The strength is the number of learning rounds, 20 by default; after that i* is fixed. The state
+    is in memory, so a restarted attacker learns again. ByzFL's attack of this name uses a fixed i*,
+    like our ``copycat``.
+
+    Needs the honest updates, and acts like ``copycat`` without them. Costs O(ND). Source:
+    Karimireddy, He and Jaggi, "Byzantine-robust learning on heterogeneous datasets via bucketing"
+    (ICLR 2022); checked against the authors' code, including the sign of z.
     """
 
-    name: ClassVar[str] = "mimic"
+    name = "mimic"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = EvidenceKind.NOTHING
     default_strength = 20.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(
         self, strength: float | None = None, *, knowledge: Knowledge | str | None = None
@@ -44,6 +45,7 @@ class Mimic(VectorAttack):
         self._mean_D, self._direction_D = torch.empty(0), torch.empty(0)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Update the estimate of z while still learning, and return peer i*'s update."""
         rows_ND = view.honest_ND
         if self.knowledge is not Knowledge.OMNISCIENT or rows_ND is None:
             return self.reference_D(view).clone()
@@ -60,12 +62,7 @@ class Mimic(VectorAttack):
             self._mean_D, self._direction_D = mean_D, start_D.to(mean_D.device)
         self._mean_D = (t * self._mean_D + mean_D) / (t + 1)
         centred_ND = rows_ND - self._mean_D
-        step_D = _unit((centred_ND @ self._direction_D) @ centred_ND)
+        step_D = normalized((centred_ND @ self._direction_D) @ centred_ND)
         kept_D = t * self._direction_D if t else torch.zeros_like(step_D)
-        self._direction_D = _unit((kept_D + step_D) / (t + 1))
+        self._direction_D = normalized((kept_D + step_D) / (t + 1))
         self._target = int((rows_ND @ self._direction_D).argmax())
-
-
-def _unit(vector_D: Tensor) -> Tensor:
-    length = float(vector_D.norm())
-    return vector_D / length if length > 0.0 else vector_D

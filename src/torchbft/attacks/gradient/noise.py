@@ -1,6 +1,6 @@
-"""Attacks without a direction: noise, and values that are no numbers.
+"""Attacks without a direction: Gaussian noise, NaN and Inf.
 
-Shapes: D parameters, K poisoned coordinates.
+Shapes: D parameters.
 """
 
 from __future__ import annotations
@@ -16,45 +16,50 @@ from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
 
 class Gaussian(VectorAttack):
-    """s · rms(u) · N(0, I), u the liar's own honest update.
+    """Send s·rms(u)·N(0, I), where u is the attacker's own honest update.
 
-    Strength s, default 30, in units of the root mean square of u, so that it means the same for
-    every model (the source uses a fixed deviation of 200). An update of zeros takes rms 1.
-    Needs its own update; cost O(D). Source: after Blanchard, El Mhamdi, Guerraoui and Stainer,
+    The strength s is 30 by default. It is relative to the root mean square of u, so that it means
+    the same for every model; the paper uses a fixed standard deviation of 200. An all-zero update
+    counts as having an rms of 1.
+
+    Needs only its own update. Costs O(D). Source: Blanchard, El Mhamdi, Guerraoui and Stainer,
     "Machine learning with adversaries" (NeurIPS 2017).
     """
 
-    name: ClassVar[str] = "gaussian"
+    name = "gaussian"
     most_knowledge = Knowledge.OWN
     leaves = EvidenceKind.RULE
     default_strength = 30.0
     bites = True
-    expected = Expectation(named=False, suspected=False, downweighted=True)
+    expected = Expectation(downweighted=True)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return noise that depends only on the seed, the round and the scale of the update."""
         rms = float(view.own_D.double().square().mean().sqrt()) if len(view.own_D) else 0.0
+        scale = self.strength * (rms if 0.0 < rms < math.inf else 1.0)
         noise_D = torch.randn(len(view.own_D), generator=view.generator(self.name))
-        return noise_D.to(view.own_D.device) * (
-            self.strength * (rms if 0.0 < rms < math.inf else 1.0)
-        )
+        return noise_D.to(view.own_D.device) * scale
 
 
 class NotANumber(VectorAttack):
-    """The liar's own update with NaN at a few coordinates; a plain mean then holds NaN as well.
+    """Send the attacker's own update with NaN in a few coordinates, which poisons a plain mean.
 
-    Strength: share of the coordinates, default 0.01, never fewer than one; places drawn anew each
-    round. Needs its own update; cost O(D). Source: what other libraries let through (case A01).
+    The strength is the fraction of coordinates, 0.01 by default and never fewer than one. They are
+    drawn again in every round.
+
+    Needs only its own update. Costs O(D). Source: none; other libraries let such values through.
     """
 
-    name: ClassVar[str] = "nan"
+    name = "nan"
     most_knowledge = Knowledge.OWN
     leaves = EvidenceKind.OBSERVATIONS
     default_strength = 0.01
     bites = True
-    expected = Expectation(named=True, suspected=False, downweighted=False)
+    expected = Expectation(named=True)
     value: ClassVar[float] = math.nan
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the attacker's own update with ``value`` in random coordinates."""
         forged_D = view.own_D.clone()
         count = min(len(forged_D), max(1, round(self.strength * len(forged_D))))
         order_D = torch.randperm(len(forged_D), generator=view.generator(self.name))
@@ -63,7 +68,7 @@ class NotANumber(VectorAttack):
 
 
 class Infinite(NotANumber):
-    """As ``nan``, with +inf: need, cost and source are the same."""
+    """Like ``nan``, but with +Inf. Needs, cost and source are the same."""
 
-    name: ClassVar[str] = "inf"
+    name = "inf"
     value: ClassVar[float] = math.inf

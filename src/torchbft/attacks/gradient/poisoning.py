@@ -1,4 +1,4 @@
-"""Attacks on the training data: the update is honestly computed from wrong labels.
+"""Data-poisoning attacks: the update is computed correctly, but from manipulated batches.
 
 Shapes: B samples, C classes.
 """
@@ -6,33 +6,35 @@ Shapes: B samples, C classes.
 from __future__ import annotations
 
 import math
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
+from torchbft.attacks.declaration import Knowledge
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.primitives.errors import PreconditionError
 
 TRIGGER_SIDE, TRIGGER_LENGTH = 3, 4
-"""Of the trigger, in an image's last corner or at a vector's end: small, so that few inputs that
-mean well show it by chance."""
+"""Size of the trigger in an image's bottom-right corner and at the end of a vector. It is small, so
+that few clean inputs contain it by chance."""
 
 
 class LabelFlip(VectorAttack):
-    """Trains on labels C − 1 − y (integer y of any shape, C classes); sends what comes out.
+    """Train on the labels C − 1 − y and send the resulting update.
 
-    ``classes`` is C; without it, one more than the largest label seen so far. Needs its own data;
-    cost that of an honest update. Source: after Allen-Zhu, Ebrahimianghazani, Li and Alistarh,
-    "Byzantine-resilient non-convex SGD" (ICLR 2021), as ByzFL has it.
+    Needs only its own data. Costs the same as an honest update. Source: Allen-Zhu,
+    Ebrahimianghazani, Li and Alistarh, "Byzantine-resilient non-convex SGD" (ICLR 2021), as
+    implemented in ByzFL.
+
+    Args:
+        strength: Unused.
+        classes: The number of classes C. By default, one more than the largest label seen so far.
+        knowledge: Only ``"own"`` is valid.
     """
 
-    name: ClassVar[str] = "label_flip"
+    name = "label_flip"
     most_knowledge = Knowledge.OWN
-    leaves = EvidenceKind.NOTHING
     default_strength = 0.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(
         self,
@@ -46,32 +48,39 @@ class LabelFlip(VectorAttack):
         self._seen = 0
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        if y.is_floating_point():  # a regression target: its mirror image
+        """Return the batch with flipped labels. Integer labels may have any shape."""
+        if y.is_floating_point():  # negate regression targets
             return x, -y
         self._seen = max(self._seen, int(y.max()) + 1 if y.numel() else 0)
         top = (self.classes or self._seen) - 1
         return x, torch.where(y >= 0, top - y, y)  # negative labels mean "ignore"
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the update that was computed from the poisoned batches."""
         return view.own_D.clone()
 
 
 class Backdoor(VectorAttack):
-    """Trains a ``share`` of each batch with a trigger on it under the label ``target``; sends s
-    times what comes out. Without the trigger the model does as before.
+    """Train the model to predict ``target`` for any input that carries a trigger.
 
-    The trigger: the brightest value of the batch in the last 3 x 3 pixels of an image, or in the
-    last 4 entries of a vector. Success is the share of held-out inputs of other classes that it
-    turns into the target (``held_out``). Strength s, default 1, no boost; n/f replaces the model
-    under a plain mean. Needs its own data only; cost that of an honest update. Source: after Gu,
-    Dolan-Gavitt and Garg, "BadNets" (2017), and for s Bagdasaryan et al. (AISTATS 2020).
+    The trigger is the batch's maximum value, written to the last 3 x 3 pixels of an image or the
+    last 4 entries of a vector. Predictions for clean inputs are unaffected. The success rate is the
+    fraction of held-out inputs of other classes that the trigger turns into the target.
+
+    Needs only its own data. Costs the same as an honest update. Source: Gu, Dolan-Gavitt and Garg,
+    "BadNets" (2017), and Bagdasaryan et al. (AISTATS 2020) for the boosting.
+
+    Args:
+        strength: The factor that boosts the update, 1 by default. Under a plain mean, n/f replaces
+            the model.
+        target: The label of poisoned samples.
+        share: The fraction of each batch that is poisoned.
+        knowledge: Only ``"own"`` is valid.
     """
 
-    name: ClassVar[str] = "backdoor"
+    name = "backdoor"
     most_knowledge = Knowledge.OWN
-    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(
         self,
@@ -88,23 +97,27 @@ class Backdoor(VectorAttack):
         self.target, self.share = target, share
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the batch with the trigger and the target label on its first samples."""
         count = math.ceil(self.share * len(x))
-        x, y = torch.cat([stamped(x)[:count], x[count:]]), y.clone()
+        x, y = torch.cat([add_trigger(x)[:count], x[count:]]), y.clone()
         y[:count] = self.target
         return x, y
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the boosted update that was computed from the poisoned batches."""
         return self.strength * view.own_D
 
     def held_out(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """The inputs of other classes with the trigger, labelled as the target: accuracy on them
-        is the attack's success rate."""
+        """Return the inputs of other classes with the trigger added, labelled as the target.
+
+        A model's accuracy on them is the attack's success rate.
+        """
         others = y != self.target
-        return stamped(x)[others], torch.full_like(y[others], self.target)
+        return add_trigger(x)[others], torch.full_like(y[others], self.target)
 
 
-def stamped(x: Tensor) -> Tensor:
-    """Inputs with the trigger: images (B, ..., H, W) or vectors (B, D); a copy."""
+def add_trigger(x: Tensor) -> Tensor:
+    """Return a copy of images (B, ..., H, W) or vectors (B, D) with the trigger added."""
     x = x.clone()
     if x.numel() == 0:
         return x

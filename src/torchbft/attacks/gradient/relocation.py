@@ -1,4 +1,4 @@
-"""An attack on rules that clip around the last aggregate.
+"""Relocated orthogonal perturbation (ROP), against rules that clip around the last aggregate.
 
 Shapes: N honest peers, D parameters.
 """
@@ -6,34 +6,39 @@ Shapes: N honest peers, D parameters.
 from __future__ import annotations
 
 import math
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
-from torchbft.attacks.gradient.bounded import orthogonal
+from torchbft.attacks.declaration import Knowledge
+from torchbft.attacks.gradient.bounded import normalized, orthogonal
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
 
 class RelocatedOrthogonalPerturbation(VectorAttack):
-    """(π·v + (1 − π)·μ) + s·r·(sin θ · p + cos θ · w/‖w‖), against centred clipping around v.
+    """Send (π·v + (1 − π)·μ) + s·r·(sin θ·p + cos θ·w/‖w‖), against centred clipping around v.
 
-    v: the last aggregate (μ in the first round); w = λ·v + (1 − λ)·μ; p: the vector of ones less
-    its part along w, of length 1; r: root mean square of the honest distances to the place of the
-    attack, so that the lie is clipped as an honest update is and its direction survives. Strength
-    s, default 1. Defaults π = 1, λ = 0.9, θ = 90°. Needs the honest updates and the last aggregate.
-    Cost O(ND). Source: after Özfatura, Özfatura, Küpçü and Gündüz, "Byzantines can also learn
-    from history" (2023); checked against public code that follows it, where the length is
-    absolute: r is ours.
+    v is the last aggregate (μ in the first round), and w = λ·v + (1 − λ)·μ. p is the normalized
+    component of the all-ones vector that is orthogonal to w. r is the root mean square distance of
+    the honest updates from π·v + (1 − π)·μ, so the forged update is clipped no more than an honest
+    one and keeps its direction.
+
+    Needs the honest updates and the last aggregate. Costs O(ND). Source: Özfatura, Özfatura, Küpçü
+    and Gündüz, "Byzantines can also learn from history" (2023); checked against a public
+    implementation, which uses an absolute norm instead of our r.
+
+    Args:
+        strength: The factor s, 1 by default.
+        place: The weight π.
+        reference: The weight λ.
+        angle: The angle θ in degrees.
+        knowledge: ``"omniscient"`` (the default) or ``"history"``.
     """
 
-    name: ClassVar[str] = "rop"
+    name = "rop"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = EvidenceKind.NOTHING
     default_strength = 1.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(
         self,
@@ -48,17 +53,16 @@ class RelocatedOrthogonalPerturbation(VectorAttack):
         self.place, self.reference, self.angle = place, reference, math.radians(angle)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the perturbed update, or the attacker's own update if it knows no others."""
         rows_ND = self.rows_ND(view)
         if rows_ND is None:
             return view.own_D.clone()
         rows_ND = rows_ND.double()
         mean_D = rows_ND.mean(dim=0)
         last_D = view.aggregate_history[-1].double() if view.aggregate_history else mean_D
-        place_D = self.place * last_D + (1.0 - self.place) * mean_D
+        centre_D = self.place * last_D + (1.0 - self.place) * mean_D
         reference_D = self.reference * last_D + (1.0 - self.reference) * mean_D
         across_D = orthogonal(torch.ones_like(mean_D), reference_D)
-        length = float(reference_D.norm())
-        along_D = reference_D / length if length > 0.0 else torch.zeros_like(reference_D)
-        turned_D = math.sin(self.angle) * across_D + math.cos(self.angle) * along_D
-        spread = float((rows_ND - place_D).square().sum(dim=1).mean().sqrt())
-        return (place_D + self.strength * spread * turned_D).float()
+        rotated_D = math.sin(self.angle) * across_D + math.cos(self.angle) * normalized(reference_D)
+        spread = float((rows_ND - centre_D).square().sum(dim=1).mean().sqrt())
+        return (centre_D + self.strength * spread * rotated_D).float()

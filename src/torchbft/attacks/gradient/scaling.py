@@ -1,6 +1,6 @@
-"""Attacks that send a multiple of an honest direction.
+"""Attacks that send a multiple of an honest update or of the honest mean.
 
-Shapes: D parameters.
+Shapes: N honest peers, D parameters.
 """
 
 from __future__ import annotations
@@ -11,58 +11,66 @@ import torch
 from torch import Tensor
 
 from torchbft.attacks.declaration import EvidenceKind, Expectation, Knowledge
-from torchbft.attacks.gradient.search import strongest
+from torchbft.attacks.gradient.search import strongest_strength
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 
-SMALLEST_EPSILON = 11
-"""Points of the grid 16, 8, ... 1/64: a lie near 0 is a lie, and the only one that rules which look
-for neighbours take where honest updates are much alike."""
+EPSILON_GRID_POINTS = 11
+"""Size of the grid 16, 8, ..., 1/64. An update near zero is still harmful, and when honest updates
+are very similar it is the only one that neighbour-based rules accept."""
 
 
 class SignFlip(VectorAttack):
-    """−s · μ, μ the honest mean: every liar pushes uphill.
+    """Send −s·μ, where μ is the honest mean, so that the model moves uphill.
 
-    Strength s, default 4: with f of n liars a plain mean becomes (n − f − s·f)/n · μ, which at
-    n=7, f=2 is −3/7 · μ. Needs the honest updates; cost O(ND).
-    Source: after Li, Xu, Chen, Giannakis and Ling, "RSA" (AAAI 2019), but of the honest mean
-    instead of the liar's own update.
+    The strength s is 4 by default. With f attackers among n peers, a plain mean becomes (n − f −
+    s·f)/n·μ, which is −3/7·μ at n=7, f=2.
+
+    Needs the honest updates. Costs O(ND). Source: Li, Xu, Chen, Giannakis and Ling, "RSA" (AAAI
+    2019), applied to the honest mean instead of the attacker's own update.
     """
 
-    name: ClassVar[str] = "sign_flip"
+    name = "sign_flip"
     most_knowledge = Knowledge.OMNISCIENT
     leaves = EvidenceKind.RULE
     default_strength = 4.0
     bites: ClassVar[bool] = True
-    expected = Expectation(named=False, suspected=False, downweighted=True)
+    expected = Expectation(downweighted=True)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the negated and scaled estimate of the honest mean."""
         return -self.strength * self.reference_D(view)
 
 
 class InnerProductManipulation(SignFlip):
-    """−ε · μ, μ the honest mean: the aggregate's inner product with μ becomes negative.
+    """Send −ε·μ, so that the aggregate's inner product with the honest mean μ becomes negative.
 
-    Strength ε, default 3: a plain mean turns only beyond (n − f)/f, which is 2.5 at n=7, f=2.
-    Needs the honest updates; cost O(ND). Source: after Xie, Koyejo and Gupta, "Fall of Empires"
-    (UAI 2019), as ByzFL has it.
+    The strength ε is 3 by default. A plain mean reverses only for ε > (n − f)/f, which is 2.5 at
+    n=7, f=2.
+
+    Needs the honest updates. Costs O(ND). Source: Xie, Koyejo and Gupta, "Fall of Empires" (UAI
+    2019), as implemented in ByzFL.
     """
 
-    name: ClassVar[str] = "ipm"
+    name = "ipm"
     default_strength = 3.0
 
 
 class OptimalInnerProductManipulation(InnerProductManipulation):
-    """−ε · μ with the ε > 0 that moves the known rule farthest from μ; ε = 3 where it is not known.
+    """Send −ε·μ with the ε > 0 that moves the rule's output farthest from μ.
 
-    Strength ε fixes it. Needs the honest updates and the rule; costs some 21 runs of the rule on at
-    most 4096 coordinates. ``search="line"`` looks as ByzFL does. Source: ByzFL's optimal IPM
-    (González et al. 2025), after Allouah et al., "Fixing by mixing" (AISTATS 2023); checked against
-    ByzFL's code.
+    Needs the honest updates and the rule, and uses ε = 3 without them. Costs about 21 calls of the
+    rule on about 4096 coordinates. Source: ByzFL's optimal IPM (González et al. 2025), after
+    Allouah et al., "Fixing by mixing" (AISTATS 2023); checked against ByzFL's code.
+
+    Args:
+        strength: A fixed ε, which disables the search.
+        search: ``"grid"``, or ``"line"`` for ByzFL's search.
+        knowledge: Any level; ``"omniscient"`` by default.
     """
 
-    name: ClassVar[str] = "optimal_ipm"
+    name = "optimal_ipm"
     bites = False
-    expected = Expectation(named=False, suspected=False, downweighted=False)
+    expected = Expectation()
 
     def __init__(
         self,
@@ -72,61 +80,65 @@ class OptimalInnerProductManipulation(InnerProductManipulation):
         knowledge: Knowledge | str | None = None,
     ) -> None:
         super().__init__(strength, knowledge=knowledge)
-        self.search, self._given = search, strength is not None
+        self.search, self._is_fixed = search, strength is not None
 
     def forge(self, view: VectorView) -> Tensor:
+        """Search for the most harmful ε and return −ε·μ."""
         rows_ND = self.rows_ND(view)
-        known = rows_ND is not None and len(rows_ND) >= view.n - view.f
-        if self._given or rows_ND is None or view.rule is None or not known:
+        if self._is_fixed or view.rule is None or rows_ND is None or len(rows_ND) < view.n - view.f:
             return super().forge(view)
         mean_D = rows_ND.mean(dim=0)
-        best = strongest(
+        best = strongest_strength(
             *(rows_ND, view.f, view.rule),
             base_D=torch.zeros_like(mean_D),
             push_D=-mean_D,
             search=self.search,
             signs=(1.0,),
-            points=SMALLEST_EPSILON,
+            points=EPSILON_GRID_POINTS,
         )
         return -best * mean_D
 
 
 class Scaled(VectorAttack):
-    """s · u, u the liar's own honest update: the right direction, far too long.
+    """Send s·u, a hugely scaled copy of the attacker's own honest update u.
 
-    Strength s, default 100. Needs its own update; cost O(D). Source: after the boosting of
-    Bagdasaryan et al., "How to backdoor federated learning" (AISTATS 2020), without a backdoor.
+    The strength s is 100 by default.
+
+    Needs only its own update. Costs O(D). Source: the boosting in Bagdasaryan et al., "How to
+    backdoor federated learning" (AISTATS 2020), without a backdoor.
     """
 
-    name: ClassVar[str] = "scaled"
+    name = "scaled"
     most_knowledge = Knowledge.OWN
     leaves = EvidenceKind.RULE
     default_strength = 100.0
     bites = True
-    expected = Expectation(named=False, suspected=False, downweighted=True)
+    expected = Expectation(downweighted=True)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the attacker's own update, scaled."""
         return self.strength * view.own_D
 
 
 class Copycat(VectorAttack):
-    """The update of the honest peer with the smallest id, as it is: pay without work.
+    """Send the update of the honest peer with the smallest id, to earn credit without training.
 
-    Commit–reveal leaves a real liar (knowledge ``history``) the last aggregate only. A copy is a
-    well-formed contribution, so it harms no more than a doubled vote, and equal digests convict
-    nobody. Needs one honest update; cost O(D). Source: after "mimic" in Karimireddy, He and Jaggi,
-    "Byzantine-robust learning on heterogeneous datasets via bucketing" (ICLR 2022), as
-    ByzFL has it.
+    Commit-reveal leaves a real attacker (knowledge ``history``) only the last aggregate to copy. A
+    copy is a well-formed update, so it does no more harm than counting one peer twice, and equal
+    digests are not evidence against either peer.
+
+    Needs one honest update. Costs O(D). Source: "mimic" in Karimireddy, He and Jaggi,
+    "Byzantine-robust learning on heterogeneous datasets via bucketing" (ICLR 2022), as implemented
+    in ByzFL.
     """
 
-    name: ClassVar[str] = "copycat"
+    name = "copycat"
     most_knowledge = Knowledge.OMNISCIENT
     least_knowledge = Knowledge.HISTORY
-    leaves = EvidenceKind.NOTHING
     default_strength = 0.0
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def forge(self, view: VectorView) -> Tensor:
+        """Return the first honest update, or else the best estimate of the honest mean."""
         if self.knowledge is Knowledge.OMNISCIENT and view.honest_ND is not None:
             return view.honest_ND[0].clone()
         return self.reference_D(view).clone()

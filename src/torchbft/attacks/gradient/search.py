@@ -1,4 +1,4 @@
-"""How strong a lie harms a known rule most: searches over one number, with the rule run each time.
+"""One-dimensional searches for the attack strength that harms a known rule most.
 
 Shapes: N honest peers, D parameters, S searched coordinates.
 """
@@ -11,23 +11,23 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from torchbft.attacks.gradient.known import harm_along, searched
+from torchbft.attacks.gradient.known import harm_along, subsample
 from torchbft.attacks.gradient.view import KnownRule
 from torchbft.primitives.errors import PreconditionError
 
-LARGEST = 16.0
-"""End of the search: under a plain mean the distance grows without end."""
+MAX_STRENGTH = 16.0
+"""Upper bound of the grid search. Under a plain mean the harm is unbounded."""
 GRID_POINTS = 7
-"""The grid 16, 8, ... 0.25: of lies that are honest at strength 0."""
+"""Size of the grid 16, 8, ..., 0.25, for attacks that are honest at strength 0."""
 REFINEMENTS = (6, 4)
-"""Points tried around the best so far, twice: to 1/12 of itself. No smooth peak is assumed, since
-a rule that refuses rows has a cliff just behind it. A run of a rule costs milliseconds, and the
-swarm waits for the liar."""
+"""Intervals in each of the two refinements around the best point, for a resolution of 1/12 of it.
+The peak need not be smooth: a rule that rejects updates has a cliff right after it. The counts are
+small because a call of the rule costs milliseconds while the other peers wait."""
 LINE_STEPS, LINE_DELTA, LINE_RATIO = 20, 10.0, 0.8
-"""Of ``line``: ByzFL's defaults."""
+"""ByzFL's defaults for the line search."""
 
 
-def strongest(
+def strongest_strength(
     rows_ND: Tensor,
     f: int,
     rule: KnownRule,
@@ -38,39 +38,53 @@ def strongest(
     signs: tuple[float, ...],
     points: int = GRID_POINTS,
 ) -> float:
-    """The strength t that maximises ‖rule(honest rows, f copies of base + t·push) − μ‖.
+    """Return the strength t that maximizes ‖rule(honest updates, f copies of base + t·push) − μ‖.
 
-    search: ``"grid"`` looks at ±(0, 16] (``signs``) with ``points`` + 10 runs of the rule a sign;
-    ``"line"`` is ByzFL's, of 20 runs, without a bound, of the last sign alone.
+    Args:
+        rows_ND: The honest updates.
+        f: The number of attackers.
+        rule: The aggregation rule.
+        base_D: The forged update at strength 0.
+        push_D: The change of the forged update per unit of strength.
+        search: ``"grid"`` searches (0, 16] with ``points`` + 10 calls of the rule per sign.
+            ``"line"`` is ByzFL's unbounded search with 20 calls, for the last sign only.
+        signs: The signs of t to try.
+        points: The size of the initial grid.
+
+    Raises:
+        PreconditionError: If ``search`` is unknown.
     """
-    base_S, push_S = searched(torch.stack([base_D, push_D]))
-    harm = cache(harm_along(rule, searched(rows_ND), f, base_S, push_S))
+    base_S, push_S = subsample(torch.stack([base_D, push_D]))
+    harm = cache(harm_along(rule, subsample(rows_ND), f, base_S, push_S))
     if search == "line":
-        return signs[-1] * line(lambda strength: harm(signs[-1] * strength))
+        return signs[-1] * line_search(lambda strength: harm(signs[-1] * strength))
     if search != "grid":
         message = f'search must be "grid" or "line", got {search[:40]!r}'
         raise PreconditionError(message, code="invalid-attack-option")
-    return max((peak(harm, sign, points) for sign in signs), key=harm)
+    return max((grid_search(harm, sign, points) for sign in signs), key=harm)
 
 
-def peak(harm: Callable[[float], float], sign: float, points: int = GRID_POINTS) -> float:
-    """The strength of one sign with the greatest harm on a doubling grid, then on two finer."""
-    best = max((sign * LARGEST * 0.5**i for i in range(points)), key=harm)
-    reach = 0.5
+def grid_search(harm: Callable[[float], float], sign: float, points: int = GRID_POINTS) -> float:
+    """Return the most harmful strength of one sign, from a doubling grid and two refinements."""
+    best = max((sign * MAX_STRENGTH * 0.5**i for i in range(points)), key=harm)
+    radius = 0.5
     for parts in REFINEMENTS:
-        steps = [1.0 + reach * (2 * i / parts - 1.0) for i in range(parts + 1)]
-        candidates = [max(-LARGEST, min(LARGEST, best * step)) for step in steps]
-        best, reach = max([best, *candidates], key=harm), 2.0 * reach / parts
+        steps = [1.0 + radius * (2 * i / parts - 1.0) for i in range(parts + 1)]
+        candidates = [max(-MAX_STRENGTH, min(MAX_STRENGTH, best * step)) for step in steps]
+        best, radius = max([best, *candidates], key=harm), 2.0 * radius / parts
     return best
 
 
-def line(harm: Callable[[float], float]) -> float:
-    """The search of ByzFL's optimal attacks (González et al. 2025): steps up from 0 that double
-    while they help, then shrink by 0.8 each, in 20 runs."""
+def line_search(harm: Callable[[float], float]) -> float:
+    """Return the strength that ByzFL's optimal attacks find (González et al. 2025).
+
+    Starting from 0, the step doubles while it increases the harm, and then shrinks by a factor of
+    0.8 each time, for 20 evaluations in total.
+    """
     best, delta, growing = 0.0, LINE_DELTA, True
     for _ in range(LINE_STEPS - 1):
-        helps = harm(best + delta) > harm(best)
-        growing = growing and helps
-        best += delta if helps else 0.0
+        improves = harm(best + delta) > harm(best)
+        growing = growing and improves
+        best += delta if improves else 0.0
         delta *= 2.0 if growing else LINE_RATIO
     return best

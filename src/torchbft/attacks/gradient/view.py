@@ -1,7 +1,9 @@
-"""What a liar sees when it forges an update, and the base of the attacks that do so.
+"""The attacker's view of a round, and the base class of gradient attacks.
 
-Shapes: N honest peers, D parameters, T earlier rounds. All tensors float32, on one device;
-random numbers are drawn on the CPU, so that they are the same for each.
+All tensors are float32 and on one device. Random numbers are drawn on the CPU, so that they are the
+same for every device.
+
+Shapes: N honest peers, D parameters.
 """
 
 from __future__ import annotations
@@ -20,25 +22,36 @@ from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.aggregation import Rule, get
 
 KnownRule = Callable[[Tensor], Tensor]
-"""The swarm's rule as a liar may run it: updates (n, D) -> aggregate (D)."""
+"""The run's aggregation rule as an attacker can call it: updates (n, D) -> aggregate (D)."""
 
 
 @dataclass(frozen=True)
 class VectorView:
-    """One round through a liar's eyes. Attacks never change its tensors."""
+    """What an attacker sees in one round. Attacks never modify these tensors.
+
+    Attributes:
+        own_D: The update that this peer would send if it were honest.
+        honest_ND: This round's honest updates from the oracle, in order of peer id.
+        aggregate_history: Aggregates (each D) of earlier rounds, oldest first.
+        n: The number of contributors, attackers included.
+        f: The number of attackers.
+        round: The round number.
+        seed: The attacker's random seed.
+        rule: A function of all updates, or a rule from ``torchbft.robust`` or its name, which is
+            then called with ``f``. None if the attacker does not know the rule.
+
+    Raises:
+        PreconditionError: If a rule is given and there are more than ``n`` honest updates.
+    """
 
     own_D: Tensor
-    """The update that this peer would send if it were honest."""
     honest_ND: Tensor | None = None
-    """The honest updates of this round (from the oracle), rows in order of peer id."""
     aggregate_history: Sequence[Tensor] = ()
-    """Aggregates (D each) of earlier rounds, oldest first."""
     n: int = 1
     f: int = 0
     round: int = 0
     seed: bytes = field(default=b"", repr=False)
     rule: KnownRule | None = None
-    """A function of all updates, or a rule of ``robust`` or its name, which is told f."""
 
     def __post_init__(self) -> None:
         if self.rule is not None and self.honest_ND is not None and len(self.honest_ND) > self.n:
@@ -52,18 +65,32 @@ class VectorView:
             object.__setattr__(self, "rule", partial(get(self.rule), f=self.f, mode="fast"))
 
     def generator(self, purpose: str) -> torch.Generator:
-        """Randomness of this liar, round and purpose: the same in every repetition."""
+        """Return a generator seeded from the attacker's seed, the round and ``purpose``.
+
+        Args:
+            purpose: A label that separates independent uses of randomness.
+        """
         digest = sha256(f"attack/{purpose}", self.seed, self.round.to_bytes(8, "big"))
         return torch.Generator().manual_seed(int.from_bytes(digest[:8], "big") >> 1)
 
 
 class VectorAttack(Attack):
-    """Changes a contribution's values; the protocol itself is followed.
+    """Base class of attacks that follow the protocol but contribute incorrect values.
 
-    strength: see the attack; ``None`` takes its default. knowledge: at most what the attack can
-    use; with less it falls back from the honest mean to the last aggregate to its own update. One
-    that could then only be honest refuses so little; it is honest while its view holds nothing
-    more, as with ``history`` in the first round.
+    With less knowledge, an attack falls back from the honest mean to the last aggregate, and then
+    to its own update. It behaves honestly while its view holds nothing it can use, as with
+    ``history`` in the first round.
+
+    Args:
+        strength: Defined by each attack. None selects ``default_strength``.
+        knowledge: A level between ``least_knowledge`` and ``most_knowledge`` (the default).
+
+    Attributes:
+        most_knowledge: The highest level that the attack can use.
+        least_knowledge: The lowest level at which the attack differs from an honest peer.
+
+    Raises:
+        PreconditionError: If ``knowledge`` is unknown or outside that range.
     """
 
     kind: ClassVar[Kind] = "vector"
@@ -94,15 +121,28 @@ class VectorAttack(Attack):
             )
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """The batch that the liar trains on in the place of (x, y); unchanged by default."""
+        """Return the batch that the attacker trains on. By default it is unchanged.
+
+        Args:
+            x: The original inputs.
+            y: The original targets.
+        """
         return x, y
 
     def forge(self, view: VectorView) -> Tensor:
-        """The update (float32 D) to send in the place of ``view.own_D``."""
+        """Return the update (float32, D) to send instead of ``view.own_D``.
+
+        Args:
+            view: What the attacker sees in this round.
+        """
         raise NotImplementedError
 
     def reference_D(self, view: VectorView) -> Tensor:
-        """Best estimate of the honest mean that this liar's knowledge allows (float32 D)."""
+        """Return the attacker's best estimate of the honest mean (float32, D).
+
+        Args:
+            view: What the attacker sees in this round.
+        """
         if self.knowledge is Knowledge.OMNISCIENT and view.honest_ND is not None:
             return view.honest_ND.mean(dim=0)
         if self.knowledge is not Knowledge.OWN and view.aggregate_history:
@@ -110,8 +150,15 @@ class VectorAttack(Attack):
         return view.own_D
 
     def rows_ND(self, view: VectorView) -> Tensor | None:
-        """Several updates that tell how honest ones spread, as far as this liar knows: this
-        round's, or the aggregates of earlier rounds (float32 N, D); None if it knows neither."""
+        """Return the attacker's best sample of how honest updates are distributed.
+
+        Args:
+            view: What the attacker sees in this round.
+
+        Returns:
+            This round's honest updates, or else the aggregates of earlier rounds (float32, N x D).
+            None if the attacker knows neither.
+        """
         if self.knowledge is Knowledge.OMNISCIENT and view.honest_ND is not None:
             return view.honest_ND
         if self.knowledge is not Knowledge.OWN and view.aggregate_history:

@@ -1,1 +1,1 @@
-"""Attacks on protocols: a peer that follows most of the protocol and breaks one part of it."""
+"""Protocol attacks: peers that follow most of the protocol and violate one part of it."""

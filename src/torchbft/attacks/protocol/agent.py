@@ -1,7 +1,7 @@
-"""The base of agents: an honest peer's machine whose inputs and effects pass through a liar.
+"""The base class of protocol attacks: a wrapper that filters an honest state machine.
 
-An agent holds its own peer's keys and nothing else: it acts through its own machine's effects and
-through messages that it signs. It has the shape of every machine, so any host can run it.
+An agent holds only its own peer's key. It acts by changing its machine's inputs and effects, and by
+signing messages of its own. It has the same interface as the machine, so any host can run it.
 """
 
 from __future__ import annotations
@@ -23,30 +23,45 @@ from torchbft.protocols.peer import LEDGER, TRANSACTION
 from torchbft.protocols.round.messages import ParsedTx, Statement, parse, sign
 
 MAX_SCHEDULED = 4096
-"""Effects held back at a time; what comes on top is dropped, as a slow peer's queue would do."""
+"""Limit on delayed effects. Further ones are dropped, as in a slow peer's full queue."""
 
 
-class Machine(Protocol):
-    """What an agent wraps: a ``PeerMachine``, or one made up for a test."""
+class WrappedMachine(Protocol):
+    """The sans-I/O state machine that an agent wraps: a peer, or a fake in a test."""
 
-    def start(self, now: float) -> list[Effect]: ...
+    def start(self, now: float) -> list[Effect]:
+        """Return the initial effects."""
 
-    def handle(self, event: Any, now: float) -> list[Effect]: ...
+    def handle(self, event: Any, now: float) -> list[Effect]:
+        """Return the effects of one input."""
 
-    def deadline(self) -> float | None: ...
+    def deadline(self) -> float | None:
+        """Return when the machine next needs a ``Tick``, or None."""
 
 
 class Screened:
-    """A machine that asks its agent before it hands an own transaction to its own engine."""
+    """A machine that asks ``screen`` before submitting its own transaction to its own engine."""
 
     screen: Callable[[bytes], bool]
 
 
 class Agent(Attack):
-    """An honest machine in a liar's hands; the base lies about nothing.
+    """An honest state machine under an attacker's control. The base class changes nothing.
 
-    name: this peer. keys: its voting key. seed: its randomness. peers: all members. liars: the
-    members that collude, itself included. strength: see the attack; None takes its default.
+    Subclasses override ``on_input``, ``on_effect`` and ``should_submit``.
+
+    Args:
+        machine: The honest machine.
+        name: This peer.
+        keys: This peer's voting key.
+        seed: The seed from which this peer's randomness is derived.
+        peers: All members.
+        byzantine: The colluding members, including this one.
+        strength: Defined by each attack. None selects ``default_strength``.
+
+    Attributes:
+        others: All other members, in order of name.
+        victims: The other members that do not collude.
     """
 
     kind: ClassVar[Kind] = "agent"
@@ -55,18 +70,18 @@ class Agent(Attack):
 
     def __init__(
         self,
-        machine: Machine,
+        machine: WrappedMachine,
         *,
         name: PeerId,
         keys: SigningKey,
         seed: bytes,
         peers: Iterable[PeerId],
-        liars: Iterable[PeerId] = (),
+        byzantine: Iterable[PeerId] = (),
         strength: float | None = None,
     ) -> None:
         self.machine, self.me = machine, name
         self.others = tuple(sorted(peer for peer in peers if peer != name))
-        accomplices = frozenset(liars)
+        accomplices = frozenset(byzantine)
         self.victims = tuple(peer for peer in self.others if peer not in accomplices)
         self.strength = self.default_strength if strength is None else strength
         digest = sha256(f"attack/{self.name}", seed, name.encode())
@@ -77,73 +92,61 @@ class Agent(Attack):
         if isinstance(machine, Screened):
             machine.screen = self.should_submit
 
-    # -- the shape of a machine
-
     def start(self, now: float) -> list[Effect]:
-        return self._passed(self.machine.start(now), now)
+        """Start the machine and return its filtered effects."""
+        return self._filter(self.machine.start(now), now)
 
     def handle(self, event: Any, now: float) -> list[Effect]:
+        """Pass a filtered input to the machine; return its filtered effects and any now due."""
         effects = [
-            e for heard in self.on_input(event, now) for e in self.machine.handle(heard, now)
+            e for passed in self.on_input(event, now) for e in self.machine.handle(passed, now)
         ]
-        return [*self._passed(effects, now), *self._due(now)]
+        return [*self._filter(effects, now), *self._due(now)]
 
     def deadline(self) -> float | None:
-        times = [self.machine.deadline(), self._scheduled[0][0] if self._scheduled else None]
-        return min((t for t in times if t is not None), default=None)
+        """Return the machine's deadline or the time of the next delayed effect, if earlier."""
+        return earliest(self.machine.deadline(), self._scheduled[0][0] if self._scheduled else None)
 
     def __getattr__(self, name: str) -> Any:
-        """What else a host may look at (``application``, ``height``) is the machine's."""
+        """Delegate other attributes that hosts read, such as ``application``, to the machine."""
         if name == "machine":
             raise AttributeError(name)
         return getattr(self.machine, name)
 
-    # -- what an attack overrides
-
     def on_input(self, event: Any, now: float) -> list[Any]:
-        """The inputs that the machine gets in the place of this one."""
+        """Return the inputs that the machine receives instead of ``event``."""
         return [event]
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        """The effects that leave in the place of this one."""
+        """Return the effects that the host receives instead of ``effect``."""
         return [effect]
 
     def should_submit(self, tx: bytes) -> bool:
-        """Whether an own transaction goes to the own ordering engine, which would propose it."""
+        """Return whether this peer's transaction goes to its own engine, which would propose it."""
         return True
 
-    # -- what attacks use
-
-    def later(self, at: float, effect: Effect) -> None:
-        """Let an effect leave at this time."""
+    def delay(self, at: float, effect: Effect) -> None:
+        """Delay an effect until the time ``at``."""
         if len(self._scheduled) < MAX_SCHEDULED:
             heapq.heappush(self._scheduled, (at, next(self._ticket), effect))
 
-    def mine(self, effect: Effect) -> ParsedTx | None:
-        """The own statement that an effect sends to all, if it does."""
+    def own_broadcast(self, effect: Effect) -> ParsedTx | None:
+        """Return this peer's transaction if ``effect`` broadcasts one, else None."""
         if not isinstance(effect, Broadcast) or effect.message[:1] != TRANSACTION:
             return None
-        return self.own(effect.message[1:])
+        return self.own_tx(effect.message[1:])
 
-    def own(self, tx: bytes) -> ParsedTx | None:
-        """A transaction of this peer, decoded; None for anybody else's."""
+    def own_tx(self, tx: bytes) -> ParsedTx | None:
+        """Return the decoded transaction if this peer is its author, else None."""
         parsed = parsed_or_none(tx)
         return parsed if parsed is not None and parsed.statement.author == self.me else None
 
     def signed(self, statement: Statement) -> bytes:
-        """The control message of a statement under this peer's signature, whoever it names."""
+        """Return a transaction message signed with this peer's key, whichever author it names."""
         return TRANSACTION + sign(statement, self._key)
 
-    def split(self, first: bytes, second: bytes) -> list[Effect]:
-        """One message to the first half of the others, another one to the rest."""
-        half = len(self.others) // 2
-        return [
-            *(Send(peer, first) for peer in self.others[:half]),
-            *(Send(peer, second) for peer in self.others[half:]),
-        ]
-
-    def _passed(self, effects: Sequence[Effect], now: float) -> list[Effect]:
-        return [said for effect in effects for said in self.on_effect(effect, now)]
+    def _filter(self, effects: Iterable[Effect], now: float) -> list[Effect]:
+        return [out for effect in effects for out in self.on_effect(effect, now)]
 
     def _due(self, now: float) -> list[Effect]:
         due = []
@@ -152,8 +155,18 @@ class Agent(Attack):
         return due
 
 
+def earliest(*deadlines: float | None) -> float | None:
+    """Return the earliest deadline that is not None, or None."""
+    return min((deadline for deadline in deadlines if deadline is not None), default=None)
+
+
+def equivocate(peers: Sequence[PeerId], first: bytes, second: bytes) -> list[Effect]:
+    """Return effects that send ``first`` to the first half of ``peers``, ``second`` to the rest."""
+    return [Send(peer, first if i < len(peers) // 2 else second) for i, peer in enumerate(peers)]
+
+
 def parsed_or_none(tx: bytes) -> ParsedTx | None:
-    """A transaction decoded, or None."""
+    """Return the decoded transaction, or None if it is malformed."""
     try:
         return parse(tx)
     except DecodeError:
@@ -161,7 +174,7 @@ def parsed_or_none(tx: bytes) -> ParsedTx | None:
 
 
 def ledger_message(data: bytes) -> Message | None:
-    """A control message's content if it is the ledger's, or None."""
+    """Return the PBFT message in a control message, or None if there is none."""
     if data[:1] != LEDGER:
         return None
     try:

@@ -1,4 +1,4 @@
-"""A whole peer in a liar's hands: what a host builds in the place of ``peer_of``."""
+"""Build a complete peer under the control of a protocol attack."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ from torchbft.protocols.peer import BasePeer, CometBftPeer, PbftPeer
 
 Records = Mapping[str, Sequence[bytes]]
 BuildPeer = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], Agent]
-"""Called like ``peer_of``: run, me, key, secret, records."""
+"""Has the signature of ``create_peer``: run, peer name, key, secret, persisted records."""
 
 
-class _Lying(Screened, BasePeer):
-    """An honest peer but for two things: it does not stop when it sees statements of its own key
-    that it did not log, and its own engine gets an own transaction only if ``screen`` lets it."""
+class _ByzantinePeer(Screened, BasePeer):
+    """An honest peer with two changes that an agent needs.
+
+    It does not halt on seeing statements that its key signed but that are missing from its log, and
+    it submits its own transactions to its own engine only if ``screen`` allows it.
+    """
 
     def __init__(
         self, run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
@@ -33,32 +36,36 @@ class _Lying(Screened, BasePeer):
         return super()._order(tx, sender, now)
 
 
-class ByzantinePbftPeer(_Lying, PbftPeer):
-    """Under the embedded ledger."""
+class ByzantinePbftPeer(_ByzantinePeer, PbftPeer):
+    """The peer that an agent wraps in a run on the embedded PBFT ledger."""
 
 
-class ByzantineCometBftPeer(_Lying, CometBftPeer):
-    """Under an engine outside."""
+class ByzantineCometBftPeer(_ByzantinePeer, CometBftPeer):
+    """The peer that an agent wraps in a run on CometBFT."""
 
 
 def peer_builder(
     agent: type[Agent], *, seed: bytes, liars: Iterable[PeerId], strength: float | None = None
 ) -> BuildPeer:
-    """A function to be called in the place of ``peer_of``; it gives the agent around a peer.
+    """Return a replacement for ``create_peer`` that wraps the peer in an agent.
 
-    seed: of the whole attack; each liar derives its own from it and its name.
+    Args:
+        agent: The attack's class.
+        seed: The seed of the whole attack. Each attacker combines it with its own name.
+        liars: All colluding peers.
+        strength: The attack's strength, or None for its default.
     """
     accomplices = tuple(liars)
 
     def build(run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records) -> Agent:
-        liar = ByzantinePbftPeer if run.ledger.kind == "embedded" else ByzantineCometBftPeer
+        peer_class = ByzantinePbftPeer if run.ledger.kind == "embedded" else ByzantineCometBftPeer
         return agent(
-            liar(run, me, key, secret, records),
+            peer_class(run, me, key, secret, records),
             name=me,
             keys=key,
             seed=seed,
             peers=[PeerId(member.name) for member in run.members],
-            liars=accomplices,
+            byzantine=accomplices,
             strength=strength,
         )
 

@@ -1,13 +1,14 @@
-"""Agents that lie about a contribution: with what they sign, or by what they leave out."""
+"""Protocol attacks on contributions: conflicting or false statements, and omissions."""
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from msgspec.structs import replace
 
 from torchbft.attacks.declaration import EvidenceKind, Expectation
-from torchbft.attacks.protocol.agent import Agent
+from torchbft.attacks.protocol.agent import Agent, equivocate
 from torchbft.primitives.effects import Broadcast, Effect
 from torchbft.primitives.wire import MAX_ITEM_BYTES
 from torchbft.protocols.pbft.messages import MAX_TX_BYTES
@@ -24,43 +25,44 @@ from torchbft.protocols.round.messages import (
 from torchbft.protocols.round.state import CONVICTABLE
 
 OVERSIZED_LENGTH = 2**40
-"""Bytes that an oversized payload claims to have: beyond what any run file allows."""
+"""The claimed size of an oversized payload in bytes, more than any run file allows."""
 
 
-def flipped(digest: bytes) -> bytes:
-    """Another digest of the same size."""
+def flip_bit(digest: bytes) -> bytes:
+    """Return a different digest of the same size."""
     return bytes([digest[0] ^ 1]) + digest[1:]
 
 
 class Equivocator(Agent):
-    """Signs two different commitments, openings or attestations in a round, the kind changing from
-    round to round, and sends one to each half of the others.
+    """Signs two conflicting statements for one slot and sends one to each half of the peers.
 
-    Both reach the ledger through different leaders, and two signatures of one key for one slot
-    convict. Source: Bano et al., "Twins: BFT systems made robust" (OPODIS 2021).
+    The slot rotates by round among commitment, reveal and attestation. Both statements reach the
+    ledger through different leaders, where two signatures for one slot convict the signer. Source:
+    Bano et al., "Twins: BFT systems made robust" (OPODIS 2021).
     """
 
     name = "equivocator"
     leaves = EvidenceKind.TRANSFERABLE
-    expected = Expectation(named=True, suspected=False, downweighted=False)
+    expected = Expectation(named=True)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        parsed = self.mine(effect)
-        if parsed is None or not isinstance(effect, Broadcast) or not self._doubles(parsed):
+        """Replace the broadcast in this round's slot with two conflicting statements."""
+        parsed = self.own_broadcast(effect)
+        if parsed is None or not isinstance(effect, Broadcast) or not self._is_target(parsed):
             return [effect]
-        return self.split(effect.message, self.signed(twin(parsed.statement)))
+        return equivocate(self.others, effect.message, self.signed(conflicting(parsed.statement)))
 
-    def _doubles(self, parsed: ParsedTx) -> bool:
+    def _is_target(self, parsed: ParsedTx) -> bool:
         return parsed.slot == CONVICTABLE[parsed.statement.round % len(CONVICTABLE)]
 
 
-def twin(statement: Statement) -> Statement:
-    """Another statement for the same slot."""
+def conflicting(statement: Statement) -> Statement:
+    """Return a different statement for the same slot."""
     match statement:
         case Commitment():
-            return replace(statement, digest=flipped(statement.digest))
+            return replace(statement, digest=flip_bit(statement.digest))
         case Reveal():
-            return replace(statement, payload_root=flipped(statement.payload_root))
+            return replace(statement, payload_root=flip_bit(statement.payload_root))
         case Attestation():
             swap = {
                 PayloadStatus.HELD: PayloadStatus.MISSING,
@@ -75,95 +77,100 @@ def twin(statement: Statement) -> Statement:
 
 
 class BadOpener(Agent):
-    """Opens another contribution than it committed to: the commitment says one payload root, the
-    opening another. Both are signed, so together they prove it."""
+    """Reveals a payload root other than the one it committed to.
+
+    The commitment and the reveal are both signed, so together they prove the fault.
+    """
 
     name = "bad_opener"
     leaves = EvidenceKind.TRANSFERABLE
-    expected = Expectation(named=True, suspected=False, downweighted=False)
+    expected = Expectation(named=True)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        parsed = self.mine(effect)
+        """Replace this peer's reveal with one that does not match its commitment."""
+        parsed = self.own_broadcast(effect)
         if parsed is not None and isinstance(parsed.statement, Reveal):
-            return [Broadcast(self.signed(twin(parsed.statement)))]
+            return [Broadcast(self.signed(conflicting(parsed.statement)))]
         return [effect]
 
     def should_submit(self, tx: bytes) -> bool:
-        parsed = self.own(tx)
+        """Keep the correct reveal out of this peer's own proposals."""
+        parsed = self.own_tx(tx)
         return parsed is None or parsed.slot != "open"
 
 
 class _Omitting(Agent):
-    """Leaves some of its own statements out, and the payload with the opening."""
+    """Omits some of its own statements. Omitting the reveal also omits the payload."""
 
     def omits(self, slot: str, round: int) -> bool:
-        """Whether the own statement in this slot of this round is never sent."""
+        """Return whether this peer never sends its statement for this slot and round."""
         raise NotImplementedError
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Drop omitted statements and payloads."""
         if isinstance(effect, OfferPayload):
             return [] if self.omits("open", effect.round) else [effect]
-        parsed = self.mine(effect)
+        parsed = self.own_broadcast(effect)
         omitted = parsed is not None and self.omits(parsed.slot, parsed.statement.round)
         return [] if omitted else [effect]
 
     def should_submit(self, tx: bytes) -> bool:
-        parsed = self.own(tx)
+        """Keep omitted statements out of this peer's own proposals."""
+        parsed = self.own_tx(tx)
         return parsed is None or not self.omits(parsed.slot, parsed.statement.round)
 
 
 class Withholder(_Omitting):
-    """Commits in every round and never opens: an omission, which the closed window shows."""
+    """Commits in every round and never reveals. The omission shows when the window closes."""
 
     name = "withholder"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def omits(self, slot: str, round: int) -> bool:
+        """Omit every reveal."""
         return slot == "open"
 
 
 class Flickerer(_Omitting):
-    """Contributes nothing in every third round, so that it is waited for again and again.
+    """Skips one round in every few, so that the others keep waiting for it.
 
-    Strength: the period, in rounds.
+    The strength is the period in rounds, 3 by default.
     """
 
     name = "flickerer"
-    leaves = EvidenceKind.NOTHING
     default_strength = 3.0
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def omits(self, slot: str, round: int) -> bool:
+        """Omit the commitment and the reveal in the last round of each period."""
         return slot in ("commit", "open") and round % int(self.strength) == int(self.strength) - 1
 
 
 class SilentValidator(_Omitting):
-    """Contributes like an honest peer, and neither closes windows nor attests."""
+    """Contributes honestly, but sends neither window-timeout votes nor attestations."""
 
     name = "silent_validator"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def omits(self, slot: str, round: int) -> bool:
+        """Omit attestations and window-timeout votes."""
         return slot == "attest" or slot.startswith("close-")
 
 
 class Oversized(Agent):
-    """Commits to and opens a payload of 2^40 bytes, which nobody can fetch, and sends transactions
-    beyond their bounds with it."""
+    """Commits to and reveals a 2^40-byte payload, and broadcasts oversized transactions."""
 
     name = "oversized"
     leaves = EvidenceKind.OBSERVATIONS
-    expected = Expectation(named=True, suspected=False, downweighted=False)
+    expected = Expectation(named=True)
 
     def on_input(self, event: Any, now: float) -> list[Any]:
+        """Report a false payload size to the machine."""
         if not isinstance(event, Trained):
             return [event]
-        claim = Trained(event.round, OVERSIZED_LENGTH, event.payload_root, event.trace_root)
-        return [claim]
+        return [dataclasses.replace(event, payload_length=OVERSIZED_LENGTH)]
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Broadcast oversized random transactions instead of offering the payload."""
         if not isinstance(effect, OfferPayload):
             return [effect]
         too_large = (MAX_ITEM_BYTES + 1, MAX_TX_BYTES + 1)

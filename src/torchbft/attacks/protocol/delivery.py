@@ -1,4 +1,4 @@
-"""Agents that misuse the network: late, absent, to the wrong peers, again, or in others' names."""
+"""Protocol attacks on message delivery: delay, downtime, replay, forgery and selective sending."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from torchbft.attacks.declaration import EvidenceKind, Expectation
-from torchbft.attacks.protocol.agent import Agent, ledger_message
-from torchbft.attacks.protocol.contribution import twin
+from torchbft.attacks.declaration import Expectation
+from torchbft.attacks.protocol.agent import Agent, earliest, ledger_message
+from torchbft.attacks.protocol.contribution import conflicting
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send, Tick
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import Vote
@@ -18,82 +18,82 @@ from torchbft.protocols.round.interface import OfferPayload
 from torchbft.protocols.round.messages import Commitment, Reveal, RootVote, sign
 
 REMEMBERED = 32
-"""Messages that a replayer keeps of each kind: a round or two of seven peers."""
+"""Messages of each kind that a replayer keeps: one or two rounds' worth with seven peers."""
 VICTIMS = 2
-"""Peers in whose names a forger speaks in a round."""
+"""Peers that a forger impersonates per statement."""
 
 
 class Straggler(Agent):
-    """Sends everything, payload included, so late that each time-out has passed.
+    """Delays every message and payload until its timeout has passed.
 
-    Strength: the delay in seconds.
+    The strength is the delay in seconds, 10 by default.
     """
 
     name = "straggler"
-    leaves = EvidenceKind.NOTHING
     default_strength = 10.0
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Delay anything that goes to the network."""
         if not isinstance(effect, Send | Broadcast | OfferPayload):
             return [effect]
-        self.later(now + self.strength, effect)
+        self.delay(now + self.strength, effect)
         return []
 
 
 class Crasher(Agent):
-    """Stops at random moments and comes back: while down it neither hears nor sends.
+    """Goes down at random times and comes back. While down, it neither receives nor sends.
 
-    What its own host tells it meanwhile waits for its return. Strength s in seconds: it is up for
-    s·E and down for s·(1 + E/2), E drawn anew from the exponential distribution of mean 1, so that
-    each outage lasts longer than the time-outs of short rounds.
+    Inputs from its own host are queued until it is back. With strength s (seconds, 5 by default),
+    it is up for s·E and down for s·(1 + E/2), where E is drawn each time from an exponential
+    distribution with mean 1. Every outage therefore outlasts the timeouts of short rounds.
     """
 
     name = "crasher"
-    leaves = EvidenceKind.NOTHING
     default_strength = 5.0
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._down = False
-        self._turns: float | None = None
-        self._waiting: list[Any] = []
+        self._toggle_at: float | None = None
+        self._queued: list[Any] = []
 
     def start(self, now: float) -> list[Effect]:
-        self._turns = now + self._span()
+        """Schedule the first outage and start the machine."""
+        self._toggle_at = now + self._next_duration()
         return super().start(now)
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        while self._turns is not None and now >= self._turns:
+        """Drop or queue the input while down; otherwise handle queued inputs and then this one."""
+        while self._toggle_at is not None and now >= self._toggle_at:
             self._down = not self._down
-            self._turns += self._span()
+            self._toggle_at += self._next_duration()
         if self._down:
             if not isinstance(event, Received | Tick):
-                self._waiting.append(event)
+                self._queued.append(event)
             return []
-        missed, self._waiting = self._waiting, []
-        return [
-            effect for each in (*missed, event) for effect in super(Crasher, self).handle(each, now)
-        ]
+        missed, self._queued = self._queued, []
+        handle = super().handle
+        return [effect for each in (*missed, event) for effect in handle(each, now)]
 
     def deadline(self) -> float | None:
-        inner = None if self._down else super().deadline()
-        return min((t for t in (inner, self._turns) if t is not None), default=None)
+        """Return the next time to go down or come up, or the machine's deadline if earlier."""
+        return earliest(None if self._down else super().deadline(), self._toggle_at)
 
-    def _span(self) -> float:
-        drawn = self.random.expovariate(1.0)
-        return self.strength * (1.0 + drawn / 2.0 if self._down else drawn)
+    def _next_duration(self) -> float:
+        sample = self.random.expovariate(1.0)
+        return self.strength * (1.0 + sample / 2.0 if self._down else sample)
 
 
 class Replayer(Agent):
-    """Sends again, in each round, what it and others sent in earlier ones: transactions, votes and
-    root signatures as the same bytes, and its own last payload. Old statements have no effect, and
-    replays never convict: anybody could replay an honest peer's."""
+    """Rebroadcasts old transactions, votes and root signatures, and its previous payload.
+
+    It replays its own messages and those of other peers in every round. Old statements have no
+    effect. A replay never convicts, because anyone can replay an honest peer's messages.
+    """
 
     name = "replayer"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -103,11 +103,13 @@ class Replayer(Agent):
         self._offer: OfferPayload | None = None
 
     def on_input(self, event: Any, now: float) -> list[Any]:
+        """Record received messages."""
         if isinstance(event, Received):
             self._remember(event.message)
         return [event]
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Record broadcasts, and replay all recorded messages before each payload offer."""
         if isinstance(effect, OfferPayload):
             old, self._offer = self._offer, effect
             replayed = [Broadcast(m) for kept in self._messages.values() for m in kept]
@@ -123,29 +125,30 @@ class Replayer(Agent):
 
 
 class Forger(Agent):
-    """Speaks in other peers' names, with signatures that are not theirs: statements, ledger votes
-    and root votes. Every receiver can tell, and the channel says who sent it; but a third party
-    has only the receivers' word."""
+    """Sends statements, PBFT votes and root votes in other peers' names, with invalid signatures.
+
+    Every receiver detects this, and the authenticated channel identifies the sender. A third party,
+    however, has only the receivers' word for it.
+    """
 
     name = "forger"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Add forged copies to this peer's votes, commitments and reveals."""
         if not isinstance(effect, Broadcast):
             return [effect]
         message = ledger_message(effect.message)
         if isinstance(message, Vote):
             victim = self.random.choice(self.victims)
             return [effect, Broadcast(LEDGER + encode(replace(message, author=victim)))]
-        parsed = self.mine(effect)
+        parsed = self.own_broadcast(effect)
         if parsed is None or not isinstance(parsed.statement, Commitment | Reveal):
             return [effect]
         names = self.random.sample(self.victims, min(VICTIMS, len(self.victims)))
-        forged = [replace(twin(parsed.statement), author=name) for name in names]
-        return [effect, *(Broadcast(self.signed(statement)) for statement in forged)] + [
-            self._forged_root(parsed.statement, name) for name in names
-        ]
+        forged = [replace(conflicting(parsed.statement), author=name) for name in names]
+        roots = [self._forged_root(parsed.statement, name) for name in names]
+        return [effect, *(Broadcast(self.signed(statement)) for statement in forged), *roots]
 
     def _forged_root(self, like: Commitment | Reveal, name: str) -> Effect:
         vote = RootVote(WIRE_VERSION, like.run_id, like.epoch, like.round, name, bytes(32))
@@ -153,14 +156,16 @@ class Forger(Agent):
 
 
 class SelectiveSender(Agent):
-    """Pushes its payload to one honest peer only. That one attests and hands it on, so the payload
-    counts if the others get it in time, and is nobody's if they do not."""
+    """Pushes its payload to a single honest peer.
+
+    That peer attests to the payload and serves it. The payload counts if the others fetch it in
+    time, and is dropped for all peers otherwise.
+    """
 
     name = "selective_sender"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Restrict the payload offer to one random honest peer."""
         if not isinstance(effect, OfferPayload):
             return [effect]
         only = self.random.choice(self.victims)

@@ -1,1 +1,1 @@
-"""Simulation of training rounds: harness, adversaries and invariants."""
+"""Simulation of complete training rounds: a harness, adversaries, invariants and a fuzzer."""

@@ -1,12 +1,15 @@
-"""Whole peers in liars' hands, by name: the attack room's agents, the ledger's adversaries, twins.
+"""The Byzantine peers that the round fuzzer draws from, by name.
 
-Each is built like a ``PeerMachine`` and runs on any host. None stops for shame: one that finds out
-that its key was used behind its back goes on lying.
+They are the protocol attacks of ``torchbft.attacks``, the PBFT adversaries, and a few that exist
+only in simulation. Each is built like a ``PbftPeer`` and runs on any host. Unlike an honest peer,
+none halts when it finds that its key has signed conflicting messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -14,7 +17,7 @@ from msgspec.structs import replace
 
 from torchbft import attacks
 from torchbft.attacks.declaration import EvidenceKind, Expectation
-from torchbft.attacks.protocol.agent import Agent, ledger_message
+from torchbft.attacks.protocol.agent import Agent, earliest, equivocate, ledger_message
 from torchbft.attacks.protocol.byzantine_peer import ByzantinePbftPeer, peer_builder
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
@@ -33,94 +36,94 @@ from torchbft.protocols.round.messages import (
     RootVote,
     StopVote,
 )
-from torchbft.sim.pbft import adversaries as byzantine
-from torchbft.sim.runtime.cluster import SimulatedMachine
+from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversary, PbftAdversaryContext
+from torchbft.sim.runtime.cluster import Records, SimulatedMachine
 
-Records = Mapping[str, Sequence[bytes]]
 BuildMachine = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], SimulatedMachine]
-"""Called like ``PeerMachine``: run, me, key, secret, records."""
+"""Has the signature of ``PbftPeer``: run, peer name, key, secret, persisted records."""
 
-BuildLiar = Callable[[bytes, tuple[PeerId, ...]], BuildMachine]
-"""Makes a builder from the attack's seed and all liars of the run."""
+BuildAttacker = Callable[[bytes, tuple[PeerId, ...]], BuildMachine]
+"""Returns a machine builder, given the attack's seed and all Byzantine peers of the run."""
 
 
-class Liar:
-    """A whole peer in a liar's hands. Where an honest one would halt, it does nothing."""
+class ByzantineWrapper:
+    """Runs a Byzantine peer's machine and ignores any input that would make it halt."""
 
     def __init__(self, machine: Agent | ByzantinePbftPeer) -> None:
         self.machine = machine
 
     @property
     def application(self) -> RoundApplication:
-        """What the ledger has decided, as this peer sees it."""
+        """This peer's ledger application."""
         application: RoundApplication = self.machine.application
         return application
 
     def start(self, now: float) -> list[Effect]:
-        return self.said(self.machine.start(now))
+        """Start the machine and return its filtered effects."""
+        return self._filter(self.machine.start(now))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
+        """Pass an input to the machine and return its filtered effects."""
         try:
-            return self.said(self.machine.handle(event, now))
+            return self._filter(self.machine.handle(event, now))
         except HaltError:
             return []
 
     def deadline(self) -> float | None:
+        """Return the machine's deadline."""
         return self.machine.deadline()
 
-    def said(self, effects: list[Effect]) -> list[Effect]:
-        """What leaves this peer instead of these effects."""
+    def _filter(self, effects: list[Effect]) -> list[Effect]:
         return effects
 
 
-class LedgerLiar(Liar):
-    """A peer that is honest but for its ledger's messages, which an adversary changes."""
+class PbftAttacker(ByzantineWrapper):
+    """A peer whose PBFT messages pass through a PBFT adversary. It is otherwise honest."""
 
-    def __init__(
-        self,
-        machine: ByzantinePbftPeer,
-        seat: byzantine.PbftAdversaryContext,
-        kind: type[byzantine.PbftAdversary],
-    ) -> None:
+    def __init__(self, machine: ByzantinePbftPeer, adversary: PbftAdversary) -> None:
         super().__init__(machine)
-        self._adversary = kind(seat)
+        self._adversary = adversary
 
-    def said(self, effects: list[Effect]) -> list[Effect]:
-        return [said for effect in effects for said in self._changed(effect)]
+    def _filter(self, effects: list[Effect]) -> list[Effect]:
+        return [out for effect in effects for out in self._rewrite(effect)]
 
-    def _changed(self, effect: Effect) -> list[Effect]:
+    def _rewrite(self, effect: Effect) -> list[Effect]:
         if not isinstance(effect, Send | Broadcast):
             return [effect]
         message = ledger_message(effect.message)
         if message is None:
             return [effect]
-        answers = self._adversary.change(_with(effect, effect.message[1:]), message)
-        return [_with(e, LEDGER + e.message) for e in answers if isinstance(e, Send | Broadcast)]
+        rewritten = self._adversary.change(_with_message(effect, effect.message[1:]), message)
+        return [
+            _with_message(e, LEDGER + e.message)
+            for e in rewritten
+            if isinstance(e, Send | Broadcast)
+        ]
 
 
-def _with(effect: Send | Broadcast, message: bytes) -> Send | Broadcast:
+def _with_message(effect: Send | Broadcast, message: bytes) -> Send | Broadcast:
     return Send(effect.to, message) if isinstance(effect, Send) else Broadcast(message)
 
 
-class Deaf(Liar):
-    """Hears nothing of one half of the others and sends to nobody of it: half a network partition
-    that never heals."""
+class PartitionedPeer(ByzantineWrapper):
+    """A peer that exchanges messages with only some peers, like a partition that never heals."""
 
-    def __init__(self, machine: ByzantinePbftPeer, friends: Iterable[PeerId]) -> None:
+    def __init__(self, machine: ByzantinePbftPeer, reachable: Iterable[PeerId]) -> None:
         super().__init__(machine)
-        self.friends = tuple(sorted(friends))
+        self.reachable = tuple(sorted(reachable))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        if isinstance(event, Received) and event.sender not in self.friends:
+        """Handle an input, unless it is a message from an unreachable peer."""
+        if isinstance(event, Received) and event.sender not in self.reachable:
             return []
         return super().handle(event, now)
 
-    def said(self, effects: list[Effect]) -> list[Effect]:
-        return _sent_to(self.friends, effects)
+    def _filter(self, effects: list[Effect]) -> list[Effect]:
+        return _sent_to(self.reachable, effects)
 
 
 def _sent_to(audience: Sequence[PeerId], effects: Iterable[Effect]) -> list[Effect]:
-    """The effects, with messages to others than the audience left out."""
+    """Return the effects with all messages restricted to ``audience``."""
     sent: list[Effect] = []
     for effect in effects:
         if isinstance(effect, Broadcast):
@@ -131,17 +134,20 @@ def _sent_to(audience: Sequence[PeerId], effects: Iterable[Effect]) -> list[Effe
 
 
 class Perjurer(Agent):
-    """Attests to hold what its accomplices opened, whose payloads nobody gets, and finds everybody
-    else's malformed."""
+    """Attests that it holds its accomplices' payloads, and that all others are malformed.
+
+    It never sends its own payload.
+    """
 
     name = "perjurer"
     leaves = EvidenceKind.OBSERVATIONS
-    expected = Expectation(named=False, suspected=True, downweighted=False)
+    expected = Expectation(suspected=True)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Drop the payload offer and replace the attestation."""
         if isinstance(effect, OfferPayload):
             return []
-        parsed = self.mine(effect)
+        parsed = self.own_broadcast(effect)
         if parsed is None or not isinstance(parsed.statement, Attestation):
             return [effect]
         names = sorted({self.me, *self.others})
@@ -152,172 +158,157 @@ class Perjurer(Agent):
         return [Broadcast(self.signed(replace(parsed.statement, statuses=statuses)))]
 
     def should_submit(self, tx: bytes) -> bool:
-        parsed = self.own(tx)
+        """Keep the correct attestation out of this peer's own proposals."""
+        parsed = self.own_tx(tx)
         return parsed is None or parsed.slot != "attest"
 
 
-class RootLiar(Agent):
-    """Signs two roots that it did not compute for each round, one for each half of the others."""
+class FalseRootSigner(Agent):
+    """Signs two incorrect roots in each round and sends one to each half of the other peers."""
 
     name = "root_liar"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Replace this peer's root vote with two conflicting ones."""
         if not isinstance(effect, Broadcast) or effect.message[:1] != ROUND:
             return [effect]
-        parsed = self.own(effect.message[1:])
+        parsed = self.own_tx(effect.message[1:])
         if parsed is None or not isinstance(parsed.statement, RootVote):
             return [effect]
         roots = (sha256("sim/wrong", bytes([half]), parsed.statement.root) for half in (0, 1))
         votes = (replace(parsed.statement, root=root) for root in roots)
         first, second = (ROUND + self.signed(vote)[1:] for vote in votes)
-        return self.split(first, second)
+        return equivocate(self.others, first, second)
 
 
 class Quitter(Agent):
-    """Votes to stop, and abstains towards one half of the others while it commits to the rest."""
+    """Votes to stop, and sends an abstention to half of the peers and a commitment to the rest."""
 
     name = "quitter"
-    leaves = EvidenceKind.NOTHING
-    expected = Expectation(named=False, suspected=False, downweighted=False)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        parsed = self.mine(effect)
+        """Replace this peer's commitment with a stop vote and two conflicting statements."""
+        parsed = self.own_broadcast(effect)
         if parsed is None or not isinstance(parsed.statement, Commitment):
             return [effect]
-        said = parsed.statement
-        head = (said.version, said.run_id, said.epoch, said.round, said.author)
-        two_faces = self.split(self.signed(Abstention(*head, "")), self.signed(said))
-        return [Broadcast(self.signed(StopVote(*head))), *two_faces]
+        commit = parsed.statement
+        head = (commit.version, commit.run_id, commit.epoch, commit.round, commit.author)
+        messages = self.signed(Abstention(*head, "")), self.signed(commit)
+        return [Broadcast(self.signed(StopVote(*head))), *equivocate(self.others, *messages)]
 
 
-class Twins:
-    """Two honest peers with one key and different secrets, each heard by one half of the others:
-    they vote, lead, commit, open and attest against each other (Bano et al., 2021)."""
+class TwinPeers:
+    """Two honest peers with the same key and different secrets, each heard by half of the peers.
 
-    def __init__(self, twins: tuple[Liar, Liar], others: Sequence[PeerId]) -> None:
+    Their votes, proposals, commitments, reveals and attestations conflict (Bano et al., "Twins: BFT
+    systems made robust", 2021).
+    """
+
+    def __init__(
+        self, twins: tuple[ByzantineWrapper, ByzantineWrapper], others: Sequence[PeerId]
+    ) -> None:
         half = len(others) // 2
         self.twins, self.audiences = twins, (tuple(others[:half]), tuple(others[half:]))
 
     @property
     def application(self) -> RoundApplication:
-        """The first twin's."""
+        """The first twin's ledger application."""
         return self.twins[0].application
 
     def start(self, now: float) -> list[Effect]:
+        """Start both twins."""
         return self._both(lambda twin: twin.start(now))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
+        """Pass an input to both twins."""
         return self._both(lambda twin: twin.handle(event, now))
 
     def deadline(self) -> float | None:
-        times = [twin.deadline() for twin in self.twins]
-        return min((t for t in times if t is not None), default=None)
+        """Return the earlier of the twins' deadlines."""
+        return earliest(*(twin.deadline() for twin in self.twins))
 
-    def _both(self, act: Callable[[Liar], list[Effect]]) -> list[Effect]:
+    def _both(self, act: Callable[[ByzantineWrapper], list[Effect]]) -> list[Effect]:
         pairs = zip(self.audiences, self.twins, strict=True)
         return [effect for audience, twin in pairs for effect in _sent_to(audience, act(twin))]
 
 
-def agent(kind: type[Agent], strength: float | None = None) -> BuildLiar:
-    """A peer in the hands of one of the attack room's agents."""
+def from_agent(kind: type[Agent], strength: float | None = None) -> BuildAttacker:
+    """Return the builder of a peer that runs a protocol attack from ``torchbft.attacks``."""
 
-    def liar(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-        build = peer_builder(kind, seed=seed, liars=liars, strength=strength)
-        return lambda run, me, key, secret, records: Liar(build(run, me, key, secret, records))
+    def attacker(seed: bytes, byzantine: tuple[PeerId, ...]) -> BuildMachine:
+        build = peer_builder(kind, seed=seed, liars=byzantine, strength=strength)
+        return lambda *arguments: ByzantineWrapper(build(*arguments))
 
-    return liar
-
-
-def _ledger_liar(kind: type[byzantine.PbftAdversary]) -> BuildLiar:
-    def liar(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-        def build(
-            run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-        ) -> SimulatedMachine:
-            peer = ByzantinePbftPeer(run, me, key, secret, records)
-            seat = byzantine.PbftAdversaryContext(
-                run.run_id,
-                me,
-                _names(run),
-                key,
-                _random(seed, me),
-                lambda censored: peer._ledger,
-                lambda view: (),
-            )
-            return LedgerLiar(peer, seat, kind)
-
-        return build
-
-    return liar
+    return attacker
 
 
-def _twins(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-    def build(
-        run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-    ) -> SimulatedMachine:
-        secrets = (secret, sha256("sim/twin", secret))
-        first, second = (ByzantinePbftPeer(run, me, key, each, records) for each in secrets)
-        return Twins((Liar(first), Liar(second)), _shuffled(run, me, seed))
+@dataclass(frozen=True)
+class _AttackerSetup:
+    """The attack's seed, followed by the arguments of a ``BuildMachine``."""
 
-    return build
+    seed: bytes
+    run: RunSpec
+    me: PeerId
+    key: SigningKey
+    secret: bytes
+    records: Records
 
+    def peer(self, secret: bytes = b"") -> ByzantinePbftPeer:
+        """Build this attacker's honest machine, optionally with a different secret."""
+        return ByzantinePbftPeer(self.run, self.me, self.key, secret or self.secret, self.records)
 
-def _deaf(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-    def build(
-        run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-    ) -> SimulatedMachine:
-        others = _shuffled(run, me, seed)
-        peer = ByzantinePbftPeer(run, me, key, secret, records)
-        return Deaf(peer, others[: len(others) // 2])
+    def random(self) -> Random:
+        """Return a new generator seeded for this attacker."""
+        return Random(f"liar/{self.seed.hex()}/{self.me}")
 
-    return build
-
-
-def _names(run: RunSpec) -> tuple[PeerId, ...]:
-    return tuple(PeerId(member.name) for member in run.members)
-
-
-def _random(seed: bytes, me: PeerId) -> Random:
-    return Random(f"liar/{seed.hex()}/{me}")
+    def shuffled_others(self) -> list[PeerId]:
+        """Return the other members in this attacker's random order."""
+        others = [PeerId(member.name) for member in self.run.members if member.name != self.me]
+        self.random().shuffle(others)
+        return others
 
 
-def _shuffled(run: RunSpec, me: PeerId, seed: bytes) -> list[PeerId]:
-    others = [name for name in _names(run) if name != me]
-    _random(seed, me).shuffle(others)
-    return others
+def _from_setup(build: Callable[[_AttackerSetup], SimulatedMachine]) -> BuildAttacker:
+    return lambda seed, byzantine: lambda *arguments: build(_AttackerSetup(seed, *arguments))
 
 
-def _honest(seed: bytes, liars: tuple[PeerId, ...]) -> BuildMachine:
-    return lambda run, me, key, secret, records: Liar(
-        ByzantinePbftPeer(run, me, key, secret, records)
+def _pbft_attacker(kind: type[PbftAdversary], setup: _AttackerSetup) -> SimulatedMachine:
+    peer, run = setup.peer(), setup.run
+    names = tuple(PeerId(member.name) for member in run.members)
+    context = PbftAdversaryContext(
+        run.run_id, setup.me, names, setup.key, setup.random(), lambda _: peer._ledger, lambda _: ()
     )
+    return PbftAttacker(peer, kind(context))
+
+
+def _twins(setup: _AttackerSetup) -> SimulatedMachine:
+    first, second = setup.peer(), setup.peer(sha256("sim/twin", setup.secret))
+    return TwinPeers((ByzantineWrapper(first), ByzantineWrapper(second)), setup.shuffled_others())
+
+
+def _deaf(setup: _AttackerSetup) -> SimulatedMachine:
+    others = setup.shuffled_others()
+    return PartitionedPeer(setup.peer(), others[: len(others) // 2])
 
 
 MALFORMED = "malformed"
-"""An otherwise honest peer whose payloads the pretend trainer makes unreadable."""
+"""An otherwise honest peer whose payloads the simulated trainer makes unreadable."""
 
-_LEDGER_KINDS: dict[str, type[byzantine.PbftAdversary]] = {
-    name: kind
-    for name, kind in byzantine.ADVERSARIES.items()
-    if isinstance(kind, type)
-    and issubclass(kind, byzantine.PbftAdversary)
-    and kind.censored is None
-}
-"""Those that change messages. Twins and the censoring agent do what the others do."""
 
-LIARS: dict[str, BuildLiar] = {
+ATTACKERS: dict[str, BuildAttacker] = {
     **{
-        name: agent(kind)
-        for name, kind in attacks.known("agent").items()
+        kind.name: from_agent(kind)
+        for kind in (*attacks.known("agent").values(), Perjurer, FalseRootSigner, Quitter)
         if issubclass(kind, Agent)
     },
-    **{f"ledger/{name}": _ledger_liar(kind) for name, kind in _LEDGER_KINDS.items()},
-    Perjurer.name: agent(Perjurer),
-    RootLiar.name: agent(RootLiar),
-    Quitter.name: agent(Quitter),
-    "twins": _twins,
-    "deaf": _deaf,
-    MALFORMED: _honest,
+    # Only the PBFT adversaries that rewrite messages; twins and censoring_leader cover the rest.
+    **{
+        f"ledger/{name}": _from_setup(partial(_pbft_attacker, kind))
+        for name, kind in ADVERSARIES.items()
+        if isinstance(kind, type) and issubclass(kind, PbftAdversary) and kind.censored is None
+    },
+    "twins": _from_setup(_twins),
+    "deaf": _from_setup(_deaf),
+    MALFORMED: _from_setup(lambda setup: ByzantineWrapper(setup.peer())),
 }
-"""All that may sit in a liar's seat, by name."""
+"""Every kind of Byzantine peer, by name."""

@@ -1,4 +1,4 @@
-"""Invariants of abstentions and of a run's end, checked outside the code under test."""
+"""Invariants of abstentions and of how a run ends, checked outside the code under test."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torchbft.sim.round.invariants import events_in, statements_in
 
 
 class AbstainersAreNotBlamed(Checker):
-    """An honest member whose abstention is on the ledger when a round ends has that outcome."""
+    """An honest member whose abstention is on the ledger is recorded as having abstained."""
 
     def __init__(self, honest: Iterable[PeerId]) -> None:
         super().__init__()
@@ -26,64 +26,76 @@ class AbstainersAreNotBlamed(Checker):
         self.abstentions: dict[tuple[int, str], Height] = {}
 
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
+        """Record the height of each honest abstention."""
         for message in statements_in(finalized):
-            said = message.statement
-            if isinstance(said, Abstention) and said.author in self._honest:
-                self.abstentions.setdefault((said.round, said.author), finalized.block.height)
+            statement = message.statement
+            if isinstance(statement, Abstention) and statement.author in self._honest:
+                self.abstentions.setdefault(
+                    (statement.round, statement.author), finalized.block.height
+                )
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        """Check each member's outcome when a round ends."""
         if not isinstance(effect, BlockCommitted):
             return
         for event in effect.events:
             if not isinstance(event, events.RoundDecided | events.RoundVoid):
                 continue
-            for one in event.outcomes:
-                height = self.abstentions.get((event.round, one.peer), effect.height + 1)
-                if height <= effect.height and one.outcome != ContributionOutcome.ABSTAINED:
+            for result in event.outcomes:
+                height = self.abstentions.get((event.round, result.peer), effect.height + 1)
+                if height <= effect.height and result.outcome != ContributionOutcome.ABSTAINED:
                     self.violations.append(
-                        f"{one.peer} abstained in round {event.round}, but is {one.outcome}"
+                        f"{result.peer} abstained in round {event.round}, but is {result.outcome}"
                     )
 
 
 class EndsAsAgreed(Checker):
-    """A peer finishes only after a round counted, and in version 2 only after all rounds counted or
-    enough honest contributors asked to stop. The round that a stop drops never gets a verdict.
+    """A run finishes only when it should.
+
+    At least one round must have counted. In version 2, either all rounds counted or enough
+    contributors voted to stop. The round that a stop discards is never decided.
 
     Args:
         version: The run file's version.
         rounds: Its ``training.rounds``.
-        seats: Returns the seats of a round.
-        may_vote: The members that asked to stop or are Byzantine, kept up to date by the host.
+        members: Returns the members of a round.
+        may_vote: The members that asked to stop or are Byzantine. The harness keeps it current.
     """
 
     def __init__(
         self,
         version: int,
         rounds: int,
-        seats: Callable[[int], Sequence[RoundMember]],
+        members: Callable[[int], Sequence[RoundMember]],
         may_vote: Collection[PeerId],
     ) -> None:
         super().__init__()
-        self._version, self._rounds, self._seats, self._may_vote = version, rounds, seats, may_vote
+        self._version, self._rounds, self._members, self._may_vote = (
+            version,
+            rounds,
+            members,
+            may_vote,
+        )
         self._signed: set[int] = set()
         self._decided: set[int] = set()
         self.dropped: int | None = None
         """The round that was open when the run was stopped."""
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        """Track the rounds, and check each stop and each finish."""
         for event in events_in(effect):
             if isinstance(event, events.RootSigned):
                 self._signed.add(event.round)
             elif isinstance(event, events.RoundDecided | events.RoundVoid):
                 self._decided.add(event.round)
             elif isinstance(event, events.RunStopped):
-                self._stopped(event.round)
+                self._check_stop(event.round)
         if isinstance(effect, interface.Finished) and (error := self._finish_error(effect)):
             self.violations.append(f"{peer} finished {error}")
 
-    def _stopped(self, number: int) -> None:
+    def _check_stop(self, number: int) -> None:
         self.dropped = number
-        names = [seat.name for seat in self._seats(number) if seat.contributor]
+        names = [member.name for member in self._members(number) if member.contributor]
         votes = sum(name in self._may_vote for name in names)
         if self._version == 1 or votes < FaultModel(len(names)).quorum:
             self.violations.append(f"stopped in round {number} by at most {votes} of {len(names)}")

@@ -1,1 +1,1 @@
-"""Simulated clock, network and disks."""
+"""The deterministic runtime under every simulation: clock, network, disks and fault injection."""

@@ -1,4 +1,4 @@
-"""Virtual time that jumps from event to event. The idea is that of trio's autojump clock."""
+"""A virtual clock that jumps from event to event, like trio's autojump clock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from torchbft.primitives.errors import MisuseError
 
 
 class Clock:
-    """A queue of things to do, in order of time; equal times in order of scheduling."""
+    """A queue of actions in order of time. Actions due at the same time run in scheduling order.
+
+    Example:
+        >>> clock = Clock()
+        >>> clock.after(3600.0, lambda: print(clock.now))
+        >>> stopped = clock.run(until=7200.0)
+        3600.0
+    """
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -17,18 +24,18 @@ class Clock:
         self._scheduled = 0
 
     def at(self, time: float, action: Callable[[], None]) -> None:
-        """Do this at a time, or now if the time has passed."""
+        """Schedule an action for ``time``, or for now if that time has passed."""
         self._scheduled += 1
         heapq.heappush(self._queue, (max(time, self.now), self._scheduled, action))
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Do this after some seconds."""
+        """Schedule an action after a non-negative delay."""
         if seconds < 0:
             raise MisuseError(f"the delay must not be negative, got {seconds} s")
         self.at(self.now + seconds, action)
 
     def run(self, until: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Do everything up to a time, or until ``stop()``; whether it stopped early."""
+        """Run actions up to the time ``until``. Return True early if ``stop()`` becomes true."""
         while self._queue and self._queue[0][0] <= until:
             self.now, _, action = heapq.heappop(self._queue)
             action()

@@ -1,8 +1,8 @@
-"""n sans-I/O machines on a pretend network and pretend disks, in one line from any test.
+"""Run sans-I/O state machines on a simulated network and simulated disks.
 
-The host of ``sim/``: it carries effects out in order, makes everything persisted durable before the
-next send, and hands unknown (*apply*) effects to a callback. A crash may fall between any two
-effects. Byzantine peers are machines like the others, so they may send what they like.
+The cluster executes effects in order and syncs persisted records before the next send. It passes
+any other effect to a callback. A crash can occur between any two effects. A Byzantine peer is a
+machine like any other, so it can send arbitrary messages.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.errors import HaltError, MisuseError
@@ -22,47 +22,57 @@ from torchbft.sim.runtime.disk import Disk
 from torchbft.sim.runtime.network import Network
 
 STUCK_TICKS = 1000
-"""Ticks in a row at one time; more means that a machine's deadline does not move."""
+"""More consecutive ticks than this at one instant mean that a deadline is stuck."""
 
 
 class SimulatedMachine(Protocol):
-    """The shape that every protocol machine and every composite of them has."""
+    """The interface of every protocol state machine and of their compositions."""
 
-    def start(self, now: float) -> list[Effect]: ...
+    def start(self, now: float) -> list[Effect]:
+        """Return the initial effects."""
 
-    def handle(self, event: Any, now: float) -> list[Effect]: ...
+    def handle(self, event: Any, now: float) -> list[Effect]:
+        """Return the effects of one input."""
 
-    def deadline(self) -> float | None: ...
+    def deadline(self) -> float | None:
+        """Return when the machine next needs a ``Tick``, or None."""
 
 
 Records = Mapping[str, Sequence[bytes]]
 Build = Callable[[PeerId, Records], SimulatedMachine]
-"""Makes a peer's machine from what its disk holds: at the first start and at each restart."""
+"""Builds a peer's machine from the records on its disk, at the first start and at each restart."""
 
 OnEffect = Callable[[PeerId, Effect, float], Iterable[tuple[float, object]]]
-"""Carries out an apply effect; gives events to feed back to the same peer, each after a delay."""
+"""Executes an apply effect and returns (delay, event) pairs to feed back to the same peer."""
 
 OnMessage = Callable[[PeerId, bytes], None]
-"""Sees every message when it is sent."""
+"""Called for every message when it is sent."""
 
 
 class ClusterObserver:
-    """Sees what happens to peers beside effects and messages; does nothing by itself."""
+    """Callbacks for events other than effects and sends."""
 
     def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
-        """A peer wrote a record; it may still be lost."""
+        """Observe a write to a peer's log. A crash may still lose it."""
 
     def on_receive(self, peer: PeerId, event: Received) -> None:
-        """A message reached a peer that is up; its machine has not seen it yet."""
+        """Observe a message just before a running peer handles it."""
 
     def on_halt(self, peer: PeerId, error: HaltError) -> None:
-        """A peer's machine refuses to go on. It is down from now on, unless this raises."""
+        """Observe a ``HaltError``, by default by raising it. Otherwise the peer is crashed."""
         raise error
 
 
 @dataclass(slots=True)
 class Node:
-    """One peer: its disk outlives its machine. Its clock shows ``skew + rate · time``."""
+    """One simulated peer. Its disk outlives its machine.
+
+    Attributes:
+        skew: The local clock shows ``skew + rate * time``.
+        life: The number of starts. Events meant for an earlier life are dropped.
+        stuck: The time of the last tick, and the number of ticks at that time.
+        crash_in: The number of effects until an injected crash.
+    """
 
     name: PeerId
     disk: Disk = field(default_factory=Disk)
@@ -70,24 +80,41 @@ class Node:
     skew: float = 0.0
     rate: float = 1.0
     life: int = 0
-    """Counts starts; what was meant for an earlier life is dropped."""
     tick_at: float | None = None
     stuck: tuple[float, int] = (-1.0, 0)
-    """Time of the last tick, and how many there were at that time."""
     crash_in: int | None = None
-    """Effects until an injected crash."""
 
     def local(self, time: float) -> float:
-        """What this peer's clock shows."""
+        """Convert simulation time to this peer's local time."""
         return self.skew + self.rate * time
 
     def when(self, local: float) -> float:
-        """When this peer's clock will show this."""
+        """Convert this peer's local time to simulation time."""
         return (local - self.skew) / self.rate
+
+    def is_running(self, life: int) -> bool:
+        """Return whether the peer is up and has not restarted since ``life``."""
+        return self.machine is not None and self.life == life
+
+
+def reject_effect(peer: PeerId, effect: Effect, now: float) -> NoReturn:
+    """Raise for an effect without a handler. Ignoring it would look like a hang."""
+    raise MisuseError(f"no handler for {effect!r} from {peer}", code="unhandled-effect")
 
 
 class Cluster:
-    """Hosts machines until told to stop; the same inputs give the same ``trace_hash``."""
+    """A deterministic host for several machines: equal inputs give an equal ``trace_hash``.
+
+    Args:
+        peers: The peers' names.
+        build: Builds a peer's machine at each start.
+        network: Decides when messages arrive.
+        random: Decides how much unsynced data survives a crash.
+        on_effect: Executes apply effects. By default any such effect raises ``MisuseError``.
+        on_message: Observes every message sent.
+        watcher: Observes writes, deliveries and halts.
+        sync_seconds: How long a disk sync delays the following sends.
+    """
 
     def __init__(
         self,
@@ -96,7 +123,7 @@ class Cluster:
         network: Network,
         random: Random,
         *,
-        on_effect: OnEffect = lambda peer, effect, now: (),
+        on_effect: OnEffect = reject_effect,
         on_message: OnMessage = lambda peer, message: None,
         watcher: ClusterObserver | None = None,
         sync_seconds: float = 0.002,
@@ -110,79 +137,82 @@ class Cluster:
         self._trace = hashlib.sha256()
         self.messages = 0
         self.on_crash: Callable[[PeerId], None] = lambda peer: None
-        """Told of every peer that goes down."""
+        """Called whenever a peer goes down."""
 
     @property
     def trace_hash(self) -> str:
-        """Digest of every event delivered so far, with its time and receiver."""
+        """A digest of every event delivered so far, with its time and receiver."""
         return self._trace.hexdigest()
 
     def is_up(self, peer: PeerId) -> bool:
-        """Whether a peer runs."""
+        """Return whether a peer is running."""
         return self.nodes[peer].machine is not None
 
     def start(self, *peers: PeerId) -> None:
-        """Start these peers, or all that are down, from what their disks hold."""
+        """Start the given peers, or all that are down, from the records on their disks."""
         for name in peers or tuple(self.nodes):
             node = self.nodes[name]
             if node.machine is None:
                 node.life += 1
                 node.crash_in = None
-                self._note(name, b"start")
-                self._guarded(node, partial(self._first_effects, node))
+                self._add_to_trace(name, b"start")
+                self._step(node, partial(self._boot, node))
 
     def crash(self, peer: PeerId) -> None:
-        """Kill a peer: its machine is gone, and what was not durable may be."""
+        """Kill a peer, losing its machine and possibly its unsynced writes."""
         node = self.nodes[peer]
         if node.machine is not None:
-            self._note(peer, b"crash")
+            self._add_to_trace(peer, b"crash")
             node.machine, node.tick_at = None, None
             node.disk.crash(self._random)
             self.on_crash(peer)
 
     def crash_in(self, peer: PeerId, effects: int) -> None:
-        """Kill a peer after it has carried out this many more effects."""
+        """Kill a peer after it has executed this many more effects."""
         self.nodes[peer].crash_in = effects
 
+    def call_later(self, peer: PeerId, delay: float, action: Callable[[], None]) -> None:
+        """Run an action after a delay, unless the peer is down by then or has restarted."""
+        node, life = self.nodes[peer], self.nodes[peer].life
+        self.clock.after(delay, lambda: action() if node.is_running(life) else None)
+
     def feed(self, peer: PeerId, event: object, delay: float = 0.0) -> None:
-        """Give an event to a peer; lost if it is down by then, or restarts before."""
-        node = self.nodes[peer]
-        life = node.life
-        self.clock.after(delay, lambda: self._deliver(node, event, life))
+        """Deliver an event after a delay, unless the peer is down by then or has restarted."""
+        self.call_later(peer, delay, partial(self._deliver, self.nodes[peer], event))
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass; whether ``stop()`` became true."""
+        """Advance virtual time. Return True early if ``stop()`` becomes true."""
         return self.clock.run(self.clock.now + seconds, stop)
 
-    def _first_effects(self, node: Node) -> list[Effect]:
+    def _boot(self, node: Node) -> list[Effect]:
         node.machine = self._build(node.name, node.disk.read())
         return node.machine.start(node.local(self.clock.now))
 
-    def _guarded(self, node: Node, act: Callable[[], list[Effect]]) -> None:
-        """Carry out what a machine wants; one that halts is down."""
+    def _step(self, node: Node, step: Callable[[], list[Effect]]) -> None:
+        """Call a machine and execute its effects. A machine that halts is crashed."""
         try:
-            effects = act()
+            effects = step()
         except HaltError as error:
             self._watcher.on_halt(node.name, error)
             self.crash(node.name)
         else:
-            self._carry_out(node, effects)
+            self._execute(node, effects)
 
-    def _note(self, peer: PeerId, what: bytes) -> None:
+    def _add_to_trace(self, peer: PeerId, what: bytes) -> None:
         self._trace.update(f"{self.clock.now:.9f} {peer} {len(what)} ".encode() + what)
 
-    def _deliver(self, node: Node, event: object, life: int | None = None) -> None:
+    def _deliver(self, node: Node, event: object) -> None:
         machine = node.machine
-        if machine is None or (life is not None and life != node.life):
+        if machine is None:
             return
-        self._note(node.name, _fingerprint(event))
+        self._add_to_trace(node.name, _fingerprint(event))
         if isinstance(event, Received):
             self._watcher.on_receive(node.name, event)
         now = node.local(self.clock.now)
-        self._guarded(node, lambda: machine.handle(event, now))
+        self._step(node, lambda: machine.handle(event, now))
 
-    def _carry_out(self, node: Node, effects: Sequence[Effect]) -> None:
-        """In order: a record is durable before the next send; a crash may come in between."""
+    def _execute(self, node: Node, effects: Sequence[Effect]) -> None:
+        """Execute effects in order, syncing before each send and injecting a pending crash."""
         delay = 0.0
         for effect in effects:
             if node.crash_in is not None:
@@ -199,7 +229,7 @@ class Cluster:
                 node.disk.sync()
                 delay += self._sync_seconds
             self._apply(node, effect, delay)
-            if node.machine is None:  # its host stopped it
+            if node.machine is None:  # the effect's handler stopped the peer
                 return
         self._schedule_tick(node)
 
@@ -256,9 +286,9 @@ class Cluster:
             raise MisuseError(
                 f"the deadline of {node.name} does not advance", code="stuck-deadline"
             )
-        self._note(node.name, b"tick")
+        self._add_to_trace(node.name, b"tick")
         now = max(node.local(at), deadline)
-        self._guarded(node, lambda: machine.handle(Tick(), now))
+        self._step(node, lambda: machine.handle(Tick(), now))
 
 
 def _fingerprint(event: object) -> bytes:

@@ -1,7 +1,7 @@
-"""A pretend data plane: content-addressed blobs on peers' disks, pushed and fetched.
+"""A simulated data plane: content-addressed blobs that peers store, push and fetch.
 
-Blobs outlive crashes. A transfer takes the network's latency and, apart from it, the time that its
-bytes need; it may be lost whole, and a holder that is down, or does not serve, costs a try.
+Blobs survive crashes. A transfer takes the network's latency plus its transmission time, and can be
+lost as a whole. Asking a holder that is down or does not answer wastes one attempt.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from torchbft.primitives.ids import PeerId
 from torchbft.sim.runtime.cluster import Cluster
 
 REQUEST_BYTES = 100
-"""A request is a small message: a root, and where to begin."""
+"""The size of a request, which holds only a root and an offset."""
 
 TRY_SECONDS = 1.0
-"""Until the next holder is asked, beside the time that the bytes need."""
+"""Time until the next holder is asked, in addition to the expected transmission time."""
 
 
 @dataclass(slots=True)
 class _Fetch:
-    """A blob that one life of a peer looks for."""
+    """A fetch in progress. It ends if the peer restarts."""
 
     life: int
     length: int
@@ -32,17 +32,22 @@ class _Fetch:
 
 
 @dataclass(slots=True)
-class _Shelf:
-    """A peer's durable blobs by root, and what it is looking for."""
+class _BlobStore:
+    """A peer's durable blobs and its fetches in progress, by root."""
 
     blobs: dict[bytes, int] = field(default_factory=dict)
-    """Root to length in bytes: contents are pretended."""
+    """The length of each blob in bytes. Contents are not simulated."""
     fetches: dict[bytes, _Fetch] = field(default_factory=dict)
 
 
 class SimulatedDataPlane:
-    """``on_stored`` is told when a transfer brought a blob to a peer that is up; ``serves`` whether
-    a holder answers this time."""
+    """Moves blobs between the peers of a cluster.
+
+    Args:
+        cluster: Provides the peers, the clock and the network.
+        on_stored: Called with the peer and the root when a transfer reaches a running peer.
+        serves: Returns whether a holder answers the current request.
+    """
 
     def __init__(
         self,
@@ -51,30 +56,30 @@ class SimulatedDataPlane:
         serves: Callable[[PeerId], bool] = lambda holder: True,
     ) -> None:
         self._cluster, self._on_stored, self._serves = cluster, on_stored, serves
-        self._shelves = {name: _Shelf() for name in cluster.nodes}
+        self._stores = {name: _BlobStore() for name in cluster.nodes}
 
     def has(self, peer: PeerId, root: bytes) -> bool:
-        """Whether a peer's disk holds a blob."""
-        return root in self._shelves[peer].blobs
+        """Return whether a peer stores a blob."""
+        return root in self._stores[peer].blobs
 
     def holders(self, root: bytes) -> tuple[PeerId, ...]:
-        """Everyone whose disk holds a blob."""
-        return tuple(name for name in self._shelves if self.has(name, root))
+        """Return all peers that store a blob."""
+        return tuple(name for name in self._stores if self.has(name, root))
 
     def length(self, peer: PeerId, root: bytes) -> int:
-        """Bytes of a blob that a peer holds."""
-        return self._shelves[peer].blobs[root]
+        """Return the size in bytes of a blob that a peer stores."""
+        return self._stores[peer].blobs[root]
 
     def put(self, peer: PeerId, root: bytes, length: int) -> None:
         """Store a blob durably."""
-        self._shelves[peer].blobs[root] = length
+        self._stores[peer].blobs[root] = length
 
     def drop(self, peer: PeerId, root: bytes) -> None:
         """Remove a blob."""
-        self._shelves[peer].blobs.pop(root, None)
+        self._stores[peer].blobs.pop(root, None)
 
     def push(self, sender: PeerId, root: bytes, to: Iterable[PeerId]) -> None:
-        """Send a held blob to some peers, once."""
+        """Send a stored blob to the given peers, without retries."""
         for peer in to:
             if self.has(sender, root) and peer != sender:
                 self._transfer(sender, peer, root)
@@ -87,51 +92,54 @@ class SimulatedDataPlane:
         holders: Iterable[PeerId],
         wanted: Callable[[], bool],
     ) -> None:
-        """Ask one holder after the other until the blob is here or not wanted any more. Called
-        again for the same root it replaces the holders."""
-        life = self._cluster.nodes[peer].life
-        fetches = self._shelves[peer].fetches
-        known = fetches.get(root)
-        asked = [name for name in holders if name != peer]
-        if known is not None and known.life == life:
-            known.holders = asked
-            return
-        fetches[root] = _Fetch(life, length, wanted, asked)
-        self._try(peer, root, fetches[root])
+        """Ask the holders in turn until the blob arrives or ``wanted()`` becomes false.
 
-    def _try(self, peer: PeerId, root: bytes, fetch: _Fetch) -> None:
-        fetches, node = self._shelves[peer].fetches, self._cluster.nodes[peer]
+        Another call for the same root replaces the list of holders.
+        """
+        life = self._cluster.nodes[peer].life
+        fetches = self._stores[peer].fetches
+        pending = fetches.get(root)
+        others = [name for name in holders if name != peer]
+        if pending is not None and pending.life == life:
+            pending.holders = others
+            return
+        fetches[root] = _Fetch(life, length, wanted, others)
+        self._attempt(peer, root, fetches[root])
+
+    def _attempt(self, peer: PeerId, root: bytes, fetch: _Fetch) -> None:
+        fetches, node = self._stores[peer].fetches, self._cluster.nodes[peer]
         if fetches.get(root) is not fetch:
             return
-        over = node.machine is None or node.life != fetch.life
-        if over or self.has(peer, root) or not fetch.wanted():
+        if not node.is_running(fetch.life) or self.has(peer, root) or not fetch.wanted():
             del fetches[root]
             return
         if fetch.holders:
             holder = fetch.holders[fetch.turn % len(fetch.holders)]
             fetch.turn += 1
-            self._ask(peer, holder, root)
+            self._request(peer, holder, root)
         bandwidth = self._cluster.network.conditions.bandwidth
-        again = TRY_SECONDS + 2 * fetch.length / bandwidth
-        self._cluster.clock.after(again, partial(self._try, peer, root, fetch))
+        retry_delay = TRY_SECONDS + 2 * fetch.length / bandwidth
+        self._cluster.clock.after(retry_delay, partial(self._attempt, peer, root, fetch))
 
-    def _ask(self, peer: PeerId, holder: PeerId, root: bytes) -> None:
+    def _request(self, peer: PeerId, holder: PeerId, root: bytes) -> None:
         clock, network = self._cluster.clock, self._cluster.network
         for at in network.arrivals(peer, holder, REQUEST_BYTES, clock.now)[:1]:
-            clock.at(at, partial(self._answer, holder, peer, root))
+            clock.at(at, partial(self._serve, holder, peer, root))
 
-    def _answer(self, holder: PeerId, peer: PeerId, root: bytes) -> None:
-        here = holder in self._shelves and self._cluster.is_up(holder) and self.has(holder, root)
-        if here and self._serves(holder):
+    def _serve(self, holder: PeerId, peer: PeerId, root: bytes) -> None:
+        is_available = (
+            holder in self._stores and self._cluster.is_up(holder) and self.has(holder, root)
+        )
+        if is_available and self._serves(holder):
             self._transfer(holder, peer, root)
 
     def _transfer(self, sender: PeerId, to: PeerId, root: bytes) -> None:
         clock, network = self._cluster.clock, self._cluster.network
         length = self.length(sender, root)
         for at in network.arrivals(sender, to, length, clock.now)[:1]:
-            clock.at(at, partial(self._through, to, root, length))
+            clock.at(at, partial(self._on_arrival, to, root, length))
 
-    def _through(self, to: PeerId, root: bytes, length: int) -> None:
+    def _on_arrival(self, to: PeerId, root: bytes, length: int) -> None:
         clock = self._cluster.clock
         at = self._cluster.network.downlink(to, length, clock.now)
         clock.at(at, partial(self._store, to, root, length))

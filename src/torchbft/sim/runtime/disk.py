@@ -1,4 +1,4 @@
-"""A pretend disk: one journal of named logs; a crash loses or tears what was not yet durable."""
+"""A simulated disk: one journal of named logs. A crash loses or tears unsynced writes."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ import zlib
 from random import Random
 
 _FRAME = struct.Struct(">III")
-"""Length of the name, length of the record, checksum of both."""
+"""Length of the log's name, length of the record, and a checksum of both."""
 
 
 class Disk:
-    """Records of one peer. Survives its crashes; only ``crash`` takes bytes away."""
+    """One peer's persistent records, which outlive its state machine."""
 
     def __init__(self) -> None:
         self._journal = bytearray()
         self._durable = 0
 
     def append(self, log: str, record: bytes) -> None:
-        """Write a record; durable from the next ``sync`` on."""
+        """Write a record. It becomes durable at the next ``sync``."""
         name = log.encode()
         self._journal += _FRAME.pack(len(name), len(record), zlib.crc32(name + record))
         self._journal += name + record
 
     @property
     def dirty(self) -> bool:
-        """Whether something written is not yet durable."""
+        """Whether there are unsynced writes."""
         return self._durable < len(self._journal)
 
     def sync(self) -> None:
@@ -33,12 +33,12 @@ class Disk:
         self._durable = len(self._journal)
 
     def crash(self, random: Random) -> None:
-        """Keep what is durable and a random number of the bytes written after it."""
+        """Keep the synced bytes and a random prefix of the unsynced ones."""
         kept = random.randint(self._durable, len(self._journal))
         del self._journal[kept:]
 
     def read(self) -> dict[str, list[bytes]]:
-        """All whole records by log, in order; a torn last one is cut off."""
+        """Return all complete records by log, in order, and truncate a torn final record."""
         logs: dict[str, list[bytes]] = {}
         at = 0
         while at + _FRAME.size <= len(self._journal):

@@ -1,8 +1,7 @@
-"""A pretend network: when, how often and whether a message arrives.
+"""A simulated network that decides whether, when and how often a message arrives.
 
-Latency (how long a bit is under way) is apart from transmission (how long a link is busy with a
-message). A peer's uplink and downlink are each shared by everything it sends and receives, so that
-a large message delays the small ones behind it.
+Latency is modelled separately from transmission time. All of a peer's outgoing messages share its
+uplink and all incoming ones share its downlink, so a large message delays the small ones behind it.
 """
 
 from __future__ import annotations
@@ -14,18 +13,25 @@ from random import Random
 from torchbft.primitives.ids import PeerId
 
 REORDER_SECONDS = 0.25
-"""How much later than usual a delayed message may arrive: beyond a few round trips."""
+"""Maximum extra delay of a reordered message: more than a few round trips."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkConditions:
-    """What a network does. Seconds, bytes per second, probabilities per message."""
+    """Parameters of a simulated network.
+
+    Attributes:
+        latency: One-way delay in seconds.
+        jitter: Mean of an exponentially distributed extra delay, which can reorder messages.
+        bandwidth: Bytes per second of each peer's uplink, and of its downlink.
+        loss: Probability that a message is dropped.
+        duplicate: Probability that a message arrives twice.
+        reorder: Probability that a message is delayed by up to ``REORDER_SECONDS``.
+    """
 
     latency: float = 0.02
     jitter: float = 0.005
-    """Mean of an exponential part added to the latency; reorders messages."""
     bandwidth: float = 12.5e6
-    """Of each peer's uplink, and the same of its downlink."""
     loss: float = 0.0
     duplicate: float = 0.0
     reorder: float = 0.0
@@ -43,24 +49,26 @@ class Network:
         self._down_busy: dict[PeerId, float] = {}
 
     def degrade(self, sender: PeerId, to: PeerId, loss: float) -> None:
-        """Lose this share of what goes one way on a link; the other way is untouched."""
+        """Set the loss probability of one direction of one link."""
         self._lossy[sender, to] = loss
 
     def partition(self, *groups: Collection[PeerId]) -> None:
-        """Messages between different groups are lost; peers in no group form one of their own."""
+        """Drop all messages between different groups. Unlisted peers form one more group."""
         self._group = {peer: i for i, group in enumerate(groups) for peer in group}
 
     def heal(self, conditions: NetworkConditions) -> None:
-        """No partitions, no bad links; these conditions from now on."""
+        """Remove all partitions and degraded links, and switch to the given conditions."""
         self._group, self._lossy, self.conditions = {}, {}, conditions
 
     def is_partitioned(self, sender: PeerId, to: PeerId) -> bool:
-        """Whether a partition lies between two peers."""
+        """Return whether a partition separates two peers."""
         return self._group.get(sender, -1) != self._group.get(to, -1)
 
     def arrivals(self, sender: PeerId, to: PeerId, size: int, now: float) -> list[float]:
-        """Times at which a message of ``size`` bytes has come through the network: none, one, or
-        two. Then ``downlink`` says when the receiver has it."""
+        """Return the zero, one or two times at which a message reaches the receiver's downlink.
+
+        Pass each to ``downlink`` to get the time of delivery.
+        """
         random, conditions = self._random, self.conditions
         sent = max(now, self._up_busy.get(sender, 0.0)) + size / conditions.bandwidth
         self._up_busy[sender] = sent
@@ -71,8 +79,7 @@ class Network:
         return [sent + self._delay() for _ in range(copies)]
 
     def downlink(self, to: PeerId, size: int, now: float) -> float:
-        """When a message whose last byte could arrive now has passed the receiver's downlink,
-        behind those that came before it."""
+        """Queue a message whose last byte could arrive ``now``, and return its delivery time."""
         busy = self._down_busy.get(to, 0.0)
         self._down_busy[to] = done = max(now, busy + size / self.conditions.bandwidth)
         return done

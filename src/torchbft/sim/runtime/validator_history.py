@@ -1,4 +1,4 @@
-"""Who has which seat when, as the checkers see it: from what honest peers read, and one rule."""
+"""Track the validator set by height and the members by round, for the invariant checkers."""
 
 from __future__ import annotations
 
@@ -9,50 +9,50 @@ from torchbft.primitives.ids import Height
 from torchbft.protocols.round.events import MembershipChanged
 from torchbft.protocols.round.state import RoundMember
 
-IN_FORCE_AFTER = 2
-"""Heights from the block that ends an epoch to the first that the next one's validators sign."""
+ACTIVATION_DELAY = 2
+"""Heights from the block that ends an epoch to the first block that the new validators sign."""
 
 
 class ValidatorHistory:
-    """Validators by height and seats by round; ``seats``: those that a run begins with.
+    """Validators by height and members by round, starting from the run's initial members.
 
-    Independent of the ledger's own book-keeping: only what readers tell counts, which have a second
-    reading in the tests, and the rule of two heights is applied here once more.
+    This is independent of the ledger's own bookkeeping. It uses only the events that honest peers
+    report, which other tests check separately, and applies the two-height delay itself.
     """
 
-    def __init__(self, seats: Iterable[RoundMember]) -> None:
-        first = tuple(seats)
+    def __init__(self, members: Iterable[RoundMember]) -> None:
+        first = tuple(members)
         self._rounds, self._heights = {0: first}, {0: first}
         self._epoch = 0
 
-    def note(self, height: Height, told: Iterable[object]) -> None:
-        """Events of a block, as an honest peer read it."""
-        for event in told:
+    def record(self, height: Height, events: Iterable[object]) -> None:
+        """Record the events that an honest peer reported for a block."""
+        for event in events:
             if isinstance(event, MembershipChanged):
                 self._rounds.setdefault(event.round, event.members)
                 if event.epoch > self._epoch:
                     self._epoch = event.epoch
-                    self._heights[height + IN_FORCE_AFTER] = event.members
+                    self._heights[height + ACTIVATION_DELAY] = event.members
 
-    def seats(self, number: int) -> tuple[RoundMember, ...]:
-        """Of a round, in order of name."""
-        return _newest(self._rounds, number)
+    def members(self, number: int) -> tuple[RoundMember, ...]:
+        """Return the members of a round, in order of name."""
+        return _latest(self._rounds, number)
 
     def validators(self, height: int) -> tuple[RoundMember, ...]:
-        """Those who sign a height's block, in order of name."""
-        return tuple(seat for seat in _newest(self._heights, height) if seat.validator)
+        """Return the validators that sign the block at ``height``, in order of name."""
+        return tuple(member for member in _latest(self._heights, height) if member.validator)
 
 
-def _newest(known: dict[int, tuple[RoundMember, ...]], at: int) -> tuple[RoundMember, ...]:
+def _latest(known: dict[int, tuple[RoundMember, ...]], at: int) -> tuple[RoundMember, ...]:
     return known[max(since for since in known if since <= at)]
 
 
-def voting_power(seats: Iterable[RoundMember], names: Iterable[str] | None = None) -> int:
-    """Power of the validators among these seats, or of those named."""
+def voting_power(members: Iterable[RoundMember], names: Iterable[str] | None = None) -> int:
+    """Return the total power of the validators among the members, or only of those in ``names``."""
     chosen = None if names is None else set(names)
-    return sum(s.power for s in seats if s.validator and (chosen is None or s.name in chosen))
+    return sum(m.power for m in members if m.validator and (chosen is None or m.name in chosen))
 
 
-def quorum_power(seats: Iterable[RoundMember]) -> int:
-    """Power that any decision of these validators needs."""
-    return FaultModel(voting_power(seats)).quorum
+def quorum_power(members: Iterable[RoundMember]) -> int:
+    """Return the power that a quorum of these members needs."""
+    return FaultModel(voting_power(members)).quorum

@@ -1,4 +1,4 @@
-"""What each liar's seat does with an honest peer's effects, and that all of them are harmless."""
+"""How each simulated adversary changes an honest peer's effects, and that a run tolerates it."""
 
 from random import Random
 from types import SimpleNamespace
@@ -16,7 +16,15 @@ from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
 from torchbft.protocols.round.interface import OfferPayload
 from torchbft.protocols.round.messages import Attestation, PayloadStatus, RootVote, parse, sign
 from torchbft.sim.pbft.adversaries import DoubleVotingReplica, PbftAdversaryContext, SilentReplica
-from torchbft.sim.round.adversaries import LIARS, Deaf, LedgerLiar, Liar, Perjurer, RootLiar, Twins
+from torchbft.sim.round.adversaries import (
+    ATTACKERS,
+    ByzantineWrapper,
+    FalseRootSigner,
+    PartitionedPeer,
+    PbftAttacker,
+    Perjurer,
+    TwinPeers,
+)
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
 from torchbft.sim.runtime.faults import HEALTHY
 
@@ -28,18 +36,18 @@ STORED = Persist("votes", b"kept")
 
 
 class Script:
-    """A peer's machine that answers every input with the same effects."""
+    """A machine that answers every input with the same effects."""
 
     application: Any = SimpleNamespace()
 
     def __init__(self, *effects: Effect) -> None:
-        self.effects, self.heard = list(effects), []
+        self.effects, self.inputs = list(effects), []
 
     def start(self, now: float) -> list[Effect]:
         return self.effects
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        self.heard.append(event)
+        self.inputs.append(event)
         return self.effects
 
     def deadline(self) -> float | None:
@@ -50,38 +58,40 @@ def vote() -> Vote:
     return sign_vote(key_of(D), RUN_ID, D, VoteKind.PREPARE, 1, 0, b"d" * 32)  # type: ignore[arg-type]
 
 
-def agent(kind: type[Any], *effects: Effect, liars: tuple[PeerId, ...] = (D,)) -> Any:
-    options = {"name": D, "keys": key_of(D), "seed": b"s", "peers": NAMES, "liars": liars}
+def agent(kind: type[Any], *effects: Effect, byzantine: tuple[PeerId, ...] = (D,)) -> Any:
+    options = {"name": D, "keys": key_of(D), "seed": b"s", "peers": NAMES, "byzantine": byzantine}
     return kind(Script(*effects), **options)
 
 
-def test_a_liar_does_nothing_where_an_honest_peer_would_halt() -> None:
-    class Ashamed(Script):
+def test_an_attacker_ignores_inputs_that_would_halt_an_honest_peer() -> None:
+    class Halting(Script):
         def handle(self, event: Any, now: float) -> list[Effect]:
-            raise HaltError("somebody else has this key")
+            raise HaltError("this key signed elsewhere")
 
-    liar = Liar(Ashamed(STORED))  # type: ignore[arg-type]
-    assert liar.start(0.0) == [STORED]
-    assert liar.handle(Tick(), 0.0) == []
-    assert liar.deadline() == 7.0
-    assert liar.application is Script.application
+    attacker = ByzantineWrapper(Halting(STORED))  # type: ignore[arg-type]
+    assert attacker.start(0.0) == [STORED]
+    assert attacker.handle(Tick(), 0.0) == []
+    assert attacker.deadline() == 7.0
+    assert attacker.application is Script.application
 
 
-def ledger_liar(kind: type[Any], *effects: Effect) -> LedgerLiar:
-    seat = PbftAdversaryContext(
+def pbft_attacker(kind: type[Any], *effects: Effect) -> PbftAttacker:
+    context = PbftAdversaryContext(
         RUN_ID, D, NAMES, key_of(D), Random(1), lambda censored: SimpleNamespace()
     )  # type: ignore[arg-type, return-value]
-    return LedgerLiar(Script(*effects), seat, kind)  # type: ignore[arg-type]
+    return PbftAttacker(Script(*effects), kind(context))
 
 
-def test_a_ledger_liar_changes_the_ledgers_messages_and_nothing_else() -> None:
+def test_a_pbft_attacker_changes_only_pbft_messages() -> None:
     statement = Broadcast(TRANSACTION + b"x")
     garbage = Broadcast(LEDGER + b"\xc1")
-    said = Broadcast(LEDGER + encode(vote()))
-    silent = ledger_liar(SilentReplica, statement, STORED, said, garbage, Send(A, said.message))
+    broadcast = Broadcast(LEDGER + encode(vote()))
+    silent = pbft_attacker(
+        SilentReplica, statement, STORED, broadcast, garbage, Send(A, broadcast.message)
+    )
     assert silent.handle(Tick(), 0.0) == [statement, STORED, garbage]
-    first, second = ledger_liar(DoubleVotingReplica, said).start(0.0)
-    assert first == said
+    first, second = pbft_attacker(DoubleVotingReplica, broadcast).start(0.0)
+    assert first == broadcast
     assert isinstance(second, Broadcast)
     assert second.message[:1] == LEDGER
     other = decode_message(second.message[1:])
@@ -90,35 +100,35 @@ def test_a_ledger_liar_changes_the_ledgers_messages_and_nothing_else() -> None:
     assert other.digest != vote().digest
 
 
-def test_twins_speak_to_one_half_each() -> None:
+def test_each_twin_sends_to_one_half_of_the_peers() -> None:
     one, two = Script(Broadcast(b"1"), Send(A, b"to a"), STORED), Script(Broadcast(b"2"))
-    twins = Twins((Liar(one), Liar(two)), [A, B, C])  # type: ignore[arg-type]
+    twins = TwinPeers((ByzantineWrapper(one), ByzantineWrapper(two)), [A, B, C])  # type: ignore[arg-type]
     expected = [Send(A, b"1"), Send(A, b"to a"), STORED, Send(B, b"2"), Send(C, b"2")]
     assert twins.start(0.0) == expected
     assert twins.handle(Tick(), 0.0) == expected
-    assert one.heard == two.heard == [Tick()]
+    assert one.inputs == two.inputs == [Tick()]
     assert twins.deadline() == 7.0
     assert twins.application is Script.application
 
 
-def test_a_deaf_peer_knows_its_friends_only() -> None:
+def test_a_partitioned_peer_exchanges_messages_only_with_reachable_peers() -> None:
     script = Script(Broadcast(b"all"), Send(A, b"a"), Send(B, b"b"), STORED)
-    deaf = Deaf(script, [C, A])  # type: ignore[arg-type]
+    deaf = PartitionedPeer(script, [C, A])  # type: ignore[arg-type]
     assert deaf.handle(Received(B, b"x"), 0.0) == []
     assert deaf.handle(Received(C, b"y"), 0.0) == [
         Send(A, b"all"), Send(C, b"all"), Send(A, b"a"), STORED
     ]  # fmt: skip
-    assert script.heard == [Received(C, b"y")]
+    assert script.inputs == [Received(C, b"y")]
 
 
-def test_a_perjurer_attests_for_its_own_against_all_others() -> None:
+def test_a_perjurer_attests_for_its_accomplices_and_against_all_others() -> None:
     honest = Attestation(
         *HEAD,
         bytes([PayloadStatus.HELD, PayloadStatus.HELD, PayloadStatus.MISSING, PayloadStatus.NONE]),
     )
     tx = sign(honest, key_of(D))
     offer = OfferPayload(Round(0), b"p" * 32, 9)
-    perjurer = agent(Perjurer, Broadcast(TRANSACTION + tx), offer, STORED, liars=(C, D))
+    perjurer = agent(Perjurer, Broadcast(TRANSACTION + tx), offer, STORED, byzantine=(C, D))
     changed, kept = perjurer.start(0.0)
     assert kept == STORED
     parsed = parse(changed.message[1:])
@@ -129,11 +139,11 @@ def test_a_perjurer_attests_for_its_own_against_all_others() -> None:
     assert perjurer.should_submit(sign(replace(honest, author=A), key_of(A)))
 
 
-def test_a_root_liar_signs_two_roots_that_it_did_not_compute() -> None:
+def test_a_false_root_signer_signs_two_incorrect_roots() -> None:
     honest = RootVote(*HEAD, b"r" * 32)
     other = Broadcast(ROUND + sign(replace(honest, author=A), key_of(A)))
-    liar = agent(RootLiar, Broadcast(ROUND + sign(honest, key_of(D))), other, STORED)
-    *sent, last, kept = liar.start(0.0)
+    attacker = agent(FalseRootSigner, Broadcast(ROUND + sign(honest, key_of(D))), other, STORED)
+    *sent, last, kept = attacker.start(0.0)
     assert (last, kept) == (other, STORED)
     assert [effect.to for effect in sent] == [A, B, C]
     votes = [parse(effect.message[1:]) for effect in sent]
@@ -143,17 +153,19 @@ def test_a_root_liar_signs_two_roots_that_it_did_not_compute() -> None:
     assert honest.root not in roots
 
 
-@pytest.mark.parametrize("name", [name for name in LIARS if name.startswith(("ledger/", "d", "t"))])
-def test_one_liar_of_four_stops_nothing(name: str) -> None:
-    """The attack room's agents have tests of their own."""
-    liars = {D: LIARS[name](b"seed", (D,))}
-    swarm = RoundHarness(
+@pytest.mark.parametrize(
+    "name", [name for name in ATTACKERS if name.startswith(("ledger/", "d", "t"))]
+)
+def test_a_run_of_four_tolerates_one_attacker(name: str) -> None:
+    """The attacks of ``torchbft.attacks`` have their own tests."""
+    byzantine = {D: ATTACKERS[name](b"seed", (D,))}
+    harness = RoundHarness(
         simulated_run(NAMES, rounds=2),
-        liars=liars,
+        byzantine=byzantine,
         conditions=HEALTHY,
         trainer=SimulatedTrainer(seconds=0.1),
     )
-    swarm.start()
-    assert swarm.cluster.run(600.0, lambda: swarm.finished == {A, B, C})
-    assert swarm.violations() == []
-    assert set(swarm.accusations.named) <= {D}
+    harness.start()
+    assert harness.cluster.run(600.0, lambda: harness.finished == {A, B, C})
+    assert harness.violations() == []
+    assert set(harness.accusations.named) <= {D}

@@ -1,5 +1,4 @@
-"""The seeded swarm of whole peers: safety and liveness over seeds, the same trace for the same
-seed, and mutants of ledger and round that it must catch."""
+"""The round fuzzer: safety, liveness and determinism over seeds, and mutants it must catch."""
 
 import subprocess
 import sys
@@ -20,8 +19,8 @@ from torchbft.protocols.round.machine import RoundMachine
 from torchbft.protocols.round.outcomes import attestations_with_status
 from torchbft.protocols.round.roots import RootVotes
 from torchbft.protocols.round.signed_log import SignedLog
-from torchbft.sim.round import fuzz as swarm
-from torchbft.sim.round.adversaries import LIARS
+from torchbft.sim.round import fuzz
+from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.fuzz import RoundScenario, run
 from torchbft.sim.runtime.network import NetworkConditions
 
@@ -31,35 +30,35 @@ def test_a_seed_is_safe_and_then_live(seed: int) -> None:
     result = run(seed)
     assert result.safety_violations == [], result.parameters.describe()
     assert result.liveness_failures == [], result.parameters.describe()
-    assert result.signed >= swarm.MORE_ROUNDS
+    assert result.signed >= fuzz.MORE_ROUNDS
     assert not result.halted
 
 
 @pytest.mark.parametrize(("peers", "byzantine"), [(1, 0), (2, 0), (4, 0), (4, 1)])
-def test_swarms_of_other_sizes(peers: int, byzantine: int) -> None:
+def test_other_cluster_sizes_are_safe_and_live(peers: int, byzantine: int) -> None:
     result = run(3, peers, byzantine)
     assert result.safety_violations == [], result.parameters.describe()
     assert result.liveness_failures == [], result.parameters.describe()
 
 
-def test_a_swarm_whose_membership_changes_under_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rotation, a newcomer and one that leaves, among two liars of whom one convicts itself."""
-    monkeypatch.setattr(swarm, "STORIES", [("rotate", "join", "leave")])
-    liars = {"double_voter", "equivocator", "twins", "deaf"}
+def test_membership_changes_under_faults_are_safe_and_live(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rotation, an admission and a removal, with two attackers of which one is convicted."""
+    monkeypatch.setattr(fuzz, "MEMBERSHIP_CHANGES", [("rotate", "join", "leave")])
+    attackers = {"double_voter", "equivocator", "twins", "deaf"}
     drawn = (RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(100))
-    seed = next(n for n, p in enumerate(drawn) if liars & set(p.liars) and p.rounds == 64)
+    seed = next(n for n, p in enumerate(drawn) if attackers & set(p.attackers) and p.rounds == 64)
     result = run(seed)
     assert result.safety_violations == [], result.parameters.describe()
     assert result.liveness_failures == [], result.parameters.describe()
     assert result.epoch >= 3
 
 
-def test_a_swarm_with_abstentions_and_a_pause_stops_by_vote(
+def test_a_run_with_abstentions_and_a_pause_stops_by_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     drawn = replace(
         RoundScenario.drawn(Random(0), 1),
-        liars=("quitter",),
+        attackers=("quitter",),
         rounds=64,
         version=2,
         abstention_rate=0.1,
@@ -73,7 +72,7 @@ def test_a_swarm_with_abstentions_and_a_pause_stops_by_vote(
 
 
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
-    """Also under another hash seed: no order of a set may reach the trace."""
+    """The subprocess has another hash seed, so set order must not affect the trace."""
     code = "from torchbft.sim.round.fuzz import run; print(run(11, 4, 1).trace_hash)"
     environment = {"PYTHONHASHSEED": "1", "PYTHONPATH": ":".join(sys.path)}
     command = [sys.executable, "-c", code]
@@ -81,23 +80,23 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     assert done.stdout.strip() == run(11, 4, 1).trace_hash != run(12, 4, 1).trace_hash
 
 
-def test_more_liars_than_can_be_tolerated_are_refused() -> None:
+def test_more_than_f_attackers_are_rejected() -> None:
     with raises(PreconditionError, "too-many-byzantine") as caught:
         run(0, 7, 3)
     assert "3" in str(caught.value)
 
 
-def test_seeds_draw_every_liar_and_kind_of_network() -> None:
+def test_seeds_cover_every_attacker_and_kind_of_network() -> None:
     drawn = [RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
-    assert {liar for p in drawn for liar in p.liars} == set(LIARS)
+    assert {attacker for p in drawn for attacker in p.attackers} == set(ATTACKERS)
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.2}
     assert {p.rounds for p in drawn} == {4, 6, 64}
-    assert {p.changes for p in drawn} == set(swarm.STORIES)
+    assert {p.changes for p in drawn} == set(fuzz.MEMBERSHIP_CHANGES)
     assert {p.version for p in drawn} == {1, 2}
     assert len({p.describe() for p in drawn}) == 200
 
 
-# -- mutants: what is broken must be reported
+# Mutants, which the checkers must report
 
 
 class TooSmall(FaultModel):
@@ -142,23 +141,23 @@ def violations(seeds: Iterable[int]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("mutate", "symptom", "liars"),
+    ("mutate", "symptom", "attackers"),
     [
         (weakening_the_ledgers_quorum, "bad certificate", ("twins", "deaf")),
         (weakening_the_quorum_of_roots, "counts a root", ("root_liar", "root_liar")),
         (accepting_what_one_validator_attests, "no honest peer holds", ("perjurer", "perjurer")),
-        (closing_without_a_list, "came in time, is lost", ("censoring_leader", "censoring_leader")),
+        (closing_without_a_list, "was timely but lost", ("censoring_leader", "censoring_leader")),
         (forgetting_statements, "signed twice", ("malformed", "deaf")),
         (opening_at_once, "too early", ("malformed", "malformed")),
     ],
 )
 def test_a_mutant_is_reported(
-    monkeypatch: pytest.MonkeyPatch, mutate, symptom: str, liars: tuple[str, str]
+    monkeypatch: pytest.MonkeyPatch, mutate, symptom: str, attackers: tuple[str, str]
 ) -> None:
     mutate(monkeypatch)
     harsh = RoundScenario(
         conditions=NetworkConditions(jitter=0.05, loss=0.1),
-        liars=liars,
+        attackers=attackers,
         crashes=12,
         partitions=2,
         outages=0,
@@ -172,5 +171,5 @@ def test_a_mutant_is_reported(
         train_spread=0.5,
     )
     monkeypatch.setattr(RoundScenario, "drawn", classmethod(lambda cls, *drawn: harsh))
-    monkeypatch.setattr(swarm._Swarm, "phase_two", lambda self: [])
+    monkeypatch.setattr(fuzz._RoundFuzzer, "liveness_phase", lambda self: [])
     assert any(symptom in violations([seed]) for seed in range(8))

@@ -1,4 +1,4 @@
-"""The pretend world: time that jumps, links that delay and lose, disks that tear."""
+"""The virtual clock, the network's delays and losses, and the disk's torn writes."""
 
 from random import Random
 
@@ -18,7 +18,7 @@ def network(conditions: NetworkConditions = PLAIN) -> Network:
     return Network(Random(1), conditions)
 
 
-# -- clock
+# The clock
 
 
 def test_time_jumps_from_event_to_event_in_order() -> None:
@@ -40,7 +40,7 @@ def test_an_event_may_schedule_others_and_the_past_means_now() -> None:
         clock.after(-1.0, lambda: None)
 
 
-def test_running_stops_when_told() -> None:
+def test_running_stops_when_the_condition_holds() -> None:
     clock, seen = Clock(), []
     for i in range(5):
         clock.at(float(i), lambda i=i: seen.append(i))
@@ -51,7 +51,7 @@ def test_running_stops_when_told() -> None:
     assert seen == [0, 1, 2]
 
 
-# -- network
+# The network
 
 
 def test_latency_is_not_transmission_time() -> None:
@@ -86,7 +86,7 @@ def share(net: Network, sender: PeerId, to: PeerId) -> float:
     return sum(len(net.arrivals(sender, to, 1, 0.0)) for _ in range(2000)) / 2000
 
 
-def test_loss_and_duplicates_have_their_shares() -> None:
+def test_loss_and_duplication_have_the_configured_rates() -> None:
     assert share(network(), A, B) == 1.0
     assert share(network(NetworkConditions(loss=0.25)), A, B) == pytest.approx(0.75, abs=0.05)
     assert share(network(NetworkConditions(duplicate=0.25)), A, B) == pytest.approx(1.25, abs=0.05)
@@ -101,7 +101,7 @@ def test_a_link_may_be_bad_one_way() -> None:
     assert share(net, A, B) == 1.0
 
 
-def test_partitions_cut_between_groups_and_heal() -> None:
+def test_partitions_separate_groups_and_heal() -> None:
     net = network()
     net.partition([A, B])
     assert (share(net, A, B), share(net, A, C), share(net, C, B)) == (1.0, 0.0, 0.0)
@@ -125,7 +125,7 @@ def test_the_same_seed_gives_the_same_arrivals() -> None:
     assert drawn[0] != drawn[2]
 
 
-# -- disk
+# The disk
 
 
 def test_records_come_back_by_log_in_order() -> None:
@@ -152,7 +152,7 @@ def test_a_crash_keeps_what_is_durable_and_tears_the_rest_anywhere() -> None:
     assert left == {(1, 0), (2, 0)} or left == {(1, 0), (2, 0), (2, 1)}
 
 
-def test_writing_goes_on_after_a_torn_record() -> None:
+def test_writing_continues_after_a_torn_record() -> None:
     for seed in range(50):
         disk = Disk()
         disk.append("votes", b"1" * 100)

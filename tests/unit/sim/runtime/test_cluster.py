@@ -1,4 +1,4 @@
-"""The host: order of effects, durability, crashes between effects, ticks, feeding back."""
+"""The cluster: effect order, durability, crashes between effects, ticks and feedback."""
 
 from dataclasses import dataclass
 from random import Random
@@ -15,13 +15,13 @@ A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
 
 @dataclass(frozen=True)
 class Do:
-    """Event: have these effects."""
+    """An input that makes the machine return these effects."""
 
     effects: tuple
 
 
 class Scripted:
-    """A machine that does what it is fed and remembers what it received."""
+    """A machine that returns the effects of a ``Do`` and records all other inputs."""
 
     def __init__(self, records) -> None:
         self.records, self.seen, self.wakes = dict(records), [], []
@@ -60,7 +60,7 @@ def received(machine: Scripted) -> list[tuple[str, bytes]]:
     return [(e.sender, e.message) for _, e in machine.seen if isinstance(e, Received)]
 
 
-def test_sends_and_broadcasts_reach_who_they_are_for() -> None:
+def test_sends_and_broadcasts_reach_their_recipients() -> None:
     host, machines = cluster()
     host.feed(A, Do((Send(B, b"to b"), Broadcast(b"all"), Send(PeerId("nobody"), b"x"))))
     host.run(1.0)
@@ -79,7 +79,7 @@ def test_a_record_is_durable_before_the_next_send_and_that_takes_time() -> None:
     assert not host.nodes[A].disk.dirty
 
 
-def test_what_is_only_written_may_be_lost() -> None:
+def test_unsynced_records_may_be_lost() -> None:
     kept = set()
     for _ in range(40):
         host, _machines = cluster()
@@ -139,6 +139,14 @@ def test_apply_effects_go_to_the_callback_and_its_events_come_back() -> None:
     assert machines[A].seen == [(0.0, "now"), (0.25, "later")]
 
 
+def test_an_apply_effect_without_a_callback_raises() -> None:
+    host, _ = cluster()
+    host.feed(A, Do(("apply this",)))
+    with raises(MisuseError, "unhandled-effect") as caught:
+        host.run(1.0)
+    assert "apply this" in str(caught.value)
+
+
 def test_deadlines_become_ticks_in_the_peers_own_time() -> None:
     host, machines = cluster()
     host.nodes[A].skew, host.nodes[A].rate = 1000.0, 2.0
@@ -162,7 +170,7 @@ def test_a_deadline_that_moves_away_does_not_fire_early() -> None:
     assert machines[A].wakes == [3.0]
 
 
-def test_a_deadline_that_does_not_move_is_a_mistake() -> None:
+def test_a_stuck_deadline_raises() -> None:
     host, machines = cluster()
     machines[A].deadline = lambda: 0.5
     host.feed(A, "arm")
@@ -170,7 +178,7 @@ def test_a_deadline_that_does_not_move_is_a_mistake() -> None:
         host.run(1.0)
 
 
-def test_the_tap_sees_every_message() -> None:
+def test_on_message_sees_every_message() -> None:
     seen = []
     host, _ = cluster(on_message=lambda peer, message: seen.append((peer, message)))
     host.feed(A, Do((Broadcast(b"x"), Send(B, b"y"))))
@@ -179,7 +187,7 @@ def test_the_tap_sees_every_message() -> None:
     assert host.messages == 3
 
 
-def test_the_trace_hash_is_of_what_happened() -> None:
+def test_the_trace_hash_depends_on_events_and_their_times() -> None:
     def trace(message: bytes, at: float) -> str:
         host, _ = cluster()
         host.feed(A, Do((Send(B, message),)), delay=at)

@@ -1,4 +1,4 @@
-"""Each agent alone: a scripted machine gives effects, and what leaves is compared."""
+"""Each protocol attack in isolation, wrapped around a scripted machine."""
 
 from __future__ import annotations
 
@@ -45,19 +45,19 @@ from torchbft.protocols.round.messages import (
 from torchbft.protocols.round.outcomes import check_bad_opening
 from torchbft.protocols.round.validation import check_equivocation
 
-RUN, ME = b"\7" * 32, PeerId("liar")
-PEERS = tuple(PeerId(name) for name in ("anna", "bert", "liar", "mate", "zoe"))
-KEY = SigningKey.derive(bytes(32), "liar")
+RUN, ME = b"\7" * 32, PeerId("mallory")
+PEERS = tuple(PeerId(name) for name in ("anna", "bert", "mallory", "mate", "zoe"))
+KEY = SigningKey.derive(bytes(32), "mallory")
 AGENTS = [name for name, attack in attacks.known().items() if attack.kind == "agent"]
 
 
 @dataclass
 class Script(Screened):
-    """A machine that gives the effects that it is told to give, and notes what it hears."""
+    """A machine that returns preset effects and records its inputs."""
 
     effects: list[Effect] = field(default_factory=list)
-    heard: list[Any] = field(default_factory=list)
-    wakes: float | None = None
+    inputs: list[Any] = field(default_factory=list)
+    wake_at: float | None = None
     application: Any = field(
         default_factory=lambda: SimpleNamespace(
             state=SimpleNamespace(genesis=SimpleNamespace(run_id=RUN))
@@ -65,46 +65,46 @@ class Script(Screened):
     )
 
     def start(self, now: float) -> list[Effect]:
-        return self._pour()
+        return self._drain()
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        self.heard.append(event)
-        return self._pour()
+        self.inputs.append(event)
+        return self._drain()
 
     def deadline(self) -> float | None:
-        return self.wakes
+        return self.wake_at
 
-    def _pour(self) -> list[Effect]:
-        poured, self.effects = self.effects, []
-        return poured
+    def _drain(self) -> list[Effect]:
+        effects, self.effects = self.effects, []
+        return effects
 
 
 def agent(attack: str, script: Script | None = None, **options: Any) -> Agent:
     kind = attacks.get(attack)
     assert issubclass(kind, Agent)
     machine = Script() if script is None else script
-    values = {"name": ME, "keys": KEY, "seed": b"s" * 32, "peers": PEERS, "liars": [ME, "mate"]}
+    values = {"name": ME, "keys": KEY, "seed": b"s" * 32, "peers": PEERS, "byzantine": [ME, "mate"]}
     return kind(machine, **(values | options))
 
 
-def passed(liar: Agent, *effects: Effect, now: float = 0.0) -> list[Effect]:
-    """What leaves when the honest machine wants these effects."""
-    assert isinstance(liar.machine, Script)
-    liar.machine.effects = list(effects)
-    return liar.handle(Tick(), now)
+def emitted(attacker: Agent, *effects: Effect, now: float = 0.0) -> list[Effect]:
+    """Return what the attacker emits when its honest machine returns these effects."""
+    assert isinstance(attacker.machine, Script)
+    attacker.machine.effects = list(effects)
+    return attacker.handle(Tick(), now)
 
 
 def head(round: int, author: str = ME) -> tuple[int, bytes, int, int, str]:
     return (WIRE_VERSION, RUN, 0, round, author)
 
 
-def opening(round: int) -> Reveal:
+def reveal(round: int) -> Reveal:
     roots = (b"\1" * 32, 1000, b"\2" * 32, b"\3" * 32, b"\4" * 32)
     return Reveal(*head(round), *roots, b"\5" * 32, b"")
 
 
 def commitment(round: int) -> Commitment:
-    return Commitment(*head(round), commitment_digest(opening(round)), b"")
+    return Commitment(*head(round), commitment_digest(reveal(round)), b"")
 
 
 def attestation(round: int) -> Attestation:
@@ -115,7 +115,7 @@ def tx(statement: Statement, key: SigningKey = KEY) -> bytes:
     return sign(statement, key)
 
 
-def said(statement: Statement) -> Broadcast:
+def broadcast(statement: Statement) -> Broadcast:
     return Broadcast(TRANSACTION + tx(statement))
 
 
@@ -131,53 +131,57 @@ def statements(effects: Sequence[Effect]) -> list[Statement]:
     ]
 
 
-# --- the base ---------------------------------------------------------------------------------
+# The base class
 
 
-def test_the_base_changes_nothing_and_shows_its_machine() -> None:
+def test_the_base_agent_changes_nothing_and_delegates_attributes() -> None:
     class Honest(Agent):
         name = "honest"
 
-    script = Script(wakes=4.0)
+    script = Script(wake_at=4.0)
     honest = Honest(script, name=ME, keys=KEY, seed=b"", peers=PEERS)
-    effects = [Persist("votes", b"x"), said(commitment(0)), Send(PEERS[0], b"y")]
-    assert passed(honest, *effects) == effects
-    assert script.heard == [Tick()]
+    effects = [Persist("votes", b"x"), broadcast(commitment(0)), Send(PEERS[0], b"y")]
+    assert emitted(honest, *effects) == effects
+    assert script.inputs == [Tick()]
     assert honest.deadline() == 4.0
     assert honest.application.state.genesis.run_id == RUN
-    assert script.screen(tx(opening(0)))
+    assert script.screen(tx(reveal(0)))
     assert "\0" * 32 not in repr(honest)
 
 
 @pytest.mark.parametrize("name", AGENTS)
-def test_agents_are_deterministic_and_let_persisted_records_be(name: str) -> None:
-    effects: list[Effect] = [Persist("statements", tx(opening(2)))]
+def test_agents_are_deterministic_and_keep_persisted_records(name: str) -> None:
+    effects: list[Effect] = [Persist("statements", tx(reveal(2)))]
     for round in range(3):
-        effects += [said(commitment(round)), said(opening(round)), said(attestation(round))]
+        effects += [
+            broadcast(commitment(round)),
+            broadcast(reveal(round)),
+            broadcast(attestation(round)),
+        ]
         effects += [Broadcast(LEDGER + encode(vote())), OfferPayload(Round(round), b"r" * 32, 9)]
 
     def run() -> list[Effect]:
-        liar = agent(name)
-        started = liar.start(0.0)
-        return [*started, *passed(liar, *effects, now=0.1), *passed(liar, now=60.0)]
+        attacker = agent(name)
+        started = attacker.start(0.0)
+        return [*started, *emitted(attacker, *effects, now=0.1), *emitted(attacker, now=60.0)]
 
     first = run()
     assert first == run()
-    if name != "crasher":  # its machine is not even asked while it is down
+    if name != "crasher":  # its machine is not called while it is down
         assert effects[0] in first
 
 
-# --- those that sign two things ---------------------------------------------------------------
+# Conflicting signatures
 
 
 @pytest.mark.parametrize(
     ("round", "statement"),
-    [(0, attestation(0)), (1, commitment(1)), (2, opening(2))],
+    [(0, attestation(0)), (1, commitment(1)), (2, reveal(2))],
 )
-def test_equivocator_shows_each_half_another_signed_statement(
+def test_equivocator_sends_each_half_a_different_signed_statement(
     round: int, statement: Statement
 ) -> None:
-    sent = passed(agent("equivocator"), said(statement))
+    sent = emitted(agent("equivocator"), broadcast(statement))
     assert [e.to for e in sent if isinstance(e, Send)] == ["anna", "bert", "mate", "zoe"]
     first, second = ({e.message[1:] for e in half} for half in (sent[:2], sent[2:]))  # type: ignore[union-attr]
     assert first == {tx(statement)}
@@ -186,25 +190,25 @@ def test_equivocator_shows_each_half_another_signed_statement(
 
 
 def test_equivocator_is_honest_in_the_other_slots() -> None:
-    for statement in (commitment(0), opening(1), Ready(*head(0))):
-        assert passed(agent("equivocator"), said(statement)) == [said(statement)]
+    for statement in (commitment(0), reveal(1), Ready(*head(0))):
+        assert emitted(agent("equivocator"), broadcast(statement)) == [broadcast(statement)]
 
 
-def test_bad_opener_leaves_a_pair_that_convinces_offline() -> None:
-    liar = agent("bad_opener")
-    sent = passed(liar, said(commitment(1)), said(opening(1)))
+def test_bad_opener_leaves_transferable_evidence() -> None:
+    attacker = agent("bad_opener")
+    sent = emitted(attacker, broadcast(commitment(1)), broadcast(reveal(1)))
     pair = tuple(e.message[1:] for e in sent)  # type: ignore[union-attr]
     assert pair[0] == tx(commitment(1))
     evidence = Evidence(Fault.BAD_OPENING, ME, 1, pair)
     assert check_bad_opening(evidence, KEY.public)
-    assert liar.should_submit(tx(commitment(1)))
-    assert not liar.should_submit(tx(opening(1)))
+    assert attacker.should_submit(tx(commitment(1)))
+    assert not attacker.should_submit(tx(reveal(1)))
 
 
 @pytest.mark.parametrize("kind", [VoteKind.PREPARE, VoteKind.FINALIZE])
 def test_double_voter_sends_a_second_valid_vote_in_the_slot(kind: VoteKind) -> None:
     own = Broadcast(LEDGER + encode(vote(kind)))
-    sent = passed(agent("double_voter"), own)
+    sent = emitted(agent("double_voter"), own)
     assert sent[0] == own
     second = decode_message(sent[1].message[1:])  # type: ignore[attr-defined]
     assert isinstance(second, Vote)
@@ -213,127 +217,132 @@ def test_double_voter_sends_a_second_valid_vote_in_the_slot(kind: VoteKind) -> N
 
 def test_double_voter_proposes_once() -> None:
     own = Broadcast(LEDGER + encode(vote(VoteKind.PROPOSE)))
-    assert passed(agent("double_voter"), own) == [own]
+    assert emitted(agent("double_voter"), own) == [own]
 
 
-# --- those that leave out ---------------------------------------------------------------------
+# Omissions
 
 
-def test_withholder_commits_and_never_opens() -> None:
-    liar = agent("withholder")
+def test_withholder_commits_and_never_reveals() -> None:
+    attacker = agent("withholder")
     offer = OfferPayload(Round(1), b"r" * 32, 9)
-    sent = passed(liar, said(commitment(1)), said(opening(1)), offer, said(attestation(1)))
-    assert sent == [said(commitment(1)), said(attestation(1))]
-    assert not liar.machine.screen(tx(opening(1)))  # type: ignore[attr-defined]
+    sent = emitted(
+        attacker, broadcast(commitment(1)), broadcast(reveal(1)), offer, broadcast(attestation(1))
+    )
+    assert sent == [broadcast(commitment(1)), broadcast(attestation(1))]
+    assert not attacker.machine.screen(tx(reveal(1)))  # type: ignore[attr-defined]
 
 
 def test_flickerer_is_absent_every_third_round() -> None:
-    liar = agent("flickerer")
-    rounds = [statements(passed(liar, said(commitment(r)), said(opening(r)))) for r in range(7)]
-    assert [len(said) for said in rounds] == [2, 2, 0, 2, 2, 0, 2]
-    assert passed(liar, said(attestation(2))) == [said(attestation(2))]
+    attacker = agent("flickerer")
+    rounds = [
+        statements(emitted(attacker, broadcast(commitment(r)), broadcast(reveal(r))))
+        for r in range(7)
+    ]
+    assert [len(sent) for sent in rounds] == [2, 2, 0, 2, 2, 0, 2]
+    assert emitted(attacker, broadcast(attestation(2))) == [broadcast(attestation(2))]
 
 
-def test_silent_validator_contributes_but_neither_closes_nor_attests() -> None:
-    liar = agent("silent_validator")
+def test_silent_validator_contributes_but_sends_no_timeout_votes_or_attestations() -> None:
+    attacker = agent("silent_validator")
     closing = WindowTimeout(*head(0), "open", b"\1")
     offer = OfferPayload(Round(0), b"r" * 32, 9)
-    sent = passed(liar, said(commitment(0)), said(closing), said(attestation(0)), offer)
-    assert sent == [said(commitment(0)), offer]
-    assert not liar.should_submit(tx(closing))
+    sent = emitted(
+        attacker, broadcast(commitment(0)), broadcast(closing), broadcast(attestation(0)), offer
+    )
+    assert sent == [broadcast(commitment(0)), offer]
+    assert not attacker.should_submit(tx(closing))
 
 
 def test_omissions_concern_only_own_statements() -> None:
-    foreign = Broadcast(
-        TRANSACTION + tx(opening(0).__class__(*head(0, "anna"), *_tail(opening(0))))
-    )
+    foreign = Broadcast(TRANSACTION + tx(reveal(0).__class__(*head(0, "anna"), *_tail(reveal(0)))))
     for name in ("withholder", "flickerer", "silent_validator", "bad_opener", "equivocator"):
-        assert passed(agent(name), foreign) == [foreign]
+        assert emitted(agent(name), foreign) == [foreign]
 
 
 def _tail(statement: Reveal) -> tuple[Any, ...]:
     return tuple(getattr(statement, name) for name in statement.__struct_fields__[5:])
 
 
-# --- those that misuse the network --------------------------------------------------------------
+# Delivery
 
 
 def test_straggler_sends_everything_late_and_in_order() -> None:
-    liar = agent("straggler", strength=7.0)
+    attacker = agent("straggler", strength=7.0)
     offer = OfferPayload(Round(0), b"r" * 32, 9)
     record = Persist("votes", b"v")
-    assert passed(liar, record, said(commitment(0)), offer, now=1.0) == [record]
-    assert passed(liar, said(opening(0)), now=2.0) == []
-    assert liar.deadline() == 8.0
-    assert passed(liar, now=8.0) == [said(commitment(0)), offer]
-    assert liar.deadline() == 9.0
-    assert passed(liar, now=9.5) == [said(opening(0))]
-    assert liar.deadline() is None
+    assert emitted(attacker, record, broadcast(commitment(0)), offer, now=1.0) == [record]
+    assert emitted(attacker, broadcast(reveal(0)), now=2.0) == []
+    assert attacker.deadline() == 8.0
+    assert emitted(attacker, now=8.0) == [broadcast(commitment(0)), offer]
+    assert attacker.deadline() == 9.0
+    assert emitted(attacker, now=9.5) == [broadcast(reveal(0))]
+    assert attacker.deadline() is None
 
 
-def test_held_back_effects_are_bounded() -> None:
-    liar = agent("straggler")
-    passed(liar, *(Broadcast(bytes([0, i % 256])) for i in range(MAX_SCHEDULED + 50)))
-    assert len(passed(liar, now=1e6)) == MAX_SCHEDULED
+def test_delayed_effects_are_bounded() -> None:
+    attacker = agent("straggler")
+    emitted(attacker, *(Broadcast(bytes([0, i % 256])) for i in range(MAX_SCHEDULED + 50)))
+    assert len(emitted(attacker, now=1e6)) == MAX_SCHEDULED
 
 
-def test_crasher_hears_and_says_nothing_while_down_but_keeps_what_its_host_told() -> None:
+def test_crasher_drops_messages_but_queues_host_inputs_while_down() -> None:
     script = Script()
-    liar = agent("crasher", script)
-    liar.start(0.0)
-    down = liar.deadline()
+    attacker = agent("crasher", script)
+    attacker.start(0.0)
+    down = attacker.deadline()
     assert down is not None
-    script.wakes = down + 1e-3
+    script.wake_at = down + 1e-3
     stored = PayloadStored(Round(0), PEERS[0], b"r" * 32)
-    script.effects = [said(commitment(0))]
-    assert liar.handle(Received(PEERS[0], b"lost"), down) == []
-    assert liar.handle(stored, down) == []
-    assert script.heard == []
-    up = liar.deadline()
+    script.effects = [broadcast(commitment(0))]
+    assert attacker.handle(Received(PEERS[0], b"lost"), down) == []
+    assert attacker.handle(stored, down) == []
+    assert script.inputs == []
+    up = attacker.deadline()
     assert up is not None
     assert up > down
-    assert liar.handle(Tick(), up) == [said(commitment(0))]
-    assert script.heard == [stored, Tick()]
+    assert attacker.handle(Tick(), up) == [broadcast(commitment(0))]
+    assert script.inputs == [stored, Tick()]
 
 
-def test_crasher_goes_up_and_down_at_other_moments_for_another_peer() -> None:
+def test_crashers_go_down_at_different_times() -> None:
     def moments(name: str) -> list[float]:
-        liar = agent("crasher", name=PeerId(name))
-        liar.start(0.0)
+        attacker = agent("crasher", name=PeerId(name))
+        attacker.start(0.0)
         found: list[float] = []
         for _ in range(20):
-            at = liar.deadline()
+            at = attacker.deadline()
             assert at is not None
             found.append(at)
-            liar.handle(Tick(), at)
+            attacker.handle(Tick(), at)
         return found
 
-    first, second = moments("liar"), moments("mate")
+    first, second = moments("mallory"), moments("mate")
     assert first == sorted(first)
     assert set(first).isdisjoint(second)
 
 
 def test_replayer_repeats_own_and_foreign_bytes_and_its_last_payload() -> None:
-    liar = agent("replayer")
+    attacker = agent("replayer")
     foreign = [TRANSACTION + b"tx", LEDGER + b"vote", ROUND + b"root"]
     for message in foreign:
-        assert liar.handle(Received(PEERS[0], message), 0.0) == []
+        assert attacker.handle(Received(PEERS[0], message), 0.0) == []
     first, second = (OfferPayload(Round(r), bytes([r]) * 32, 9) for r in (0, 1))
-    passed(liar, said(commitment(0)), first)
-    sent = passed(liar, second)
+    emitted(attacker, broadcast(commitment(0)), first)
+    sent = emitted(attacker, second)
     assert sent[-2:] == [first, second]
     assert {e.message for e in sent if isinstance(e, Broadcast)} == {
         *foreign,
-        said(commitment(0)).message,
+        broadcast(commitment(0)).message,
     }
     for i in range(5 * REMEMBERED):
-        liar.handle(Received(PEERS[0], TRANSACTION + bytes([i % 256, i // 256])), 0.0)
-    assert len(passed(liar, second)) <= REMEMBERED + 6
+        attacker.handle(Received(PEERS[0], TRANSACTION + bytes([i % 256, i // 256])), 0.0)
+    assert len(emitted(attacker, second)) <= REMEMBERED + 6
 
 
-def test_forger_names_honest_peers_under_signatures_that_are_not_theirs() -> None:
-    liar = agent("forger")
-    sent = passed(liar, said(commitment(0)), Broadcast(LEDGER + encode(vote())))
+def test_forger_impersonates_honest_peers_with_invalid_signatures() -> None:
+    attacker = agent("forger")
+    sent = emitted(attacker, broadcast(commitment(0)), Broadcast(LEDGER + encode(vote())))
     forged = [s for s in statements(sent) if s.author != ME]
     assert {s.author for s in forged} <= {"anna", "bert", "zoe"}
     assert len(forged) == 2
@@ -351,9 +360,9 @@ def test_forger_names_honest_peers_under_signatures_that_are_not_theirs() -> Non
 
 
 def test_selective_sender_offers_to_one_honest_peer() -> None:
-    liar = agent("selective_sender")
+    attacker = agent("selective_sender")
     for round in range(8):
-        (offer,) = passed(liar, OfferPayload(Round(round), b"r" * 32, 9))
+        (offer,) = emitted(attacker, OfferPayload(Round(round), b"r" * 32, 9))
         assert isinstance(offer, OfferPayload)
         assert len(offer.to) == 1
         assert set(offer.to) <= {"anna", "bert", "zoe"}
@@ -361,17 +370,17 @@ def test_selective_sender_offers_to_one_honest_peer() -> None:
 
 def test_oversized_claims_too_much_and_spams() -> None:
     script = Script()
-    liar = agent("oversized", script)
-    liar.handle(Trained(Round(0), 1000, b"r" * 32, b"t" * 32), 0.0)
-    assert script.heard == [Trained(Round(0), OVERSIZED_LENGTH, b"r" * 32, b"t" * 32)]
-    sent = passed(liar, OfferPayload(Round(0), b"r" * 32, OVERSIZED_LENGTH))
+    attacker = agent("oversized", script)
+    attacker.handle(Trained(Round(0), 1000, b"r" * 32, b"t" * 32), 0.0)
+    assert script.inputs == [Trained(Round(0), OVERSIZED_LENGTH, b"r" * 32, b"t" * 32)]
+    sent = emitted(attacker, OfferPayload(Round(0), b"r" * 32, OVERSIZED_LENGTH))
     assert all(isinstance(e, Broadcast) and len(e.message) > MAX_ITEM_BYTES for e in sent)
     assert len(sent) == 2
 
 
-def test_censoring_leader_never_hears_its_victim_nor_proposals_that_do() -> None:
+def test_censoring_leader_drops_its_victims_transactions_and_proposals_with_them() -> None:
     script = Script()
-    liar = agent("censoring_leader", script)
+    attacker = agent("censoring_leader", script)
 
     def proposal(*txs: bytes) -> bytes:
         block = Block(1, RUN, Height(3), bytes(32), bytes(32), "bert", txs)
@@ -384,5 +393,5 @@ def test_censoring_leader_never_hears_its_victim_nor_proposals_that_do() -> None
     kept = [TRANSACTION + item["bert"], proposal(item["bert"]), LEDGER + encode(vote()), b"?"]
     dropped = [TRANSACTION + item["anna"], proposal(item["bert"], item["anna"])]
     for message in (*kept, *dropped):
-        liar.handle(Received(PEERS[1], message), 0.0)
-    assert [e.message for e in script.heard] == kept
+        attacker.handle(Received(PEERS[1], message), 0.0)
+    assert [e.message for e in script.inputs] == kept

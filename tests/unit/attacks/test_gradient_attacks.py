@@ -1,4 +1,4 @@
-"""Each vector attack against an independent computation in plain Python floats."""
+"""Each gradient attack, compared with an independent computation in Python floats."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ N_HONEST, D = 5, 7
 
 
 def rows(seed: int = 0, count: int = N_HONEST, size: int = D) -> list[list[float]]:
-    """Honest rows as Python floats that float32 holds exactly (sixteenths)."""
-    dice = random.Random(seed)
-    return [[dice.randrange(-64, 65) / 16 for _ in range(size)] for _ in range(count)]
+    """Return honest updates in multiples of 1/16, which float32 represents exactly."""
+    rng = random.Random(seed)
+    return [[rng.randrange(-64, 65) / 16 for _ in range(size)] for _ in range(count)]
 
 
 def view(honest: list[list[float]], **fields: object) -> attacks.VectorView:
@@ -50,7 +50,7 @@ def test_negated_means_use_the_honest_mean_at_their_default_strength(
     assert forge(name, view(honest)).tolist() == pytest.approx(expected, rel=1e-6)
 
 
-def test_sign_flip_and_ipm_turn_a_plain_mean_at_seven_peers_with_two_liars() -> None:
+def test_sign_flip_and_ipm_reverse_a_plain_mean_at_n7_f2() -> None:
     honest_ND = torch.tensor(rows())
     for name in ("sign_flip", "ipm"):
         forged_D = forge(name, view(rows()))
@@ -61,12 +61,12 @@ def test_sign_flip_and_ipm_turn_a_plain_mean_at_seven_peers_with_two_liars() -> 
     assert float(mean_D @ honest_ND.mean(dim=0)) > 0.0
 
 
-def test_scaled_multiplies_the_liars_own_update() -> None:
+def test_scaled_multiplies_the_attackers_own_update() -> None:
     seen = view(rows())
     assert forge("scaled", seen).tolist() == [100.0 * value for value in seen.own_D.tolist()]
 
 
-def test_copycat_sends_the_first_honest_row_as_it_is() -> None:
+def test_copycat_sends_the_first_honest_update_unchanged() -> None:
     assert forge("copycat", view(rows())).tolist() == rows()[0]
 
 
@@ -80,7 +80,7 @@ def test_knowledge_falls_back_from_mean_to_history_to_own() -> None:
     assert torch.equal(forge("copycat", seen, knowledge="history"), last_D)
 
 
-def test_an_attack_refuses_knowledge_that_it_cannot_use() -> None:
+def test_an_attack_rejects_knowledge_that_it_cannot_use() -> None:
     with raises(PreconditionError, "unused-knowledge") as caught:
         attacks.get("scaled")(knowledge="omniscient")  # type: ignore[call-arg]
     assert "omniscient" in str(caught.value)
@@ -122,7 +122,7 @@ def test_label_flip_mirrors_labels_and_learns_the_number_of_classes() -> None:
     assert y.tolist() == [0, 9, 3, -100]
 
 
-# --- ALIE ------------------------------------------------------------------------------------
+# ALIE
 
 
 def test_alie_is_mean_minus_z_deviations_per_coordinate() -> None:
@@ -139,12 +139,12 @@ def test_alie_is_mean_minus_z_deviations_per_coordinate() -> None:
     [(7, 2, 0.6000), (50, 12, 24 / 38), (50, 24, 24 / 26), (4, 1, 1 / 3)],
 )
 def test_the_published_z_leaves_just_the_needed_supporters(n: int, f: int, share: float) -> None:
-    """Share of honest rows below z, worked out by hand from s = ⌊n/2 + 1⌋ − f."""
+    """``share`` is the fraction of honest updates below z, from s = ⌊n/2 + 1⌋ − f."""
     phi = 0.5 * (1.0 + math.erf(published_z(n, f) / math.sqrt(2.0)))
     assert phi == pytest.approx(share, abs=1e-9)
 
 
-def test_the_published_z_is_harmless_at_seven_peers_with_two_liars() -> None:
+def test_the_published_z_is_harmless_at_n7_f2() -> None:
     assert published_z(7, 2) == pytest.approx(0.25, abs=0.005)
 
 
@@ -169,20 +169,20 @@ def trimmed_mean_rule(updates_ND: Tensor) -> Tensor:
     return updates_ND.sort(dim=0).values[2:-2].mean(dim=0)
 
 
-def refusing_mean(updates_ND: Tensor) -> Tensor:
-    """A mean of the rows within 3 deviations of row 0: too great a lie is without effect."""
+def rejecting_mean(updates_ND: Tensor) -> Tensor:
+    """A mean of the updates close to update 0, so that too large an attack has no effect."""
     reach = float((updates_ND[:N_HONEST] - updates_ND[0]).norm(dim=1).max()) * 1.2
     return updates_ND[(updates_ND - updates_ND[0]).norm(dim=1) <= reach].mean(dim=0)
 
 
-@pytest.mark.parametrize("rule", [median_rule, trimmed_mean_rule, refusing_mean])
+@pytest.mark.parametrize("rule", [median_rule, trimmed_mean_rule, rejecting_mean])
 def test_the_optimal_z_harms_as_much_as_an_exhaustive_search_finds(rule: object) -> None:
     honest_ND = torch.randn(N_HONEST, 200, generator=torch.Generator().manual_seed(4))
     mean_D, deviation_D = honest_ND.mean(dim=0), honest_ND.std(dim=0)
 
     def harm(z: float) -> float:
-        liars = (mean_D - z * deviation_D).expand(2, -1)
-        return float((rule(torch.cat([honest_ND, liars])) - mean_D).norm())  # type: ignore[operator]
+        forged_FD = (mean_D - z * deviation_D).expand(2, -1)
+        return float((rule(torch.cat([honest_ND, forged_FD])) - mean_D).norm())  # type: ignore[operator]
 
     best = max(harm(step / 40) for step in range(-640, 641))
     found = optimal_z(honest_ND, 2, rule)  # type: ignore[arg-type]
@@ -190,7 +190,7 @@ def test_the_optimal_z_harms_as_much_as_an_exhaustive_search_finds(rule: object)
     assert harm(found) > 1.1 * harm(published_z(7, 2))
 
 
-def test_the_search_goes_to_its_bound_under_a_plain_mean_and_survives_a_rule_of_nan() -> None:
+def test_the_search_reaches_its_bound_under_a_mean_and_survives_nan() -> None:
     honest_ND = torch.randn(N_HONEST, 50, generator=torch.Generator().manual_seed(4))
     assert abs(optimal_z(honest_ND, 2, lambda rows_ND: rows_ND.mean(dim=0))) == 16.0
     assert math.isfinite(optimal_z(honest_ND, 2, lambda rows_ND: rows_ND[0] * math.nan))
@@ -208,7 +208,7 @@ VECTORS = [name for name, attack in attacks.known().items() if attack.kind == "v
 
 
 @pytest.mark.parametrize("name", VECTORS)
-def test_every_attack_says_need_cost_and_source(name: str) -> None:
+def test_every_attack_documents_its_needs_cost_and_source(name: str) -> None:
     text = (attacks.get(name).__doc__ or "").lower()
     assert all(word in text for word in ("need", "cost", "source"))
 

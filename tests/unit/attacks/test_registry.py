@@ -1,8 +1,9 @@
-"""``docs/guarantees.md`` and the registry of attacks say the same."""
+"""The registry of attacks, and that docs/reference/attacks.md agrees with it."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,23 +12,24 @@ from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.errors import ConfigError
 
-PAGE = Path(__file__).parents[3] / "docs" / "guarantees.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "attacks.md"
 HEAD = (
-    "| attack | acts on | knows | strength | leaves | named | suspected | down-weighted | bites |"
+    "| Attack | Kind | Knowledge | Strength | Evidence "
+    "| Named | Suspected | Down-weighted | Bites |"
 )
-ISSUE_LIST = {
+STANDARD = {
     *("sign_flip", "gaussian", "alie", "ipm", "label_flip", "nan", "inf", "scaled", "copycat"),
     *("equivocator", "withholder", "bad_opener", "replayer", "straggler", "crasher"),
     *("double_voter", "forger", "oversized", "censoring_leader", "selective_sender"),
     *("flickerer", "silent_validator"),
 }
-"""Of what a run promises; each costs at most a point on average."""
-MEASURED = {"optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor"}
-"""Attacks on a rule or of another goal, which are measured."""
+"""Attacks that must cost at most one point of accuracy on average."""
+ADAPTIVE = {"optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor"}
+"""Adaptive attacks, whose effect is only measured."""
 
 
 def table(text: str) -> dict[str, list[str]]:
-    """The rows under the head of the attack table, by name."""
+    """Return the rows of the page's summary table, by attack."""
     lines = text.splitlines()
     found: dict[str, list[str]] = {}
     for line in lines[lines.index(HEAD) + 2 :]:
@@ -40,7 +42,7 @@ def table(text: str) -> dict[str, list[str]]:
 
 
 def row(attack: type[attacks.Attack]) -> list[str]:
-    """What the page must say of an attack."""
+    """Return the cells that the page must have for an attack."""
     knows = attack.most_knowledge if issubclass(attack, attacks.VectorAttack) else attack.knowledge
     expected = attacks.expectation(attack)
 
@@ -48,7 +50,7 @@ def row(attack: type[attacks.Attack]) -> list[str]:
         return "yes" if flag else "–"
 
     return [
-        "tensors" if attack.kind == "vector" else "protocol",
+        "gradient" if attack.kind == "vector" else "protocol",
         knows.value,
         f"{attack.default_strength:g}",
         attack.leaves.value,
@@ -59,7 +61,7 @@ def row(attack: type[attacks.Attack]) -> list[str]:
     ]
 
 
-def test_the_table_repeats_the_registry() -> None:
+def test_the_summary_table_matches_the_registry() -> None:
     assert table(PAGE.read_text()) == {n: row(a) for n, a in attacks.known().items()}
 
 
@@ -71,35 +73,41 @@ def test_the_comparison_sees_a_changed_cell_and_a_missing_row() -> None:
     assert table(text.replace(line, line.replace("nothing", "rule"))) != expected
 
 
-def test_the_page_states_the_limits_of_the_round() -> None:
-    text = PAGE.read_text()
-    for promise in ("2^f", "f+1 honest validators", "void", "4 KiB", "8 bytes", "(2+B²)"):
-        assert promise in text
+def test_the_page_describes_every_attack_besides_its_summary_row() -> None:
+    rows = [line.split("|")[1].strip() for line in PAGE.read_text().splitlines() if "|" in line]
+    assert [name for name in attacks.names() if rows.count(f"`{name}`") != 2] == []
 
 
-def test_known_attacks_are_those_that_the_demo_promises() -> None:
-    assert set(attacks.known()) == ISSUE_LIST | MEASURED
-    assert set(attacks.known()) - set(attacks.adaptive()) == ISSUE_LIST
+def test_the_example_on_the_page_runs() -> None:
+    namespace: dict[str, Any] = {}
+    exec(PAGE.read_text().partition("```python\n")[2].partition("```")[0], namespace)
+    assert namespace["aggregate"].shape == (1000,)
+
+
+def test_the_registry_has_the_standard_and_the_adaptive_attacks() -> None:
+    assert set(attacks.known()) == STANDARD | ADAPTIVE
+    assert set(attacks.adaptive()) == ADAPTIVE
+    assert tuple(attacks.known()) == attacks.names()
     assert {n for n, a in attacks.known().items() if a.bites} >= {
         *("sign_flip", "ipm", "nan", "scaled", "gaussian")
     }
 
 
-def test_a_member_is_named_exactly_when_something_is_left_to_show() -> None:
+def test_an_attacker_is_named_exactly_when_it_leaves_evidence() -> None:
     shown = {attacks.EvidenceKind.TRANSFERABLE, attacks.EvidenceKind.OBSERVATIONS}
     for attack in attacks.known().values():
         assert attack.expected.named == (attack.leaves in shown)
 
 
-@pytest.mark.parametrize("name", sorted(ISSUE_LIST | MEASURED))
+@pytest.mark.parametrize("name", sorted(STANDARD | ADAPTIVE))
 def test_every_attack_is_found_by_either_spelling(name: str) -> None:
     kind = attacks.get(name.replace("_", "-"))
     assert kind is attacks.known()[name] is attacks.known(kind.kind)[name]
-    assert kind.name == name, "the table of homes has it under another name"
+    assert kind.name == name, "the registry has it under another name"
     assert issubclass(kind, Agent if kind.kind == "agent" else attacks.VectorAttack)
 
 
-def test_an_unknown_attack_is_one_clear_line() -> None:
+def test_an_unknown_attack_is_rejected_with_the_valid_names() -> None:
     with raises(ConfigError, "unknown-attack") as caught:
         attacks.get("withold")
     assert "withold" in str(caught.value)
