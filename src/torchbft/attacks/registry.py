@@ -67,7 +67,7 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
         kind: ``"vector"`` for gradient attacks, ``"agent"`` for protocol attacks (which does not
             import torch), or None for all.
     """
-    prefix = f"{kind}s." if kind else ""
+    prefix = {"vector": "gradient.", "agent": "protocol.", None: ""}[kind]
     locations = _STANDARD | _ADAPTIVE
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 
