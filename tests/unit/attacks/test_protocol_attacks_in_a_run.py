@@ -12,6 +12,7 @@ from torchbft.primitives.evidence import Fault
 
 AGENTS = [name for name, attack in attacks.known().items() if attack.kind == "agent"]
 ROUNDS = 4
+SLOW = pytest.mark.slow
 EVIDENCE = {
     "equivocator": Fault.EQUIVOCATION,
     "double_voter": Fault.DOUBLE_VOTE,
@@ -33,7 +34,9 @@ def test_nobody_is_accused_without_attackers(attacked_run: Make) -> None:
     assert honest.violations() == []
 
 
-@pytest.mark.parametrize("name", AGENTS)
+@pytest.mark.parametrize(
+    "name", [n if n in EVIDENCE else pytest.param(n, marks=SLOW) for n in AGENTS]
+)
 def test_two_attackers_of_seven_harm_only_themselves(attacked_run: Make, name: str) -> None:
     attacked = attacked_run(name, **({"rounds": ROUNDS} | LONGER.get(name, {})))
     assert attacked.run_to_end(), attacked.halted

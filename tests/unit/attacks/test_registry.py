@@ -68,7 +68,7 @@ def test_the_summary_table_matches_the_registry() -> None:
 def test_the_comparison_sees_a_changed_cell_and_a_missing_row() -> None:
     text = PAGE.read_text()
     expected = {name: row(attack) for name, attack in attacks.known().items()}
-    line = next(line for line in text.splitlines() if line.startswith("| `withholder`"))
+    line = next(line for line in text.splitlines() if line.startswith("| `withholder` | protocol"))
     assert table(text.replace(line + "\n", "")) != expected
     assert table(text.replace(line, line.replace("nothing", "rule"))) != expected
 

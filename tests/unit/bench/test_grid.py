@@ -159,6 +159,7 @@ def test_a_file_with_other_content_is_rejected_as_results(tmp_path: Path) -> Non
     assert "line 2" in str(caught.value)
 
 
+@pytest.mark.slow
 def test_several_processes_write_the_same_results_as_one(tmp_path: Path) -> None:
     settings = [parse_setting({"steps": 2, "rule": "median", "seed": seed}) for seed in (0, 1)]
     found = []
@@ -239,6 +240,7 @@ def test_rows_differ_by_the_fields_in_which_settings_differ() -> None:
     assert rows == {"median momentum=0.0", "median momentum=0.9"}
 
 
+@pytest.mark.slow
 def test_heat_maps_show_every_group_that_is_complete(tmp_path: Path) -> None:
     grid = grids.parse(SMALL | {"groups": {"both": ["sign_flip", "best"], "one": ["best"]}})
     lines = {s.key: fake_result(s) for s in grid.settings if s.label != "sign_flip"}

@@ -39,6 +39,7 @@ def test_a_library_that_takes_minutes_is_called_once(monkeypatch: pytest.MonkeyP
     assert [*row["failed"]] == ["fails", "nan"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", sorted({point.rule for point in speed.load("speed")}))
 def test_every_rule_of_the_grid_can_be_measured(rule: str) -> None:
     assert speed.measure(Point(rule, n=10, d=20))["passes"] > 0.0
@@ -72,6 +73,7 @@ def test_a_library_that_modifies_its_input_does_not_affect_the_next_call(
     assert len(seen) > len(set(seen)) == 1
 
 
+@pytest.mark.slow
 def test_a_result_with_other_library_versions_is_measured_again(tmp_path: Path) -> None:
     point, results, progress = Point("median", 5, 100), Results(tmp_path / "results.jsonl"), []
     results.add({"key": point.key, "versions": speed.versions()})

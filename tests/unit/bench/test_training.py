@@ -121,6 +121,7 @@ def test_gamma_is_the_fraction_assigned_at_random() -> None:
     assert similarity_shards(labels, 10, 0.3, seed=2) != some
 
 
+@pytest.mark.slow
 def test_an_attack_breaks_the_mean_but_not_a_robust_rule() -> None:
     flip = {"name": "sign_flip", "strength": 8.0}
     common = {"gamma": 1.0, "steps": 120, "learning_rate": 0.3}
@@ -157,6 +158,7 @@ def test_inputs_are_standardised_by_the_train_set() -> None:
     assert torch.equal(raw._data.prepare(raw._data.images), raw._data.images)
 
 
+@pytest.mark.slow
 def test_a_backdoor_reports_its_success_rate() -> None:
     common = {"steps": 60, "learning_rate": 0.3, "rule": "mean"}
     boosted = {"name": "backdoor", "strength": 4.0}
@@ -276,7 +278,7 @@ def test_an_axis_may_offer_more_knowledge_than_an_attack_uses() -> None:
         training(attack="label_flip", knowledge="all")
 
 
-@pytest.mark.parametrize("jobs", [1, 2])
+@pytest.mark.parametrize("jobs", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_a_failing_rule_is_reported_with_its_line_and_keeps_stdout_clean(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], jobs: int
 ) -> None:

@@ -25,7 +25,7 @@ from torchbft.sim.round.fuzz import RoundScenario, run
 from torchbft.sim.runtime.network import NetworkConditions
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_seed_is_safe_and_then_live(seed: int) -> None:
     result = run(seed)
     assert result.safety_violations == [], result.parameters.describe()
@@ -41,6 +41,7 @@ def test_other_cluster_sizes_are_safe_and_live(peers: int, byzantine: int) -> No
     assert result.liveness_failures == [], result.parameters.describe()
 
 
+@pytest.mark.slow
 def test_membership_changes_under_faults_are_safe_and_live(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rotation, an admission and a removal, with two attackers of which one is convicted."""
     monkeypatch.setattr(fuzz, "MEMBERSHIP_CHANGES", [("rotate", "join", "leave")])
@@ -71,6 +72,7 @@ def test_a_run_with_abstentions_and_a_pause_stops_by_vote(
     assert result.stopped
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     """The subprocess has another hash seed, so set order must not affect the trace."""
     code = "from torchbft.sim.round.fuzz import run; print(run(11, 4, 1).trace_hash)"
@@ -140,6 +142,7 @@ def violations(seeds: Iterable[int]) -> str:
     return " ".join(violation for seed in seeds for violation in run(seed).safety_violations)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutate", "symptom", "attackers"),
     [

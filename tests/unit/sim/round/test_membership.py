@@ -72,6 +72,7 @@ def test_a_key_rotation_and_an_admission_leave_other_keys_unchanged() -> None:
     assert not peers.accusations.named
 
 
+@pytest.mark.slow
 def test_a_rotation_and_an_admission_survive_a_restart_of_all_peers() -> None:
     peers = harness_of(A, B, C, D, joiners=[E])
     peers.start()
@@ -85,6 +86,7 @@ def test_a_rotation_and_an_admission_survive_a_restart_of_all_peers() -> None:
     assert peers._rings[B].publics == (rotate.voting,), "the old key is erased"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0.0, 0.2, 1.0])
 def test_a_peer_that_crashes_after_erasing_its_old_key_uses_the_new_one(
     after: float,
@@ -105,6 +107,7 @@ def test_a_peer_that_crashes_after_erasing_its_old_key_uses_the_new_one(
     assert not peers.halted
 
 
+@pytest.mark.slow
 def test_a_joiner_that_comes_late_catches_up_from_the_genesis_block() -> None:
     peers = harness_of(A, B, C, D, joiners=[E])
     peers.start(A, B, C, D)
@@ -131,6 +134,7 @@ def test_a_removed_member_is_not_waited_for() -> None:
     assert peers.cluster.clock.now - since < 30.0, "no timeout is spent on it"
 
 
+@pytest.mark.slow
 def test_a_peer_that_lost_its_log_rejoins_with_a_new_key() -> None:
     """A peer that lost its signing state must not reuse its key, so the members rotate it."""
     peers = harness_of(A, B, C, D, rounds=16)
@@ -149,6 +153,7 @@ def test_a_peer_that_lost_its_log_rejoins_with_a_new_key() -> None:
     assert not peers.halted
 
 
+@pytest.mark.slow
 def test_one_validator_becomes_four_and_one_again() -> None:
     """f is 0 with up to three validators and 1 with four. The last one cannot be removed."""
     peers = harness_of(A, joiners=[B, C, D], rounds=24)
@@ -219,6 +224,7 @@ def keep_old_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RoundState, "voting", SimpleNamespace(n=4, f=1, quorum=3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutate", "symptom"),
     [
@@ -242,6 +248,7 @@ def test_a_mutant_of_validator_changes_is_reported(
     assert any(symptom in violation for violation in peers.violations())
 
 
+@pytest.mark.slow
 def test_a_joiner_verifies_old_blocks_with_their_own_validator_sets() -> None:
     peers = harness_of(A, B, C, D, joiners=[E])
     peers.start(A, B, C, D)
