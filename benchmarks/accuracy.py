@@ -1,11 +1,11 @@
-"""Accuracy under attack, rule by rule: what ``torchbft bench accuracy`` does, as a script.
+"""Accuracy of aggregation rules under attack. Equivalent to ``torchbft bench accuracy``.
 
     python benchmarks/accuracy.py                      the grid `digits`, as a table
     python benchmarks/accuracy.py --json               the same as one JSON object
-    python benchmarks/accuracy.py adaptive --jobs 1    another grid, or a TOML file of your own
+    python benchmarks/accuracy.py adaptive --jobs 1    another grid, or your own TOML file
 
-Results are kept in runs/bench-GRID/results.jsonl: a second start goes on where the first stopped.
-Exit code 1 if a target of the grid is missed.
+Results are appended to runs/bench-GRID/results.jsonl, so an interrupted run resumes. Exits with 1
+if the grid has a target that is missed.
 """
 
 import sys

@@ -1,13 +1,13 @@
-"""CPU time of the aggregation rules, beside other libraries: ``torchbft bench aggregation``.
+"""CPU time of aggregation rules against other libraries, like ``torchbft bench aggregation``.
 
     python benchmarks/aggregation.py                 the grid `speed`, as a table
     python benchmarks/aggregation.py --json          the same as one JSON object
-    python benchmarks/aggregation.py sizes           every size of updates from 10^4 on
+    python benchmarks/aggregation.py sizes           all update sizes from 10^4 up
 
-``make libraries`` installs ByzFL, ByzPy and krum into an environment of their own;
-``.tools/libraries/bin/python benchmarks/aggregation.py`` then runs them in the same process, in
-turns with ours. Results are kept in runs/bench-GRID/results.jsonl: a second start goes on where the
-first stopped.
+``make libraries`` installs ByzFL, ByzPy and krum in a separate environment.
+``.tools/libraries/bin/python benchmarks/aggregation.py`` then interleaves them with torchbft's
+rules in one process. Results are appended to runs/bench-GRID/results.jsonl, so an interrupted run
+resumes.
 """
 
 import sys

@@ -1,9 +1,11 @@
-"""Every attack against the demo, seed by seed, with the references trained once a seed.
+"""Run the demo under every attack and seed, and check the accuracy and accountability bounds.
 
-``python benchmarks/attacks.py [--attacks A,B] [--seeds 0-4] [--json]`` prints one JSON object
-(without ``--attacks`` those that a run promises to bear; ``--attacks adaptive``: the others):
-per attack the gaps to the trusted reference, who was named, and whether the promises held.
-Exit code 1 if one did not.
+    python benchmarks/attacks.py [--attacks A,B] [--seeds 0-4] [--json]
+
+By default this runs all attacks that are not adaptive; ``--attacks adaptive`` runs the others. The
+reference models are trained once per seed. The output is one JSON object with each attack's
+accuracy gap to the trusted reference, the peers that were named, and the checks that failed. Exits
+with 1 if any did.
 """
 
 from __future__ import annotations
@@ -11,98 +13,92 @@ from __future__ import annotations
 import argparse
 import json
 import platform
-import shutil
 import statistics
 import sys
-import tempfile
-from pathlib import Path
+from dataclasses import replace
 from typing import Any
 
 import torch
+from common import scratch_directory
 
 from torchbft import attacks
+from torchbft.bench.baselines import simulate
 from torchbft.cli.demo import References, choose_attackers, run_demo, train_undefended
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run
+from torchbft.cli.local import SwarmPlan, create_local_run
 
-MEAN_GAP, MAX_GAP, LEAST_REFERENCE, BITE = 1.0, 2.0, 97.5, 10.0
-"""Points: what the design promises for assigned data (issue "the main job")."""
+MEAN_GAP, MAX_GAP, MIN_REFERENCE, MIN_UNDEFENDED_LOSS = 1.0, 2.0, 97.5, 10.0
+"""Bounds for ledger-assigned data, in points of accuracy: the mean and the maximum gap to the
+reference, the reference's minimum accuracy, and the minimum loss of an undefended mean."""
 BYZANTINE = 2
 
 
 def parse_seeds(text: str) -> list[int]:
-    """``0-4`` or ``0,3``."""
+    """Parse a range such as ``0-4`` or a list such as ``0,3``."""
     if "-" in text:
         low, high = text.split("-")
         return list(range(int(low), int(high) + 1))
     return [int(part) for part in text.split(",")]
 
 
-def chosen(text: str) -> list[str]:
-    """``A,B``; nothing means those of the promise, ``adaptive`` the others."""
+def select_attacks(text: str) -> list[str]:
+    """Parse ``--attacks``: a list, ``adaptive``, or an empty string for all other attacks."""
     if text == "adaptive":
         return list(attacks.adaptive())
-    promised = [name for name in attacks.names() if name not in attacks.adaptive()]
-    return text.split(",") if text else promised
+    standard = [name for name in attacks.names() if name not in attacks.adaptive()]
+    return text.split(",") if text else standard
 
 
-def one(attack: str, seed: int, known: References | None, options: dict[str, Any]) -> Any:
-    """Run one demo in a folder that is removed after; returns (result, references)."""
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-attacks-"))
-    try:
-        plan = SwarmPlan(out=folder / "run", seed=seed, **options)
+def run_one(
+    attack: str, seed: int, known: References | None, rounds: int
+) -> tuple[dict[str, Any], References]:
+    """Run one demo, reusing the seed's references if known. Return its result and references."""
+    with scratch_directory() as directory:
+        plan = SwarmPlan(out=directory / "run", seed=seed, rounds=rounds)
         if known is not None:
-            known = with_undefended(known, plan, attack, folder / "probe")
+            known = with_undefended(known, replace(plan, out=directory / "probe"), attack)
         result = run_demo(plan, attack, BYZANTINE, known=known, quiet=True)
-        return result, known or references_in(result)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    keys = ("reference_accuracy", "honest_only_accuracy", "undefended_accuracy")
+    return result, known or References(*(result[key] for key in keys))
 
 
-def references_in(result: dict[str, Any]) -> References:
-    return References(
-        result["reference_accuracy"], result["honest_only_accuracy"], result["undefended_accuracy"]
-    )
-
-
-def with_undefended(known: References, plan: SwarmPlan, attack: str, folder: Path) -> References:
-    """The references of this seed with the undefended accuracy under this attack."""
-    local: LocalRun = create_local_run(SwarmPlan(**{**plan.__dict__, "out": folder}))
-    liars = choose_attackers(local.names, BYZANTINE, plan.seed)
+def with_undefended(known: References, plan: SwarmPlan, attack: str) -> References:
+    """Return a seed's references, with the undefended accuracy recomputed for this attack."""
+    local = create_local_run(plan)
+    attackers = choose_attackers(local.names, BYZANTINE, plan.seed)
 
     def percent(**more: Any) -> float:
-        from torchbft.bench.baselines import simulate
-
         return 100.0 * (simulate(local.task, local.run, evaluate_every=0, **more).accuracy or 0.0)
 
-    found = train_undefended(local, attack, liars, None, percent)
-    return References(known.reference_accuracy, known.honest_only_accuracy, found)
+    undefended = train_undefended(local, attack, attackers, None, percent)
+    return References(known.reference_accuracy, known.honest_only_accuracy, undefended)
 
 
-def broken(attack: str, results: list[dict[str, Any]]) -> list[str]:
-    """Which promises an attack's results break; empty when all hold."""
+def failed_checks(attack: str, results: list[dict[str, Any]]) -> list[str]:
+    """Return the checks that an attack's results fail."""
     kind = attacks.get(attack)
-    found = []
+    failures = []
     gaps = [r["gap"] if r["gap"] is not None else float("inf") for r in results]
     if statistics.fmean(gaps) > MEAN_GAP or max(gaps) > MAX_GAP:
-        found.append(f"gaps {[round(g, 2) for g in gaps]}")
+        failures.append(f"gaps {[round(g, 2) for g in gaps]}")
     for r in results:
         where = f"seed {r['seed']}: "
         if r["status"] != "finished" or not r["honest_roots_equal"]:
-            found.append(where + f"{r['status']}, honest roots equal: {r['honest_roots_equal']}")
+            failures.append(where + f"{r['status']}, honest roots equal: {r['honest_roots_equal']}")
         if not r["ledger_verified"]:
-            found.append(where + f"log not verified: {r['problems'][:1]}")
-        if r["reference_accuracy"] < LEAST_REFERENCE:
-            found.append(where + f"reference {r['reference_accuracy']:.1f}")
-        if kind.bites and r["reference_accuracy"] - r["undefended_accuracy"] < BITE:
-            found.append(where + f"undefended {r['undefended_accuracy']:.1f}: does not bite")
+            failures.append(where + f"log not verified: {r['problems'][:1]}")
+        if r["reference_accuracy"] < MIN_REFERENCE:
+            failures.append(where + f"reference {r['reference_accuracy']:.1f}")
+        if kind.bites and r["reference_accuracy"] - r["undefended_accuracy"] < MIN_UNDEFENDED_LOSS:
+            failures.append(where + f"undefended {r['undefended_accuracy']:.1f}: attack too weak")
         if set(r["named"]) - set(r["liars"]):
-            found.append(where + f"honest peers named: {r['named']}")
+            failures.append(where + f"honest peers named: {r['named']}")
         if kind.expected.named and set(r["named"]) != set(r["liars"]):
-            found.append(where + f"named {r['named']}, liars {r['liars']}")
-    return found
+            failures.append(where + f"named {r['named']}, attackers {r['liars']}")
+    return failures
 
 
 def summary(attack: str, results: list[dict[str, Any]]) -> dict[str, Any]:
+    """Summarize one attack over all seeds."""
     gaps = [r["gap"] for r in results if r["gap"] is not None]
     return {
         "attack": attack,
@@ -125,32 +121,32 @@ def summary(attack: str, results: list[dict[str, Any]]) -> dict[str, Any]:
         "liars": [r["liars"] for r in results],
         "rounds_void": [r["rounds_void"] for r in results],
         "swarm_seconds": [r["swarm_seconds"] for r in results],
-        "broken": broken(attack, results),
+        "broken": failed_checks(attack, results),
     }
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--attacks", default="")
     parser.add_argument("--seeds", default="0-4")
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    names = chosen(given.attacks)
-    options = {"rounds": given.rounds}
+    names = select_attacks(args.attacks)
     references: dict[int, References] = {}
     summaries = []
     for name in names:
         results = []
-        for seed in parse_seeds(given.seeds):
-            result, references[seed] = one(name, seed, references.get(seed), options)
+        for seed in parse_seeds(args.seeds):
+            result, references[seed] = run_one(name, seed, references.get(seed), args.rounds)
             results.append(result)
-            wrong = "; ".join(broken(name, [result])) or "as promised"
+            verdict = "; ".join(failed_checks(name, [result])) or "all checks passed"
             print(
                 f"{name} seed {seed}: {result['status']}, accuracy {result['accuracy'] or 0.0:.2f},"
                 f" reference {result['reference_accuracy']:.2f}, {result['swarm_seconds']} s,"
-                f" {wrong}",
+                f" {verdict}",
                 file=sys.stderr,
             )
         summaries.append(summary(name, results))

@@ -1,6 +1,6 @@
-"""The task of the round benchmark: a CNN of 38 k parameters on images that are made up.
+"""The task of the round benchmark: a CNN with 38k parameters on random images.
 
-What the images show does not matter for what agreement costs; so nothing needs to be installed.
+The cost of consensus does not depend on the data, so no dataset is needed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SAMPLES, SIDE, CLASSES = 4096, 28, 10
 
 
 class Cnn(Task):
-    """Two convolutions and one hidden layer on 28 × 28 images; 38 376 parameters."""
+    """Two convolutions and one hidden layer on 28 × 28 images; 38,376 parameters."""
 
     classes = CLASSES
 
@@ -28,6 +28,7 @@ class Cnn(Task):
         self.train_set = TensorDataset(images, labels)
 
     def build_model(self) -> nn.Module:
+        """Return the CNN."""
         return nn.Sequential(
             nn.Conv2d(1, 8, 5, stride=2),
             nn.ReLU(),
@@ -40,11 +41,14 @@ class Cnn(Task):
         )
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        """Return plain SGD."""
         return torch.optim.SGD(model.parameters(), lr=0.01)
 
     def loss(self, model: nn.Module, batch: Batch, rng: torch.Generator) -> Tensor:
+        """Return the cross-entropy of a batch."""
         images, labels = batch
         return functional.cross_entropy(model(images), labels)
 
     def evaluate(self, model: nn.Module) -> tuple[float, float | None]:
+        """Skip evaluation, because the labels are random."""
         return 0.0, None

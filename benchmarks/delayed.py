@@ -1,10 +1,11 @@
-"""A network in which every packet takes as long as between continents, on one machine.
+"""Emulate intercontinental latency between processes on one machine.
 
-Each host is a network namespace whose only way out is a TUN device; one process reads the packets
-of all of them and hands each to its destination after a fixed time, in order. That is latency and
-nothing else: no packet waits for another, handshakes take a round trip, and nobody is slowed down
-to a rate (``python benchmarks/delayed.py --delay-ms 50`` measures both). Linux, as root; a kernel
-without ``netem`` will do.
+    python benchmarks/delayed.py --delay-ms 50       measure the emulated latency and throughput
+
+Each host is a network namespace whose only link is a TUN device. One process reads the packets of
+all devices and forwards each, in order, after a fixed delay. This adds only latency: packets do not
+queue behind each other, handshakes take a round trip, and there is no rate limit. Requires Linux
+and root, but not ``netem``.
 """
 
 from __future__ import annotations
@@ -27,54 +28,57 @@ from contextlib import suppress
 
 NETWORK = "10.77.0"
 MTU = 65_000
-"""Few large packets: the process that carries them must not become the bottleneck."""
+"""Large packets keep the forwarding process from becoming the bottleneck."""
 CLONE_NEWNET = 0x40000000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 DESTINATION = slice(16, 20)
-"""In an IPv4 header."""
+"""The destination address in an IPv4 header."""
 BATCH = 64
-"""Packets read from one device before the others have their turn."""
+"""Packets read from one device before moving on to the next."""
 
 
 def address(number: int) -> str:
+    """Return the IP address of a host."""
     return f"{NETWORK}.{number + 1}"
 
 
-def why_not() -> str:
-    """Why there can be no such network here; empty if there can."""
+def support_error() -> str:
+    """Return why this machine cannot emulate the network, or an empty string."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "network namespaces need Linux and root"
     return "" if os.path.exists("/dev/net/tun") else "this kernel has no /dev/net/tun"
 
 
-class Delayed:
-    """``hosts`` namespaces; ``seconds`` one way between any two. Made before any thread is."""
+class DelayedNetwork:
+    """``hosts`` namespaces with a one-way delay of ``seconds``. Create it before any thread."""
 
     def __init__(self, hosts: int, seconds: float) -> None:
         self.namespaces: list[int] = []
         devices = [self._host(number) for number in range(hosts)]
-        self._carrier = os.fork()
-        if self._carrier == 0:
+        self._forwarder = os.fork()
+        if self._forwarder == 0:
             with suppress(KeyboardInterrupt):
-                carry({socket.inet_aton(address(n)): fd for n, fd in enumerate(devices)}, seconds)
+                forward_packets(
+                    {socket.inet_aton(address(n)): fd for n, fd in enumerate(devices)}, seconds
+                )
             os._exit(0)
         for device in devices:
             os.close(device)
 
     def _host(self, number: int) -> int:
-        """Make a namespace with its device; returns the device."""
+        """Create a namespace and return its TUN device."""
         ours, theirs = socket.socketpair()
         child = os.fork()
         if child == 0:
             _libc("unshare", CLONE_NEWNET)
             device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
             fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"delayed", IFF_TUN | IFF_NO_PI))
-            for words in (
+            for command in (
                 "link set lo up",
                 f"addr add {address(number)}/24 dev delayed",
                 f"link set delayed up mtu {MTU}",
             ):
-                subprocess.run(["ip", *words.split()], check=True)
+                subprocess.run(["ip", *command.split()], check=True)
             namespace = os.open("/proc/self/ns/net", os.O_RDONLY)
             socket.send_fds(theirs, [b"x"], [device, namespace])
             os._exit(0)
@@ -87,13 +91,13 @@ class Delayed:
         return device
 
     def enter(self, number: int) -> None:
-        """This process, and what it starts, stands at a host from now on."""
+        """Move this process, and the processes it starts later, into a host's namespace."""
         _libc("setns", self.namespaces[number], CLONE_NEWNET)
 
     def close(self) -> None:
-        """The namespaces end with the last process in them."""
-        os.kill(self._carrier, signal.SIGKILL)
-        os.waitpid(self._carrier, 0)
+        """Stop forwarding. Each namespace disappears when its last process exits."""
+        os.kill(self._forwarder, signal.SIGKILL)
+        os.waitpid(self._forwarder, 0)
         for namespace in self.namespaces:
             os.close(namespace)
 
@@ -104,36 +108,36 @@ def _libc(call: str, *arguments: int) -> None:
         raise OSError(ctypes.get_errno(), call)
 
 
-def carry(devices: dict[bytes, int], seconds: float) -> None:
-    """Hand each packet on when its time has come, for ever."""
+def forward_packets(devices: dict[bytes, int], seconds: float) -> None:
+    """Forward each packet after the delay, until the process is killed."""
     selector = selectors.DefaultSelector()
     for device in devices.values():
         selector.register(device, selectors.EVENT_READ)
-    under_way: deque[tuple[float, int, bytes]] = deque()
+    in_flight: deque[tuple[float, int, bytes]] = deque()
     while True:
-        left = max(under_way[0][0] - time.monotonic(), 0.0) if under_way else None
+        left = max(in_flight[0][0] - time.monotonic(), 0.0) if in_flight else None
         for key, _ in selector.select(left):
             with suppress(BlockingIOError):
                 for _ in range(BATCH):
                     packet = os.read(key.fd, MTU)
                     to = devices.get(packet[DESTINATION]) if packet[0] >> 4 == 4 else None
                     if to is not None:
-                        under_way.append((time.monotonic() + seconds, to, packet))
-        while under_way and under_way[0][0] <= time.monotonic():
-            _, to, packet = under_way.popleft()
-            with suppress(OSError):  # its queue is full: lost, as on any network
+                        in_flight.append((time.monotonic() + seconds, to, packet))
+        while in_flight and in_flight[0][0] <= time.monotonic():
+            _, to, packet = in_flight.popleft()
+            with suppress(OSError):  # the queue is full, so the packet is dropped
                 os.write(to, packet)
 
 
 def main() -> int:
-    """What this network does: one way of a byte, a handshake, and bytes per second in bulk."""
+    """Print the measured properties of a two-host network and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--delay-ms", type=float, default=50.0)
-    given = parser.parse_args()
-    if reason := why_not():
+    args = parser.parse_args()
+    if reason := support_error():
         print(reason, file=sys.stderr)
         return 1
-    net = Delayed(2, given.delay_ms / 1e3)
+    net = DelayedNetwork(2, args.delay_ms / 1e3)
     try:
         print(json.dumps(probe(net)))
     finally:
@@ -141,8 +145,8 @@ def main() -> int:
     return 0
 
 
-def probe(net: Delayed, size: int = 16 << 20) -> dict[str, float]:
-    """Between the first two hosts: round trip of a byte, handshake, and a bulk transfer's rate."""
+def probe(net: DelayedNetwork, size: int = 16 << 20) -> dict[str, float]:
+    """Measure handshake time, round-trip time and throughput between the first two hosts."""
     ready_in, ready_out = os.pipe()
     echo = os.fork()
     if echo == 0:
@@ -158,10 +162,10 @@ def probe(net: Delayed, size: int = 16 << 20) -> dict[str, float]:
     try:
         began = time.monotonic()
         with socket.create_connection((address(1), 7)) as small:
-            shaken = time.monotonic()
+            connected = time.monotonic()
             small.sendall(b"x")
             small.recv(1)
-            told = time.monotonic()
+            echoed = time.monotonic()
         with socket.create_connection((address(1), 7)) as bulk:
             start = time.monotonic()
             threading.Thread(target=bulk.sendall, args=(bytes(size),)).start()
@@ -170,8 +174,8 @@ def probe(net: Delayed, size: int = 16 << 20) -> dict[str, float]:
                 left -= len(bulk.recv(1 << 20))
             seconds = time.monotonic() - start
         return {
-            "handshake_ms": 1e3 * (shaken - began),
-            "round_trip_ms": 1e3 * (told - shaken),
+            "handshake_ms": 1e3 * (connected - began),
+            "round_trip_ms": 1e3 * (echoed - connected),
             "megabytes_per_second_there_and_back": size / seconds / 1e6,
         }
     finally:

@@ -1,25 +1,24 @@
-"""The two ordering engines side by side: time per block and round, processor time, coming back.
+"""Compare the consensus engines: time per block and per round, CPU time, and recovery time.
 
-``python benchmarks/engines.py [--peers 4] [--rounds 20] [--repeats 2] [--delay-ms 50]``, in real
-processes on loopback, interleaved: a swarm under the embedded ledger; the same under CometBFT;
-and CometBFT with its own key-value application, which answers from inside the engine's process.
-With ``--delay-ms`` all three run in a network whose packets take so long one way (``delayed.py``;
-Linux, as root), and both swarms once more with one validator away.
+    python benchmarks/engines.py [--peers 4] [--rounds 20] [--repeats 2] [--delay-ms 50]
 
-``ms_per_block`` is from handing transactions in to the end of their block's commit, at a chain that
-rests. In ours every member hands in its statement of a phase: a run's transactions are ordered once
-more by nodes at which nobody trains (``replay.py``). In that of the key-value application one
-member hands in one transaction, and the empty block that follows each change of its hash is waited
-for before the next. ``ms_per_block_in_a_run`` is what a peer sees while the swarm trains: it holds
-the wait for the slowest trainer and for payloads. ``cpu_ms_per_block``: processor time per
-validator, of its node and its engine; without any other work on the machine the blocks of n
-validators cannot come faster than n times that, divided by its cores.
+Interleaves three setups of real processes on loopback: a run on the embedded PBFT ledger, the same
+run on CometBFT, and CometBFT with its built-in key-value application, which runs inside the
+engine's process. ``--delay-ms`` adds that one-way latency to all three (see ``delayed.py``; needs
+Linux and root), and repeats both runs with one validator down.
 
-``app_cpu_ms_per_block`` is the processor time of the application's calls for one block, measured by
-giving the recorded blocks of the swarm to a fresh application: every transaction is checked,
-proposed, judged and finalized. ``of_that_signatures`` is the part for signatures, which hangs on
-the machine alone. ``return_seconds``: from SIGKILL of one engine until it has the others' height
-again.
+- ``ms_per_block``: from submitting transactions to an idle chain until their block is committed.
+  For torchbft, every member submits its statement of one phase, replayed without training (see
+  ``replay.py``). For the key-value application, one member submits one transaction, and then waits
+  for the empty block that follows each change of the application hash.
+- ``ms_per_block_in_a_run``: the block time that a peer sees during training, which includes waiting
+  for the slowest trainer and for payloads.
+- ``cpu_ms_per_block``: CPU time per validator, for its node and for its engine. On an otherwise
+  idle machine, the block time of n validators is at least n times this, divided by the cores.
+- ``app_cpu_ms_per_block``: CPU time of the application's calls for one block. A fresh application
+  checks, proposes, validates and finalizes every transaction of the recorded blocks.
+- ``of_that_signatures``: the part of that spent on signatures, which depends only on the machine.
+- ``return_seconds``: from SIGKILL of one engine until it has caught up with the others.
 """
 
 from __future__ import annotations
@@ -29,27 +28,26 @@ import asyncio
 import base64
 import json
 import os
-import shutil
 import signal
 import statistics
 import sys
-import tempfile
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, get_args
 
 import round as rounds
-from delayed import Delayed, address, why_not
+from common import scratch_directory
+from delayed import DelayedNetwork, address, support_error
 from host import Host
 from replay import Blocks, blocks_of, cpu_of, replay
 
 from torchbft.cli import local
 from torchbft.cli.local import SwarmPlan, create_local_run, free_ports
 from torchbft.cometbft.engine import CometBftEngine
-from torchbft.cometbft.rpc.client import RpcError
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.ids import Height, PeerId
@@ -61,39 +59,33 @@ MAX_BLOCK_BYTES = 1 << 20
 LIMIT_SECONDS = 120.0
 POLL_SECONDS = 0.02
 BLOCKS = 40
-"""Of the key-value application in one repeat."""
+"""Blocks of the key-value application per repeat."""
 
 
-def hosts(peers: int, net: Delayed | None) -> list[str]:
+def hosts(peers: int, net: DelayedNetwork | None) -> list[str]:
+    """Return each peer's IP address."""
     return [address(number) if net else "127.0.0.1" for number in range(peers)]
 
 
-@dataclass(frozen=True)
-class Placed:
-    """Makes engines whose processes stand at a host of the network."""
+def move_to_host(engine: CometBftEngine, net: DelayedNetwork, number: int) -> None:
+    """Make an engine start its process in the namespace of one of the network's hosts."""
+    prepare = engine._process._prepare
+    namespace = f"--net=/proc/{os.getpid()}/fd/{net.namespaces[number]}"
 
-    net: Delayed | None
-    number: int
+    async def prepare_in_namespace() -> list[str]:
+        return ["/usr/bin/nsenter", namespace, *await prepare()]
 
-    def engine(self, *arguments: Any, **options: Any) -> CometBftEngine:
-        made = CometBftEngine(*arguments, **options)
-        if self.net is not None:
-            prepare = made._process._prepare
-            there = f"--net=/proc/{os.getpid()}/fd/{self.net.namespaces[self.number]}"
-
-            async def prepared() -> list[str]:
-                return ["/usr/bin/nsenter", there, *await prepare()]
-
-            made._process._prepare = prepared
-        return made
+    engine._process._prepare = prepare_in_namespace
 
 
 @contextmanager
-def placed(
-    net: Delayed | None, names: Sequence[PeerId], missing: Collection[PeerId]
+def on_hosts(
+    net: DelayedNetwork | None, names: Sequence[PeerId], missing: Collection[PeerId]
 ) -> Iterator[None]:
-    """Peers that are made and started here stand at the network's hosts; the missing ones end at
-    once."""
+    """Start the nodes of runs created in this context on the network's hosts.
+
+    The nodes in ``missing`` exit immediately.
+    """
     ports, run_node = local._ports, launch.run_node
 
     def with_hosts(plan: SwarmPlan) -> list[dict[str, Any]]:
@@ -102,14 +94,14 @@ def placed(
             for each, host in zip(ports(plan), hosts(plan.peers, net), strict=True)
         ]
 
-    def there(run: RunSpec, me: PeerId, *arguments: Any, **options: Any) -> int:
+    def run_on_host(run: RunSpec, me: PeerId, *arguments: Any, **options: Any) -> int:
         if me in missing:
             return EXIT_FINISHED
         if net is not None:
             net.enter(names.index(me))
         return run_node(run, me, *arguments, **options)
 
-    local._ports, launch.run_node = with_hosts, there
+    local._ports, launch.run_node = with_hosts, run_on_host
     try:
         yield
     finally:
@@ -118,14 +110,15 @@ def placed(
 
 @dataclass(frozen=True)
 class Members:
-    """A run file for engines alone, and its members' keys."""
+    """A run file and its members' keys, for running engines without nodes."""
 
     run: RunSpec
     identity: dict[PeerId, SigningKey]
     voting: dict[PeerId, SigningKey]
 
     @classmethod
-    def make(cls, peers: int, net: Delayed | None = None) -> Members:
+    def make(cls, peers: int, net: DelayedNetwork | None = None) -> Members:
+        """Generate keys and a run file for the given number of peers."""
         names = [PeerId(f"peer-{number}") for number in range(peers)]
         identity = {name: SigningKey.generate() for name in names}
         voting = {name: SigningKey.generate() for name in names}
@@ -147,148 +140,151 @@ class Members:
 
 
 class KeyValue:
-    """CometBFT of each member with the application inside it."""
+    """One CometBFT process per member, each running the built-in key-value application."""
 
-    def __init__(self, folder: Path, peers: int, net: Delayed | None = None) -> None:
+    def __init__(self, directory: Path, peers: int, net: DelayedNetwork | None = None) -> None:
         made = Members.make(peers, net)
         self.engines = [
-            Placed(net, number).engine(
+            CometBftEngine(
                 made.run,
                 name,
-                folder / name,
+                directory / name,
                 identity=made.identity[name],
                 voting=made.voting[name],
                 notice=lambda line: print(line, file=sys.stderr),
                 application="kvstore",
             )
-            for number, name in enumerate(made.identity)
+            for name in made.identity
         ]
+        if net is not None:
+            for number, engine in enumerate(self.engines):
+                move_to_host(engine, net, number)
 
     async def measure(self, blocks: int) -> dict[str, float]:
-        """Milliseconds per block, those of an engine's processor time, and seconds until a killed
-        engine is back."""
+        """Return the block time, an engine's CPU time per block, and its recovery time."""
         try:
             for engine in self.engines:
                 await engine.start()
             for engine in self.engines:
-                await until(lambda engine=engine: _in_step(engine))
-            height, spent = await self.engines[0].rpc.height(), self._spent()
-            spans = [await self._block(f"key-{number}") for number in range(blocks)]
+                await wait_until_synced(engine.rpc)
+            height, spent = await self.engines[0].rpc.height(), self._cpu_seconds()
+            spans = [await self._time_block(f"key-{number}") for number in range(blocks)]
             more = await self.engines[0].rpc.height() - height
             return {
                 "ms_per_block": statistics.median(spans),
-                "engine_cpu_ms": 1e3 * (self._spent() - spent) / more,
-                "return_seconds": await self._back(),
+                "engine_cpu_ms": 1e3 * (self._cpu_seconds() - spent) / more,
+                "return_seconds": await self._recovery_seconds(),
             }
         finally:
             for engine in self.engines:
                 await engine.stop()
 
-    def _spent(self) -> float:
-        """Seconds of processor time of an average engine."""
+    def _cpu_seconds(self) -> float:
+        """Return the mean CPU seconds of an engine."""
         return statistics.mean(cpu_of(engine.process.pid or 0) for engine in self.engines)
 
-    async def _block(self, key: str) -> float:
+    async def _time_block(self, key: str) -> float:
         began = time.perf_counter()
-        answer = await self.engines[0].rpc.call("broadcast_tx_commit", tx=base64_of(f"{key}=1"))
+        tx = base64.b64encode(f"{key}=1".encode()).decode()
+        answer = await self.engines[0].rpc.call("broadcast_tx_commit", tx=tx)
         span, height = 1e3 * (time.perf_counter() - began), int(answer["height"])
         if height < 1:
-            raise RuntimeError(f"not in a block: {answer}")
+            raise RuntimeError(f"the transaction was not included in a block: {answer}")
         for engine in self.engines:  # the empty block that proves the new application hash
-            await until(lambda engine=engine: _has(engine, height + 1))
+            await wait_for_height(engine.rpc, height + 1)
         return span
 
-    async def _back(self) -> float:
+    async def _recovery_seconds(self) -> float:
         victim = self.engines[-1]
         before = victim.process.pid
         if before is None:
-            raise RuntimeError("the engine to kill does not run")
+            raise RuntimeError("the engine to kill is not running")
         os.kill(before, signal.SIGKILL)
         began = time.monotonic()
         for number in range(3):
-            await self._block(f"while-away-{number}")
+            await self._time_block(f"while-away-{number}")
         height = await self.engines[0].rpc.height()
-        await until(lambda: _has(victim, height))
+        await wait_for_height(victim.rpc, height)
         return time.monotonic() - began
 
 
-def base64_of(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()
+async def wait_until_synced(rpc: RpcClient) -> None:
+    """Wait until an engine has peers and is no longer catching up."""
+
+    async def is_synced() -> bool:
+        return bool(await rpc.connected()) and not await rpc.catching_up()
+
+    await _poll(is_synced)
 
 
-async def _in_step(engine: CometBftEngine) -> bool:
-    return bool(await engine.rpc.connected()) and not await engine.rpc.catching_up()
+async def wait_for_height(rpc: RpcClient, height: int) -> None:
+    """Wait until an engine has committed the given height."""
+
+    async def is_reached() -> bool:
+        return await rpc.height() >= height
+
+    await _poll(is_reached)
 
 
-async def _has(engine: CometBftEngine, height: int) -> bool:
-    return await engine.rpc.height() >= height
-
-
-async def until(reached: Any) -> None:
+async def _poll(condition: Callable[[], Awaitable[bool]]) -> None:
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:
-            try:
-                if await reached():
+            with suppress(RpcError):  # the engine is not up yet
+                if await condition():
                     return
-            except RpcError:
-                pass  # not up yet
             await asyncio.sleep(POLL_SECONDS)
 
 
-def key_value(peers: int, net: Delayed | None) -> dict[str, float]:
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-kv-"))
-    try:
+def key_value(peers: int, net: DelayedNetwork | None) -> dict[str, float]:
+    """Measure CometBFT with its built-in key-value application."""
 
-        async def run() -> dict[str, float]:
-            return await KeyValue(folder, peers, net).measure(BLOCKS)
+    async def run(directory: Path) -> dict[str, float]:
+        return await KeyValue(directory, peers, net).measure(BLOCKS)
 
-        return asyncio.run(run())
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    with scratch_directory() as directory:
+        return asyncio.run(run(directory))
 
 
 @dataclass(frozen=True)
-class Swarm:
-    """One swarm's figures, and what its members ordered."""
+class MeasuredRun:
+    """One run's measurements and the transactions of its blocks."""
 
     figures: dict[str, float]
     run: RunSpec
     blocks: Blocks
 
 
-def swarm(
-    kind: EngineName, peers: int, count: int, net: Delayed | None = None, away: int = 0
-) -> Swarm:
-    """Trains (``round.py``), then orders the same again; the last ``away`` peers never start."""
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-engines-"))
-    plan = SwarmPlan(
-        out=folder / "run", task=rounds.TASK, peers=peers, rounds=count, inner_steps=1, kind=kind
-    )
-    missing = plan.names[peers - away :]
-    try:
-        with placed(net, plan.names, missing):
+def measure_run(
+    kind: EngineName, peers: int, count: int, net: DelayedNetwork | None = None, away: int = 0
+) -> MeasuredRun:
+    """Train as ``round.py`` does, and then replay the blocks. The last ``away`` peers stay down."""
+    with scratch_directory() as directory:
+        options = {"task": rounds.TASK, "peers": peers, "rounds": count, "inner_steps": 1}
+        plan = SwarmPlan(out=directory / "run", kind=kind, **options)
+        missing = plan.names[peers - away :]
+        with on_hosts(net, plan.names, missing):
             made = create_local_run(plan)
-            found = rounds.follow(made, missing)
-            if found["status"] != "finished":
-                raise RuntimeError(f"the swarm under {kind} {found['status']}")
+            results = rounds.follow(made, missing)
+            if results["status"] != "finished":
+                raise RuntimeError(f"the run on {kind} did not finish: {results['status']}")
             blocks = blocks_of(made)
-            again = {} if away else asdict(replay(made, blocks, folder / "again"))
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+            replayed = {} if away else asdict(replay(made, blocks, directory / "replay"))
     figures = {
-        **again,
-        "ms_per_block_in_a_run": found["block_ms_median"],
-        "blocks_per_round": found["blocks_per_round"],
-        "agreement_ms": found["agreement_ms_median"],
+        **replayed,
+        "ms_per_block_in_a_run": results["block_ms_median"],
+        "blocks_per_round": results["blocks_per_round"],
+        "agreement_ms": results["agreement_ms_median"],
     }
-    return Swarm(figures, made.run, blocks)
+    return MeasuredRun(figures, made.run, blocks)
 
 
 def application_cpu(run: RunSpec, blocks: Blocks) -> tuple[float, float]:
-    """Milliseconds of processor time per block of an application that gets a run's blocks, and how
-    many of them go into signatures: what it takes less when it sees the same once more."""
-    first, again = _application_cpu(run, blocks), _application_cpu(run, blocks)
-    return first, first - again
+    """Return the application's CPU ms per block, and the part spent on signatures.
+
+    Verified signatures are cached, so that part is what a second pass over the same blocks saves.
+    """
+    first, second = _application_cpu(run, blocks), _application_cpu(run, blocks)
+    return first, first - second
 
 
 def _application_cpu(run: RunSpec, blocks: Blocks) -> float:
@@ -299,53 +295,53 @@ def _application_cpu(run: RunSpec, blocks: Blocks) -> float:
             application.check_tx(tx)
         chosen = application.prepare_proposal(Height(height), txs, MAX_BLOCK_BYTES)
         if not application.process_proposal(Height(height), chosen):
-            raise RuntimeError(f"block {height} is refused")
+            raise RuntimeError(f"block {height} was rejected")
         application.finalize_block(Height(height), txs)
         application.commit()
     return 1e3 * (time.process_time() - began) / len(blocks)
 
 
-def compare(peers: int, count: int, repeats: int, net: Delayed | None) -> dict[str, Any]:
-    """Medians over the repeats; in each, all take turns."""
-    found: dict[str, list[dict[str, float]]] = {"embedded": [], "cometbft": [], "kvstore": []}
+def compare(peers: int, count: int, repeats: int, net: DelayedNetwork | None) -> dict[str, Any]:
+    """Return the medians over the repeats. Each repeat runs every setup once."""
+    results: dict[str, list[dict[str, float]]] = {"embedded": [], "cometbft": [], "kvstore": []}
     down: dict[str, list[dict[str, float]]] = {"embedded": [], "cometbft": []}
     cpu = []
     for _ in range(repeats):
         for kind in get_args(EngineName):
-            made = swarm(kind, peers, count, net)
-            found[kind].append(made.figures)
+            made = measure_run(kind, peers, count, net)
+            results[kind].append(made.figures)
             cpu.append(application_cpu(made.run, made.blocks))
             if net is not None:
-                down[kind].append(swarm(kind, peers, count, net, away=1).figures)
-        found["kvstore"].append(key_value(peers, net))
-    middle = {name: _medians(series) for name, series in found.items()}
-    ours, plain = middle["cometbft"], middle["embedded"]
+                down[kind].append(measure_run(kind, peers, count, net, away=1).figures)
+        results["kvstore"].append(key_value(peers, net))
+    medians = {name: _medians(series) for name, series in results.items()}
+    ours, plain = medians["cometbft"], medians["embedded"]
     more = one_down({n: _medians(s) for n, s in down.items()}, plain) if net is not None else {}
 
     def of(figure: str) -> dict[str, float]:
-        return {name: each[figure] for name, each in middle.items() if figure in each}
+        return {name: each[figure] for name, each in medians.items() if figure in each}
 
     return {
         **more,
         "ms_per_block": of("ms_per_block"),
-        "ratio_to_kvstore": ours["ms_per_block"] / middle["kvstore"]["ms_per_block"],
+        "ratio_to_kvstore": ours["ms_per_block"] / medians["kvstore"]["ms_per_block"],
         "ms_per_block_in_a_run": of("ms_per_block_in_a_run"),
         "cpu_ms_per_block": {"node": of("node_cpu_ms"), "engine": of("engine_cpu_ms")},
-        "app_cpu_ms_per_block": statistics.median(whole for whole, _ in cpu),
+        "app_cpu_ms_per_block": statistics.median(total for total, _ in cpu),
         "of_that_signatures": statistics.median(signatures for _, signatures in cpu),
         "blocks_per_round": of("blocks_per_round"),
         "agreement_ms": of("agreement_ms"),
         "round_ratio_to_embedded": ours["agreement_ms"] / plain["agreement_ms"],
-        "return_seconds": middle["kvstore"]["return_seconds"],
+        "return_seconds": medians["kvstore"]["return_seconds"],
     }
 
 
-def one_down(middle: dict[str, dict[str, float]], whole: dict[str, float]) -> dict[str, Any]:
-    """With one validator away: against the embedded ledger with all, and with one away as well."""
-    away = {name: each["agreement_ms"] for name, each in middle.items()}
+def one_down(medians: dict[str, dict[str, float]], total: dict[str, float]) -> dict[str, Any]:
+    """Compare CometBFT with one validator down to PBFT with all up, and with one down."""
+    away = {name: each["agreement_ms"] for name, each in medians.items()}
     return {
         "one_down_agreement_ms": away,
-        "one_down_round_ratio_to_embedded": away["cometbft"] / whole["agreement_ms"],
+        "one_down_round_ratio_to_embedded": away["cometbft"] / total["agreement_ms"],
         "one_down_round_ratio_to_embedded_one_down": away["cometbft"] / away["embedded"],
     }
 
@@ -355,35 +351,36 @@ def _medians(series: list[dict[str, float]]) -> dict[str, float]:
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--repeats", type=int, default=2)
     parser.add_argument("--delay-ms", type=float, default=0.0)
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args()
-    reason = why_not() if given.delay_ms else ""
+    args = parser.parse_args()
+    reason = support_error() if args.delay_ms else ""
     if reason:
         parser.error(f"--delay-ms: {reason}")
-    net = Delayed(given.peers + 1, given.delay_ms / 1e3) if given.delay_ms else None
+    net = DelayedNetwork(args.peers + 1, args.delay_ms / 1e3) if args.delay_ms else None
     try:
         if net is not None:
-            net.enter(given.peers)  # where engines of the key-value application are measured from
-        report = _report(given, net)
+            net.enter(args.peers)  # the client of the key-value engines gets its own host
+        report = _report(args, net)
     finally:
         if net is not None:
             net.close()
-    print(json.dumps(report, indent=2) if given.json else report)
+    print(json.dumps(report, indent=2) if args.json else report)
     return 0
 
 
-def _report(given: argparse.Namespace, net: Delayed | None) -> dict[str, Any]:
+def _report(args: argparse.Namespace, net: DelayedNetwork | None) -> dict[str, Any]:
     host = Host()
     return {
-        "peers": given.peers,
+        "peers": args.peers,
         "seed": 0,
-        "delay_ms": given.delay_ms,
-        **compare(given.peers, given.rounds, given.repeats, net),
+        "delay_ms": args.delay_ms,
+        **compare(args.peers, args.rounds, args.repeats, net),
         **host.report(),
     }
 

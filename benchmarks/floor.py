@@ -1,11 +1,14 @@
-"""What a round's messages cost with no protocol at all: the limit beside ``round.py``.
+"""The cost of a round's messages without any protocol logic: a lower bound for ``round.py``.
 
-``python benchmarks/floor.py [--rounds 30] [--json]``: seven processes in a full mesh of asyncio TLS
-streams send what a round of seven members sends: in three blocks each a hop of transactions, one of
-the proposal and two of votes; one hop of payloads of 154 kB; one of root signatures. Each peer
-signs, makes durable and broadcasts its own statement of a hop, and waits until it has verified that
-of all the others. There is no decoding, no state, no aggregation, no training: what remains is
-Python's event loop, TLS, Ed25519 and the disk, with seven processes on the cores of this machine.
+    python benchmarks/floor.py [--rounds 30] [--json]
+
+Seven processes in a full mesh of asyncio TLS streams send the messages of a seven-member round.
+Each of three blocks has one hop of transactions, one for the proposal and two of votes. There is
+also one hop of 154 kB payloads and one of root signatures. In a hop, each peer signs, syncs and
+broadcasts its statement, and waits until it has verified those of all others.
+
+There is no decoding, state, aggregation or training. What remains is Python's event loop, TLS,
+Ed25519 and the disk, with seven processes sharing this machine's cores.
 """
 
 from __future__ import annotations
@@ -17,12 +20,12 @@ import os
 import socket
 import statistics
 import sys
-import tempfile
 import time
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from common import scratch_directory
 from host import Host
 
 from torchbft.net.tls import client_context, server_context
@@ -38,7 +41,7 @@ PROTOCOL = "floor"
 
 
 class Mesh:
-    """One process's ends of all connections, and its log."""
+    """One process's connections to all other peers, and its log."""
 
     def __init__(self, me: int, log: Path) -> None:
         self.me, self.log = me, log.open("wb", buffering=0)
@@ -46,29 +49,30 @@ class Mesh:
         self.complete = asyncio.Event()
 
     async def connect(self, ports: list[int], listening: Any) -> None:
+        """Dial the peers with a lower index and wait for the others to dial in."""
         name = NAMES[self.me]
         context = server_context(name, KEYS[name], PUBLIC, [PROTOCOL])
-        server = await asyncio.start_server(self._taken, sock=listening, ssl=context)
+        server = await asyncio.start_server(self._accept, sock=listening, ssl=context)
         for peer in range(self.me):
             dial = client_context(name, KEYS[name], PUBLIC, PROTOCOL)
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", ports[peer], ssl=dial, server_hostname=NAMES[peer]
             )
             writer.write(bytes([self.me]))
-            self._linked(peer, reader, writer)
+            self._add_link(peer, reader, writer)
         await self.complete.wait()
         server.close()
 
-    async def _taken(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._linked((await reader.readexactly(1))[0], reader, writer)
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._add_link((await reader.readexactly(1))[0], reader, writer)
 
-    def _linked(self, peer: int, *link: Any) -> None:
+    def _add_link(self, peer: int, *link: Any) -> None:
         self.links[peer] = link
         if len(self.links) == PEERS - 1:
             self.complete.set()
 
     async def hop(self, size: int, senders: range, *, signed: bool = True) -> None:
-        """Broadcast what is ours to send, and take in what the others send."""
+        """Broadcast this peer's message if it is a sender, and receive the other senders'."""
         if self.me in senders:
             body = bytes(size)
             if signed:
@@ -78,14 +82,15 @@ class Mesh:
             for _, writer in self.links.values():
                 writer.write(body)
         expected = [peer for peer in senders if peer != self.me]
-        await asyncio.gather(*(self._take(peer, size, signed) for peer in expected))
+        await asyncio.gather(*(self._receive(peer, size, signed) for peer in expected))
 
-    async def _take(self, peer: int, size: int, signed: bool) -> None:
+    async def _receive(self, peer: int, size: int, signed: bool) -> None:
         body = await self.links[peer][0].readexactly(size + 64 * signed)
         if signed:
             assert verify(PUBLIC[NAMES[peer]], PROTOCOL, body[:size], body[size:])
 
     async def round(self, number: int) -> None:
+        """Exchange the messages of one round."""
         everybody = range(PEERS)
         for block in range(BLOCKS):
             leader = (number * BLOCKS + block) % PEERS
@@ -98,9 +103,9 @@ class Mesh:
         await self.hop(STATEMENT_BYTES, everybody)
 
 
-def _peer(me: int, ports: list[int], listening: Any, rounds: int, folder: Path, told: Any) -> None:
+def _peer(me: int, ports: list[int], listening: Any, rounds: int, path: Path, queue: Any) -> None:
     async def run() -> None:
-        mesh = Mesh(me, folder / f"{me}.log")
+        mesh = Mesh(me, path / f"{me}.log")
         await mesh.connect(ports, listening)
         spans = []
         for number in range(rounds):
@@ -108,7 +113,7 @@ def _peer(me: int, ports: list[int], listening: Any, rounds: int, folder: Path, 
             await mesh.round(number)
             spans.append(1e3 * (time.perf_counter() - began))
         cpu = time.process_time() * 1e3
-        told.put((spans[WARM_UP:], (cpu - started) / rounds))
+        queue.put((spans[WARM_UP:], (cpu - started) / rounds))
         for _, writer in mesh.links.values():
             writer.close()
 
@@ -117,38 +122,35 @@ def _peer(me: int, ports: list[int], listening: Any, rounds: int, folder: Path, 
 
 
 def measure(rounds: int) -> dict[str, Any]:
-    """Medians over rounds and peers, in milliseconds."""
+    """Return the median round time and CPU time over rounds and peers, in milliseconds."""
     fork = get_context("fork")
-    told = fork.Queue()
+    queue = fork.Queue()
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in NAMES]
-    ports = [held.getsockname()[1] for held in sockets]
-    with tempfile.TemporaryDirectory(prefix="torchbft-floor-") as folder:
+    ports = [sock.getsockname()[1] for sock in sockets]
+    with scratch_directory() as path:
         peers = [
-            fork.Process(target=_peer, args=(me, ports, held, rounds, Path(folder), told))
-            for me, held in enumerate(sockets)
+            fork.Process(target=_peer, args=(me, ports, sock, rounds, path, queue))
+            for me, sock in enumerate(sockets)
         ]
         for peer in peers:
             peer.start()
-        found = [told.get(timeout=60 + 2 * rounds) for _ in peers]
+        results = [queue.get(timeout=60 + 2 * rounds) for _ in peers]
         for peer in peers:
             peer.join()
     return {
-        "round_ms_median": statistics.median(ms for spans, _ in found for ms in spans),
-        "cpu_ms_per_peer_and_round": statistics.median(cpu for _, cpu in found),
+        "round_ms_median": statistics.median(ms for spans, _ in results for ms in spans),
+        "cpu_ms_per_peer_and_round": statistics.median(cpu for _, cpu in results),
     }
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--json", action="store_true")
-    given, host = parser.parse_args(), Host()
-    report = {
-        "peers": PEERS,
-        **measure(given.rounds),
-        **host.report(),
-    }
-    print(json.dumps(report, indent=2) if given.json else report)
+    args, host = parser.parse_args(), Host()
+    report = {"peers": PEERS, **measure(args.rounds), **host.report()}
+    print(json.dumps(report, indent=2) if args.json else report)
     return 0
 
 

@@ -1,14 +1,20 @@
-"""SIGKILL of random peers at random moments, the current leader included, with restart.
+"""Kill random peers, including the leader, with SIGKILL, and check that the run recovers.
 
-``python benchmarks/kill.py [--kills 50] [--peers 7] [--ledger embedded] [--apart 0]`` prints one
-JSON object: whether the run went on to its end, all peers came back under their identity with the
-same root, nobody signed two things for one slot, nothing that a peer had told as final is missing,
-and how long a killed peer took to be back: connected to a quorum again under the embedded ledger;
-under ``--ledger cometbft`` to have finalized a block that nobody had when it died. There the
-engine, the peer or both are killed, and every third time at whoever is to propose the next block.
-Without ``--apart`` more are down at a time than the ledger bears, and then a killed peer waits for
-the others as well; with some seconds between two kills it is the return of one alone that is
-measured. Exit code 1 if a promise did not hold.
+    python benchmarks/kill.py [--kills 50] [--peers 7] [--ledger embedded] [--apart 0]
+
+Prints one JSON object, and exits with 1 unless all of these hold:
+
+- The run finished, and every peer came back with its identity and ended with the same root.
+- No peer signed two different messages for one slot.
+- Nothing that a peer reported as final is missing from the verified ledger.
+
+It also reports how long a killed peer took to recover. On the embedded ledger, that is until it is
+connected to a quorum. With ``--ledger cometbft``, it is until the peer has finalized a block that
+no peer had when it was killed. In that mode the engine, the node or both are killed, and every
+third kill targets the next proposer.
+
+By default more than f peers can be down at once, so a restarted peer also waits for the others. Set
+``--apart`` to a few seconds to measure the recovery of a single peer.
 """
 
 from __future__ import annotations
@@ -19,11 +25,9 @@ import json
 import os
 import platform
 import random
-import shutil
 import signal
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -31,7 +35,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
 
-import msgspec
+from common import read_status, scratch_directory, traced_blocks
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.cometbft.genesis import validator_address
@@ -41,7 +45,7 @@ from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.supervisor import Supervisor
-from torchbft.primitives import telemetry as trace
+from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName
 from torchbft.protocols.cometbft.messages import decode_record
@@ -53,57 +57,54 @@ from torchbft.verify.findings import Verdict
 from torchbft.verify.run import verify
 
 GAP_SECONDS = (0.05, 1.2)
-"""Between two kills, drawn evenly: from the middle of a block to several blocks."""
+"""Range of the uniform delay between kills: from part of a block to several blocks."""
 RUN_SECONDS = 900.0
 SIGNED = "signed.log"
-"""In the run's folder: every signature that left a signer, by key and slot."""
+"""A file in the run's directory with every signature that a signer released, by key and slot."""
 
 
 class Killer:
-    """Kills a running node now and then, and notes whether it led and when it was back."""
+    """Kills a node or trainer at random intervals, and records leader kills and recovery times."""
 
     roles: tuple[str, ...] = ("node", "node", "node", "trainer")
 
     def __init__(self, local: LocalRun, kills: int, seed: int, apart: float) -> None:
-        self._local, self.left, self._apart = local, kills, apart
+        self._local, self.remaining, self._apart = local, kills, apart
         self._random = random.Random(f"kill/{seed}")
         self._next = time.monotonic() + 3.0
         self._down: dict[PeerId, float] = {}
         self.victims: list[str] = []
         self.leaders = 0
-        self.returns: list[float] = []
+        self.recovery_seconds: list[float] = []
 
     def tick(self, running: Supervisor) -> None:
+        """Record the peers that have recovered, and kill the next one if it is time."""
         now = time.monotonic()
         for name, since in list(self._down.items()):
-            status = self._status(name)
-            if status.get("at", 0.0) > since and len(status.get("connected", ())) >= self._need():
-                self.returns.append(time.time() - since)
+            status = read_status(self._local.folder(name))
+            if (
+                status.get("at", 0.0) > since
+                and len(status.get("connected", ())) >= self._peers_needed()
+            ):
+                self.recovery_seconds.append(time.time() - since)
                 del self._down[name]
-        if self.left and now >= self._next:
+        if self.remaining and now >= self._next:
             self._next = now + self._apart + self._random.uniform(*GAP_SECONDS)
             self._kill(running)
 
-    def _need(self) -> int:
+    def _peers_needed(self) -> int:
         return self._local.run.validator_faults.quorum - 1
-
-    def _status(self, name: str) -> dict[str, Any]:
-        try:
-            found = msgspec.json.decode((self._local.folder(name) / "status.json").read_bytes())
-        except (OSError, msgspec.DecodeError):
-            return {}
-        return dict(found)
 
     def _kill(self, running: Supervisor) -> None:
         names = [n for n in self._local.names if read_peer_phase(self._local, n) != "finished"]
         if not names:
-            self.left = 0
+            self.remaining = 0
             return
         leader = self._leader(names)
         name = self._choose(names, leader)
-        if not self._strike(running, name, self._random.choice(self.roles)):
+        if not self._send_kill(running, name, self._random.choice(self.roles)):
             return
-        self.left -= 1
+        self.remaining -= 1
         self.victims.append(name)
         self.leaders += leader == name
         self._down[name] = time.time()
@@ -112,16 +113,19 @@ class Killer:
         return self._random.choice(names)
 
     def _leader(self, names: Sequence[PeerId]) -> str:
-        """Who leads now, as a random peer sees it."""
-        return str(self._status(self._random.choice(names)).get("leader"))
+        """Return the current leader according to a random peer."""
+        return str(read_status(self._local.folder(self._random.choice(names))).get("leader"))
 
-    def _strike(self, running: Supervisor, name: PeerId, role: str) -> bool:
+    def _send_kill(self, running: Supervisor, name: PeerId, role: str) -> bool:
         return running.kill(name, role)
 
 
 class EngineKiller(Killer):
-    """Kills CometBFT, the node above it (with which it dies), or both at once; and notes each
-    signature that leaves any signer: peers are forked after ``watch``."""
+    """Kills CometBFT, its node (which takes the engine down too), or both at once.
+
+    It also logs every signature that a signer releases. The signer is patched here, so the peers
+    must be forked after this object is created.
+    """
 
     roles = ("engine", "node", "both")
     at: list[tuple[str, float]]
@@ -129,33 +133,33 @@ class EngineKiller(Killer):
     def __init__(self, local: LocalRun, kills: int, seed: int, apart: float) -> None:
         super().__init__(local, kills, seed, apart)
         self.at = []
-        self._watch()
+        self._log_signatures()
 
-    def _watch(self) -> None:
+    def _log_signatures(self) -> None:
         answer, signed = PrivvalSigner.answer, self._local.plan.out / SIGNED
 
-        def told(signer: PrivvalSigner, request: pb.Message) -> pb.Message:
-            given = answer(signer, request)
+        def logged_answer(signer: PrivvalSigner, request: pb.Message) -> pb.Message:
+            response = answer(signer, request)
             with open(signed, "a") as file:
                 for one in (
-                    given.signed_vote_response.vote,
-                    given.signed_proposal_response.proposal,
+                    response.signed_vote_response.vote,
+                    response.signed_proposal_response.proposal,
                 ):
                     if one.signature:
                         slot = f"{one.height}/{one.round}/{STEPS[one.type]}"
                         key = signer.state.last.public.hex()
                         file.write(f"{key}/{slot} {one.signature.hex()}\n")
-            return given
+            return response
 
-        PrivvalSigner.answer = told  # type: ignore[method-assign]
+        PrivvalSigner.answer = logged_answer  # type: ignore[method-assign]
 
     def _leader(self, names: Sequence[PeerId]) -> str:
-        """Who is to propose the block in the making; empty where the engine does not answer."""
-        folder = self._local.folder(self._random.choice(names)) / HOME_DIRNAME
-        rpc = RpcClient(CometBftHome(folder).sockets().rpc, seconds=1.0)
+        """Return the proposer of the next block, or an empty string if the engine is down."""
+        directory = self._local.folder(self._random.choice(names)) / HOME_DIRNAME
+        rpc = RpcClient(CometBftHome(directory).sockets().rpc, seconds=1.0)
         try:
-            told = asyncio.run(rpc.call("consensus_state"))
-            address = str(told["round_state"]["proposer"]["address"])
+            state = asyncio.run(rpc.call("consensus_state"))
+            address = str(state["round_state"]["proposer"]["address"])
         except (RpcError, KeyError, TypeError):
             return ""
         keys = {validator_address(k.voting.public): n for n, k in self._local.keys.items()}
@@ -165,7 +169,7 @@ class EngineKiller(Killer):
         wanted = [n for n in names if n == leader and len(self.victims) % 3 == 0]
         return self._random.choice(wanted or names)
 
-    def _strike(self, running: Supervisor, name: PeerId, role: str) -> bool:
+    def _send_kill(self, running: Supervisor, name: PeerId, role: str) -> bool:
         engine = engine_pid(self._local.folder(name) / HOME_DIRNAME)
         if role != "node" and engine is None:
             return False
@@ -180,28 +184,23 @@ class EngineKiller(Killer):
 
 
 def engine_pid(home: Path) -> int | None:
-    """The CometBFT that runs in a home folder."""
+    """Return the pid of the CometBFT process that uses this home directory, or None."""
     wanted = str(home).encode()
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             with suppress(OSError):
-                words = (entry / "cmdline").read_bytes().split(b"\0")
-                if b"start" in words and wanted in words and b"leash.py" not in words[3:4]:
+                argv = (entry / "cmdline").read_bytes().split(b"\0")
+                if b"start" in argv and wanted in argv and b"pdeathsig.py" not in argv[3:4]:
                     return int(entry.name)
     return None
 
 
-def blocks_of(local: LocalRun, name: str) -> list[trace.BlockFinalized]:
-    found = trace.read_trace(local.folder(name) / "trace.jsonl")
-    return [record for record in found if isinstance(record, trace.BlockFinalized)]
-
-
-def returned(local: LocalRun, killed: Sequence[tuple[str, float]]) -> list[float]:
-    """Seconds from each kill to the first block of the killed that nobody had when it died."""
-    blocks = {name: blocks_of(local, name) for name in local.names}
+def recovery_times(local: LocalRun, killed: Sequence[tuple[str, float]]) -> list[float]:
+    """Return the seconds from each kill until the victim finalized a block that was new to all."""
+    blocks = {name: traced_blocks(local.folder(name)) for name in local.names}
     found = []
     for victim, at in killed:
-        before = [b.height for told in blocks.values() for b in told if b.at <= at]
+        before = [b.height for traced in blocks.values() for b in traced if b.at <= at]
         after = [
             b.at for b in blocks[PeerId(victim)] if b.at > at and b.height > max(before, default=0)
         ]
@@ -209,22 +208,26 @@ def returned(local: LocalRun, killed: Sequence[tuple[str, float]]) -> list[float
     return found
 
 
-def lost(local: LocalRun, verdict: Verdict) -> list[str]:
-    """What a peer told as final and the proven ledger does not have. Empty if nothing."""
-    held = verdict.checked.get("blocks", 0)
+def lost_results(local: LocalRun, verdict: Verdict) -> list[str]:
+    """Return the blocks and roots that a peer reported as final but the verified ledger lacks."""
+    height = verdict.checked.get("blocks", 0)
     roots = {each.round: each.root for each in verdict.rounds if not each.void}
     found = []
     for name in local.names:
-        found += [f"{name}: block {b.height}" for b in blocks_of(local, name) if b.height > held]
-        for record in trace.read_trace(local.folder(name) / "trace.jsonl"):
-            if isinstance(record, trace.RoundEnded) and record.root:
+        found += [
+            f"{name}: block {b.height}"
+            for b in traced_blocks(local.folder(name))
+            if b.height > height
+        ]
+        for record in telemetry.read_trace(local.folder(name) / "trace.jsonl"):
+            if isinstance(record, telemetry.RoundEnded) and record.root:
                 other = roots.get(record.round)
                 found += [f"{name}: round {record.round}"] if other != record.root else []
     return found
 
 
 def engines_signed_twice(local: LocalRun) -> list[str]:
-    """Slots for which different signatures left a signer, or stand in the logs of the chain."""
+    """Return the slots with conflicting signatures, from signers or in the chain's logs."""
     signed: dict[str, set[str]] = defaultdict(set)
     for line in (local.plan.out / SIGNED).read_text().splitlines():
         slot, _, signature = line.partition(" ")
@@ -241,7 +244,7 @@ def engines_signed_twice(local: LocalRun) -> list[str]:
 
 
 def signed_twice(local: LocalRun) -> list[str]:
-    """Slots in which a peer's own logs hold two different signed things. Empty if none."""
+    """Return the slots in which a peer's own logs hold two different signed messages."""
     found = engines_signed_twice(local) if local.plan.kind == "cometbft" else []
     for name in local.names:
         votes: dict[object, set[bytes]] = defaultdict(set)
@@ -258,8 +261,8 @@ def signed_twice(local: LocalRun) -> list[str]:
                 statements[parsed.statement.round, parsed.slot].add(parsed.body)
         found += [
             f"{name}: {slot}"
-            for slot, said in (*votes.items(), *statements.items())
-            if len(said) > 1
+            for slot, distinct in (*votes.items(), *statements.items())
+            if len(distinct) > 1
         ]
     return found
 
@@ -267,9 +270,9 @@ def signed_twice(local: LocalRun) -> list[str]:
 def run(
     kills: int, peers: int, rounds: int, seed: int, kind: EngineName, apart: float = 0.0
 ) -> dict[str, Any]:
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-kill-"))
-    try:
-        plan = SwarmPlan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, kind=kind)
+    """Run a swarm while killing its peers, and return the checks and recovery times."""
+    with scratch_directory() as directory:
+        plan = SwarmPlan(out=directory / "run", peers=peers, rounds=rounds, seed=seed, kind=kind)
         local = create_local_run(plan)
         killer = (EngineKiller if kind == "cometbft" else Killer)(local, kills, seed, apart)
         status, _ = run_swarm(local, local.names, seconds=RUN_SECONDS, quiet=True, tick=killer.tick)
@@ -278,7 +281,7 @@ def run(
             p.ended.root for p in view.peers.values() if p.ended and p.ended.status == "finished"
         }
         if isinstance(killer, EngineKiller):
-            killer.returns = returned(local, killer.at)
+            killer.recovery_seconds = recovery_times(local, killer.at)
         finished = [n for n in local.names if read_peer_phase(local, n) == "finished"]
         return {
             "machine": f"{platform.system()} {platform.machine()}",
@@ -293,18 +296,19 @@ def run(
             "ledger_verified": verdict.ok,
             "problems": [f"{p.where}: {p.what}" for p in verdict.problems[:5]],
             "signed_twice": signed_twice(local),
-            "lost": lost(local, verdict)[:5],
+            "lost": lost_results(local, verdict)[:5],
             "rounds_counted": sum(not r.void for r in verdict.rounds),
             "rounds_void": sum(r.void for r in verdict.rounds),
             "named": sorted(a.peer for a in view.accusations() if a.named),
-            "return_seconds_median": statistics.median(killer.returns) if killer.returns else None,
-            "return_seconds_max": max(killer.returns, default=None),
+            "return_seconds_median": statistics.median(killer.recovery_seconds)
+            if killer.recovery_seconds
+            else None,
+            "return_seconds_max": max(killer.recovery_seconds, default=None),
         }
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--peers", type=int, default=7)
@@ -313,11 +317,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--apart", type=float, default=0.0, help="seconds between two kills")
     parser.add_argument("--json", action="store_true")
-    given = parser.parse_args()
-    asked = given.kills, given.peers, given.rounds, given.seed, given.ledger, given.apart
-    result = run(*asked)
+    args = parser.parse_args()
+    result = run(args.kills, args.peers, args.rounds, args.seed, args.ledger, args.apart)
     print(json.dumps(result, indent=2))
-    good = (
+    passed = (
         result["status"] == "finished"
         and result["roots_equal"]
         and result["ledger_verified"]
@@ -325,7 +328,7 @@ def main() -> int:
         and not result["lost"]
         and not result["named"]
     )
-    return 0 if good else 1
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

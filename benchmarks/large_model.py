@@ -1,14 +1,15 @@
-"""Round time and memory with real models, beside trusted DiLoCo over gloo in the same run.
+"""Round time and memory with real models, compared with trusted DiLoCo over gloo.
 
-``python benchmarks/large_model.py [--cases mlp:4,mlp:8,distilgpt2:4,lora:4] [--rounds 6] [--json]``
+    python benchmarks/large_model.py [--cases mlp:4,mlp:8,distilgpt2:4,lora:4] [--rounds 6] [--json]
 
 Each case is MODEL:MEMBERS. ``mlp`` has 25M parameters, ``distilgpt2`` is fine-tuned in full and
 ``lora`` trains adapters on it; the last two need the ``lora`` extra and download the model. Every
-member is a plain training script with its own node. Rounds have two small inner steps, so that the
-exchange dominates them.
+member is a plain training script with its own node. Rounds have two small inner steps, so that
+communication dominates them.
 
-Memory is the peak resident set (Linux), mapped files included, in units of M, the model's bytes:
-the trainer's above the same loop without torchbft, the node's above a node with a tiny model.
+Memory is the peak resident set (Linux), including mapped files, in multiples of the model's size M.
+The trainer's is relative to the same loop without torchbft, and the node's to a node with a tiny
+model.
 """
 
 from __future__ import annotations
@@ -20,7 +21,6 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,14 +30,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from common import read_status, scratch_directory
 from host import Host
 from torch import Tensor, nn
 
 import torchbft
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
-from torchbft.primitives import runspec
-from torchbft.primitives import telemetry as trace
+from torchbft.primitives import runspec, telemetry
 
 INNER_STEPS, BATCH_SIZE, SAMPLES, TOKENS = 2, 2, 256, 16
 WIDTHS = {"tiny": 8, "mlp": 2048}
@@ -57,7 +57,7 @@ def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
     from transformers import AutoModelForCausalLM
 
     model = AutoModelForCausalLM.from_pretrained(PRETRAINED).train()
-    for parameter in model.parameters():  # or the reference's weights are a lazily read file
+    for parameter in model.parameters():  # otherwise the baseline's weights stay memory-mapped
         parameter.data = parameter.data.clone()
     if name == "lora":
         from peft import LoraConfig, get_peft_model
@@ -67,13 +67,13 @@ def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
 
 
 def peak_bytes(pid: int) -> int:
-    """The largest resident set that a process has had."""
+    """Return a process's peak resident set size."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM"))
 
 
 def worker(mode: str, name: str, rank: int, members: int, rounds: int, directory: Path) -> None:
-    """Train as a member, as a rank of trusted DiLoCo, or alone; print what was measured."""
+    """Train as a member, as a rank of trusted DiLoCo, or alone, and print the measurements."""
     torch.set_num_threads(1)
     model, samples, loss_of = build(name)
     trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -92,7 +92,7 @@ def worker(mode: str, name: str, rank: int, members: int, rounds: int, directory
         swarm.on_round(lambda _: ends.append(time.perf_counter()))
         for batch in swarm.batches(samples):
             step(batch)
-        node_peak = peak_bytes(node_pid(directory / "peers" / f"m{rank}"))
+        node_peak = peak_bytes(read_status(directory / "peers" / f"m{rank}")["pid"])
     else:
         exchange = diloco(trainable, rank, members, directory) if mode == "gloo" else lambda: None
         for _ in range(rounds):
@@ -158,12 +158,11 @@ def create_run(directory: Path, members: int, rounds: int) -> None:
 
 
 def launch(mode: str, name: str, members: int, rounds: int) -> dict[str, Any]:
-    """Run the workers of one mode. Returns the median round time and the largest peaks."""
+    """Run the workers of one mode, and return the median round time and the largest peaks."""
     print(f"{name}, {members} x {mode}...", file=sys.stderr, flush=True)
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
-        directory = Path(temporary)
+    with scratch_directory() as directory:
         create_run(directory, members, rounds)
-        jobs = [[mode, name, rank, members, rounds, temporary] for rank in range(members)]
+        jobs = [[mode, name, rank, members, rounds, str(directory)] for rank in range(members)]
         command = [sys.executable, __file__, "--worker"]
         workers = [
             subprocess.Popen([*command, json.dumps(j)], stdout=subprocess.PIPE) for j in jobs
@@ -181,20 +180,17 @@ def launch(mode: str, name: str, members: int, rounds: int) -> dict[str, Any]:
             for each in workers:
                 each.kill()
             for status in directory.glob("peers/*/status.json"):
-                with suppress(ProcessLookupError):  # a finished node serves on for a while
-                    os.kill(node_pid(status.parent), signal.SIGKILL)
-
-
-def node_pid(member: Path) -> int:
-    return json.loads((member / "status.json").read_text())["pid"]
+                with suppress(ProcessLookupError):  # a finished node keeps serving for a while
+                    os.kill(read_status(status.parent)["pid"], signal.SIGKILL)
 
 
 def node_figures(directory: Path) -> dict[str, Any]:
-    records = trace.read_trace(directory / "peers/m0/trace.jsonl")
-    ended = [record for record in records if isinstance(record, trace.RoundEnded)]
+    """Return the payload size, accepted counts and phase times from the first node's trace."""
+    records = telemetry.read_trace(directory / "peers/m0/trace.jsonl")
+    ended = [record for record in records if isinstance(record, telemetry.RoundEnded)]
     phases: dict[str, list[float]] = {}
     for record in records:
-        if isinstance(record, trace.PhaseTimed) and record.round >= WARM_UP_ROUNDS:
+        if isinstance(record, telemetry.PhaseTimed) and record.round >= WARM_UP_ROUNDS:
             phases.setdefault(record.name, []).append(record.seconds)
     return {
         "payload_bytes": max(record.payload_bytes for record in ended),
@@ -204,6 +200,7 @@ def node_figures(directory: Path) -> dict[str, Any]:
 
 
 def measure(name: str, members: int, rounds: int, idle_node_bytes: int) -> dict[str, Any]:
+    """Run one case alone, over gloo and with torchbft, and compare the three."""
     plain = launch("plain", name, 1, rounds)
     gloo = launch("gloo", name, members, rounds)
     ours = launch("torchbft", name, members, rounds)
@@ -225,6 +222,7 @@ def measure(name: str, members: int, rounds: int, idle_node_bytes: int) -> dict[
 
 
 def main() -> None:
+    """Run the benchmark, or one of its workers."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--cases", default="mlp:4,mlp:8,distilgpt2:4,lora:4")
     parser.add_argument("--rounds", type=int, default=6)

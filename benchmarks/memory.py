@@ -1,39 +1,38 @@
-"""Memory of each peer's own over many rounds, and how fast it grows.
+"""Each peer's private memory over many rounds, and how fast it grows.
 
-``python benchmarks/memory.py [--rounds 200] [--peers 7] [--json]``: a run on digits. *Private* is
-what only this process holds (``Private_Clean`` + ``Private_Dirty`` of ``smaps_rollup``, Linux): the
-parent's pages that a fork shares count for nobody. The slope is that of a straight line fitted to
-the samples after the warm-up, in MB per round. Exit code 1 if the run did not finish.
+    python benchmarks/memory.py [--rounds 200] [--peers 7] [--json]
+
+Trains on digits. Private memory is ``Private_Clean`` + ``Private_Dirty`` in ``smaps_rollup``
+(Linux), so pages shared with the parent after a fork are not counted. The slope, in MB per round,
+is a linear fit to the samples after the warm-up. Exits with 1 if the run does not finish.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import shutil
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-import msgspec
+from common import read_status, scratch_directory
 from host import Host
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
 
 WARM_UP = 50
-"""Rounds until caches, buffers and the two kept states are full."""
+"""Rounds until caches, buffers and the two retained states are full."""
 SAMPLE_SECONDS = 1.0
 SECONDS_PER_ROUND = 20.0
 MB = 1e6
 
 
 def private_bytes(pid: int) -> int:
-    """What only this process holds, in bytes; 0 once it is gone."""
+    """Return a process's private memory in bytes, or 0 if it has exited."""
     try:
         lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     except OSError:
@@ -42,85 +41,73 @@ def private_bytes(pid: int) -> int:
 
 
 class Sampler:
-    """Notes (round, bytes) of every process of the swarm about once a second."""
+    """Records (round, private bytes) for every process of the run about once a second."""
 
     def __init__(self, local: LocalRun) -> None:
         self._local, self._next = local, 0.0
         self.samples: dict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
 
     def tick(self, running: Supervisor) -> None:
+        """Take a sample if one is due."""
         if time.monotonic() < self._next:
             return
         self._next = time.monotonic() + SAMPLE_SECONDS
-        for name, seat in running.peers.items():
-            number = self._round(name)
-            for role, pid in seat.pids.items():
-                held = private_bytes(pid)
-                if held:
-                    self.samples[name, role].append((number, held))
-
-    def _round(self, name: str) -> int:
-        try:
-            status = msgspec.json.decode((self._local.folder(name) / "status.json").read_bytes())
-        except (OSError, msgspec.DecodeError):
-            return 0
-        return int(status.get("round", 0))
+        for name, processes in running.peers.items():
+            number = read_status(self._local.folder(name)).get("round", 0)
+            for role, pid in processes.pids.items():
+                size = private_bytes(pid)
+                if size:
+                    self.samples[name, role].append((number, size))
 
 
 def slope(samples: list[tuple[int, int]]) -> float:
-    """MB per round after the warm-up; nan where too few rounds were sampled."""
-    late = [(number, held / MB) for number, held in samples if number >= WARM_UP]
+    """Return the growth in MB per round after the warm-up, or NaN if there are too few samples."""
+    late = [(number, size / MB) for number, size in samples if number >= WARM_UP]
     if len({number for number, _ in late}) < 2:
         return float("nan")
     return statistics.linear_regression(*zip(*late, strict=True)).slope
 
 
 def run(peers: int, rounds: int, seed: int) -> dict[str, Any]:
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-memory-"))
-    try:
-        local = create_local_run(
-            SwarmPlan(out=folder / "run", peers=peers, rounds=rounds, seed=seed, inner_steps=1)
+    """Train while sampling memory, and return the run's status and the figures by role."""
+    with scratch_directory() as directory:
+        plan = SwarmPlan(
+            out=directory / "run", peers=peers, rounds=rounds, seed=seed, inner_steps=1
         )
-        sampler = Sampler(local)
-        status, _ = run_swarm(
-            local,
-            local.names,
-            seconds=SECONDS_PER_ROUND * rounds,
-            quiet=True,
-            tick=sampler.tick,
-        )
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        local = create_local_run(plan)
+        sampler, seconds = Sampler(local), SECONDS_PER_ROUND * rounds
+        status, _ = run_swarm(local, local.names, seconds=seconds, quiet=True, tick=sampler.tick)
     return {"status": status, **figures(sampler.samples)}
 
 
 def figures(samples: dict[tuple[str, str], list[tuple[int, int]]]) -> dict[str, Any]:
-    """Per role: the most that any peer's process held, and the steepest slope of any."""
+    """Return, for each role, the largest private memory and the steepest slope of any peer."""
     report: dict[str, Any] = {}
     for role in sorted({role for _, role in samples}):
-        of_role = [series for (_, found), series in samples.items() if found == role]
+        of_role = [series for (_, other), series in samples.items() if other == role]
         report[role] = {
-            "most_mb": round(max(held for series in of_role for _, held in series) / MB, 1),
+            "most_mb": round(max(size for series in of_role for _, size in series) / MB, 1),
             "steepest_mb_per_round": round(max(slope(series) for series in of_role), 4),
         }
     return report
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--peers", type=int, default=7)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--json", action="store_true")
-    given, host = parser.parse_args(), Host()
+    args, host = parser.parse_args(), Host()
     report = {
-        "peers": given.peers,
-        "rounds": given.rounds,
-        "seed": given.seed,
-        **run(given.peers, given.rounds, given.seed),
+        "peers": args.peers,
+        "rounds": args.rounds,
+        "seed": args.seed,
+        **run(args.peers, args.rounds, args.seed),
         **host.report(),
     }
-    print(json.dumps(report, indent=2) if given.json else report)
+    print(json.dumps(report, indent=2) if args.json else report)
     return 0 if report["status"] == "finished" else 1
 
 

@@ -1,10 +1,10 @@
-"""The transactions of a run once more, in new nodes at which nobody trains: what ordering costs.
+"""Replay a run's transactions on fresh nodes without training, to measure ordering alone.
 
-In a run the time until a block is final holds what its transactions wait for: the slowest trainer,
-payloads on their way, their inspection. Here every member says what it said in the run, one
-statement a phase, as soon as it has committed the block of the phase before; nodes, connections,
-signatures, logs and engines are those of a run. The span from one block to the next is then the
-ordering alone: from handing in a phase's transactions to their block, committed.
+During training, a block's latency includes everything its transactions wait for: the slowest
+trainer, payload transfers and payload validation. Here each member resubmits its statements from
+the run, one per phase, as soon as it has committed the previous phase's block. Nodes, connections,
+signatures, logs and engines are the real ones. The interval between blocks is then only the time
+from submitting a phase's transactions to committing their block.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from common import traced_blocks
+
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED, Supervisor
-from torchbft.primitives import telemetry as trace
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.cometbft.messages import decode_record
@@ -36,54 +37,58 @@ from torchbft.protocols.round.messages import parse
 from torchbft.storage.wal import read_log
 
 Blocks = Sequence[Sequence[bytes]]
-AGAIN_SECONDS = 1.0
-"""What was said before the others were connected is said again."""
+RETRANSMIT_SECONDS = 1.0
+"""Retransmission interval, for statements submitted before the other peers were connected."""
 WARM_UP = 6
-"""Blocks left out at the start."""
-SECONDS = 120.0
+"""Initial blocks that are not measured."""
+TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.05
-TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def blocks_of(local: LocalRun) -> Blocks:
-    """The transactions of each block of a run that ended; empty blocks are left out."""
-    folder = local.folder(local.names[0])
+    """Return the transactions of each non-empty block of a finished run."""
+    directory = local.folder(local.names[0])
     if local.plan.kind == "cometbft":
-        found = [decode_record(data).txs for data in read_log(folder / CHAIN_LOG)]
+        found = [decode_record(data).txs for data in read_log(directory / CHAIN_LOG)]
     else:
-        found = [decode_finalized(data).block.txs for data in read_log(folder / "blocks.log")]
+        found = [decode_finalized(data).block.txs for data in read_log(directory / "blocks.log")]
     return [txs for txs in found if txs]
 
 
 class Script:
-    """Takes the place of a peer's round machine, and says what the peer said before."""
+    """Replaces a peer's round machine and resubmits that peer's recorded statements."""
 
     def __init__(self, me: PeerId, application: RoundApplication, blocks: Blocks) -> None:
         self._me, self._application, self._blocks = me, application, blocks
-        self._done, self._again = 0, 0.0
+        self._done, self._retransmit_at = 0, 0.0
 
     def start(self, now: float) -> list[Effect]:
-        return self._say(now)
+        """Submit the statements of the first block."""
+        return self._submit(now)
 
     def handle(self, event: object, now: float) -> list[Effect]:
+        """Submit the next block's statements once a block is ordered, or retransmit."""
         if isinstance(event, LedgerAdvanced):
             before = self._done
-            while self._done < len(self._blocks) and self._ordered(self._blocks[self._done]):
+            while self._done < len(self._blocks) and self._is_ordered(self._blocks[self._done]):
                 self._done += 1
-            return self._say(now) if self._done > before else []
-        return self._say(now) if isinstance(event, Tick) and now >= self._again else []
+            return self._submit(now) if self._done > before else []
+        return self._submit(now) if isinstance(event, Tick) and now >= self._retransmit_at else []
 
     def deadline(self) -> float | None:
-        return self._again if self._done < len(self._blocks) else None
+        """Return when to retransmit, or None after the last block."""
+        return self._retransmit_at if self._done < len(self._blocks) else None
 
     def last_arrival(self, number: int, kind: str) -> None:
+        """Report no arrival time, because nothing is tracked."""
         return None
 
-    def _ordered(self, txs: Sequence[bytes]) -> bool:
+    def _is_ordered(self, txs: Sequence[bytes]) -> bool:
         return all(self._application.validation_error(tx) is not None for tx in txs)
 
-    def _say(self, now: float) -> list[Effect]:
-        self._again = now + AGAIN_SECONDS
+    def _submit(self, now: float) -> list[Effect]:
+        self._retransmit_at = now + RETRANSMIT_SECONDS
         if self._done == len(self._blocks):
             return [Finished(self._application.state.current.number)]
         mine = [tx for tx in self._blocks[self._done] if parse(tx).statement.author == self._me]
@@ -92,8 +97,7 @@ class Script:
 
 @dataclass(frozen=True)
 class Replayed:
-    """Milliseconds from block to block; and of processor time per block, each validator's node and
-    its engine."""
+    """Milliseconds between blocks, and a validator's CPU milliseconds per block."""
 
     ms_per_block: float
     node_cpu_ms: float
@@ -101,8 +105,12 @@ class Replayed:
 
 
 def replay(local: LocalRun, blocks: Blocks, out: Path) -> Replayed:
-    """Have a run's blocks ordered again, in new folders under ``out``. Raises RuntimeError."""
-    again = replace(local, plan=replace(local.plan, out=out))
+    """Order a run's blocks again, on nodes in new directories under ``out``.
+
+    Raises:
+        RuntimeError: If the replay times out or has too few blocks.
+    """
+    fresh = replace(local, plan=replace(local.plan, out=out))
 
     def node(name: PeerId, sock: socket.socket) -> int:
         def build(*arguments: Any) -> Any:
@@ -110,64 +118,64 @@ def replay(local: LocalRun, blocks: Blocks, out: Path) -> Replayed:
             machine._round = Script(name, machine.application, blocks)  # type: ignore[assignment]
             return machine
 
-        keys = again.keys[name]
-        return launch.run_node(again.run, name, again.folder(name), None, keys=keys, build=build)
+        keys = fresh.keys[name]
+        return launch.run_node(fresh.run, name, fresh.folder(name), None, keys=keys, build=build)
 
-    for name, keys in again.keys.items():
-        keys.save(again.folder(name))
+    for name, keys in fresh.keys.items():
+        keys.save(fresh.folder(name))
     running = Supervisor(
-        {name: again.folder(name) for name in again.names}, node, lambda name, sock: EXIT_FINISHED
+        {name: fresh.folder(name) for name in fresh.names}, node, lambda name, sock: EXIT_FINISHED
     )
     running.start()
     try:
-        spent = _spent_until_the_end(running, again)
+        spent = _measure_cpu(running, fresh)
     finally:
         running.stop()
-    median = statistics.median(span for name in again.names for span in spans(again, name))
+    median = statistics.median(span for name in fresh.names for span in spans(fresh, name))
     return Replayed(median, *spent)
 
 
-def _spent_until_the_end(running: Supervisor, local: LocalRun) -> tuple[float, float]:
-    """Milliseconds of processor time per block of a node and of its engine, once all are up."""
-    until, warm = time.monotonic() + SECONDS, None
+def _measure_cpu(running: Supervisor, local: LocalRun) -> tuple[float, float]:
+    """Wait for the replay, and return node and engine CPU ms per block after the warm-up."""
+    until, warm = time.monotonic() + TIMEOUT_SECONDS, None
     while any(read_peer_phase(local, name) != "finished" for name in local.names):
         if time.monotonic() > until:
-            raise RuntimeError("the blocks of the run were not ordered again in time")
+            raise RuntimeError(f"the replay did not finish within {TIMEOUT_SECONDS:g} s")
         time.sleep(POLL_SECONDS)
         running.poll()
-        if warm is None and len(blocks_in_trace(local, local.names[-1])) >= WARM_UP:
-            warm = _spent(running, local)
+        if warm is None and len(traced_blocks(local.folder(local.names[-1]))) >= WARM_UP:
+            warm = _cpu_seconds(running, local)
     if warm is None:
-        raise RuntimeError("the run has too few blocks to measure")
-    nodes, engines, blocks = (b - a for a, b in zip(warm, _spent(running, local), strict=True))
+        raise RuntimeError(f"the run must have at least {WARM_UP} blocks; increase --rounds")
+    nodes, engines, blocks = (
+        b - a for a, b in zip(warm, _cpu_seconds(running, local), strict=True)
+    )
     return 1e3 * nodes / blocks, 1e3 * engines / blocks
 
 
-def _spent(running: Supervisor, local: LocalRun) -> tuple[float, float, int]:
-    """Seconds of processor time of an average node and engine, and the number of blocks."""
-    nodes = [seat.pids["node"] for seat in running.peers.values()]
+def _cpu_seconds(running: Supervisor, local: LocalRun) -> tuple[float, float, int]:
+    """Return the mean CPU seconds of a node and of an engine, and the number of blocks."""
+    nodes = [processes.pids["node"] for processes in running.peers.values()]
     engines = [child for node in nodes for child in children(node)]
     return (
         sum(map(cpu_of, nodes)) / len(nodes),
         sum(map(cpu_of, engines)) / len(nodes),
-        len(blocks_in_trace(local, local.names[-1])),
+        len(traced_blocks(local.folder(local.names[-1]))),
     )
 
 
-def blocks_in_trace(local: LocalRun, name: str) -> list[trace.BlockFinalized]:
-    found = trace.read_trace(local.folder(name) / "trace.jsonl")
-    return [record for record in found if isinstance(record, trace.BlockFinalized)]
-
-
 def spans(local: LocalRun, name: str) -> list[float]:
-    """Milliseconds from each commit to the next, where both blocks hold transactions: an empty one
-    is the engine's proof of a new application hash, and comes between two rounds."""
-    blocks = blocks_in_trace(local, name)[WARM_UP:]
+    """Return the milliseconds between consecutive non-empty blocks.
+
+    An empty block is CometBFT's proof of a new application hash, and falls between two rounds.
+    """
+    blocks = traced_blocks(local.folder(name))[WARM_UP:]
     pairs = pairwise(blocks)
     return [1e3 * (after.at - before.at) for before, after in pairs if before.txs and after.txs]
 
 
 def children(pid: int) -> list[int]:
+    """Return the pids of a process's children."""
     found = []
     for entry in Path("/proc").iterdir():
         with suppress(OSError, ValueError):
@@ -177,6 +185,6 @@ def children(pid: int) -> list[int]:
 
 
 def cpu_of(pid: int) -> float:
-    """Seconds of processor time that a process has had."""
-    words = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(words[11]) + int(words[12])) / TICKS_A_SECOND
+    """Return a process's CPU time in seconds."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND

@@ -1,27 +1,29 @@
-"""What agreement costs per round: time by phase, blocks, bytes, and its share of the wall time.
+"""The cost of consensus per round: time by phase, blocks, bytes, and share of the wall time.
 
-``python benchmarks/round.py [--rounds 30] [--json]``: 7 peers on loopback, no faults, a CNN of 38 k
-parameters at batch 32, H = 1, 20, 50, 100; and H = 20 with two withholders. *Agreement* is the
-time from one round's start to the next, less the longest training (and the longest evaluation) of
-any peer in it: what is left is everything that a lone trainer would not have had. The limit beside
-it, measured in the same run, is what the messages of a round cost here with no protocol at all
-(``floor.py``); ``ratio_to_floor`` is agreement over that.
+    python benchmarks/round.py [--rounds 30] [--json]
+
+Seven peers on loopback train a CNN with 38k parameters at batch size 32, without faults, for H = 1,
+20, 50 and 100 inner steps, and for H = 20 with two withholders.
+
+Agreement time is the time between the starts of two rounds, minus the longest training time (and
+the longest evaluation) of any peer. It is everything that a single trainer would not spend.
+``ratio_to_floor`` divides it by the cost of the same messages without any protocol logic, which
+``floor.py`` measures in the same run.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import shutil
 import statistics
 import sys
-import tempfile
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import floor
 import torch
+from common import scratch_directory
 from host import Host
 
 from torchbft.cli.demo import choose_attackers, install_attack
@@ -32,39 +34,33 @@ from torchbft.report.run_view import PeerView, load_run_view
 TASK = f"{Path(__file__).with_name('cnn.py')}:Cnn"
 PEERS, WITHHOLDERS = 7, 2
 WARM_UP = 5
-"""Rounds left out at the start: connections, caches, first measurements."""
+"""Initial rounds that are not measured, while connections, caches and timeouts settle."""
 SETTINGS = (("H=1", 1, 0), ("H=20", 20, 0), ("H=50", 50, 0), ("H=100", 100, 0))
-WITH_LIARS = ("H=20, 2 withholders", 20, WITHHOLDERS)
-SECONDS = 600.0
+WITH_WITHHOLDERS = ("H=20, 2 withholders", 20, WITHHOLDERS)
+TIMEOUT_SECONDS = 600.0
 
 
-def measure(name: str, inner_steps: int, liars: int, **plan: Any) -> dict[str, Any]:
-    """One swarm's figures; medians over rounds after the warm-up and over honest peers. ``plan``:
-    further fields of ``local.Plan``."""
-    folder = Path(tempfile.mkdtemp(prefix="torchbft-round-"))
-    try:
-        fields = {"peers": PEERS, **plan}
-        local = create_local_run(
-            SwarmPlan(out=folder / "run", task=TASK, inner_steps=inner_steps, **fields)
-        )
-        drawn = choose_attackers(local.names, liars, local.plan.seed)
-        if drawn:
-            install_attack(local, "withholder", drawn, None)
-        return {"setting": name, "inner_steps": inner_steps, **follow(local, drawn)}
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+def measure(name: str, inner_steps: int, withholders: int, **options: Any) -> dict[str, Any]:
+    """Measure one run. ``options`` are further fields of ``SwarmPlan``."""
+    with scratch_directory() as directory:
+        fields = {"task": TASK, "inner_steps": inner_steps, "peers": PEERS, **options}
+        local = create_local_run(SwarmPlan(out=directory / "run", **fields))
+        attackers = choose_attackers(local.names, withholders, local.plan.seed)
+        if attackers:
+            install_attack(local, "withholder", attackers, None)
+        return {"setting": name, "inner_steps": inner_steps, **follow(local, attackers)}
 
 
 def follow(local: LocalRun, others: Collection[str]) -> dict[str, Any]:
-    """Run a swarm to its end; the figures of all but ``others``, which lie or are away."""
-    judged = [name for name in local.names if name not in others]
-    status, _ = run_swarm(local, judged, seconds=SECONDS, quiet=True)
+    """Run to the end and measure all peers except ``others``, which attack or are down."""
+    honest = [name for name in local.names if name not in others]
+    status, _ = run_swarm(local, honest, seconds=TIMEOUT_SECONDS, quiet=True)
     view = load_run_view(local.plan.out)
-    return {"status": status, **figures([view.peers[name] for name in judged])}
+    return {"status": status, **figures([view.peers[name] for name in honest])}
 
 
 def figures(peers: list[PeerView]) -> dict[str, Any]:
-    """Medians over rounds that every peer recorded, after the warm-up."""
+    """Return medians over the peers and over the rounds after warm-up that all of them recorded."""
     numbers = set.intersection(*(set(peer.phases) for peer in peers))
     rounds = [n for n in sorted(numbers) if n >= WARM_UP][:-1]
     overhead, wall, training = [], [], []
@@ -99,6 +95,7 @@ def figures(peers: list[PeerView]) -> dict[str, Any]:
 
 
 def show(results: list[dict[str, Any]]) -> str:
+    """Format the results as a table."""
     head = (
         f"{'setting':<22}{'agreement ms':>14}{'over floor':>12}{'training ms':>13}{'share':>8}"
         f"{'blocks':>8}"
@@ -113,15 +110,16 @@ def show(results: list[dict[str, Any]]) -> str:
 
 
 def main() -> int:
+    """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--codec", default="float32")
-    parser.add_argument("--only", default="", help="one setting, such as H=20")
+    parser.add_argument("--only", default="", help="run one setting, such as H=20")
     parser.add_argument("--json", action="store_true")
-    given, host = parser.parse_args(), Host()
-    settings = [s for s in (*SETTINGS, WITH_LIARS) if given.only in ("", s[0])]
-    limit = floor.measure(given.rounds)
-    results = [measure(*s, rounds=given.rounds, codec=given.codec) for s in settings]
+    args, host = parser.parse_args(), Host()
+    settings = [s for s in (*SETTINGS, WITH_WITHHOLDERS) if args.only in ("", s[0])]
+    limit = floor.measure(args.rounds)
+    results = [measure(*s, rounds=args.rounds, codec=args.codec) for s in settings]
     for result in results:
         result["ratio_to_floor"] = result["agreement_ms_median"] / limit["round_ms_median"]
     report = {
@@ -129,11 +127,11 @@ def main() -> int:
         "torch": torch.__version__,
         "peers": PEERS,
         "seed": 0,
-        "codec": given.codec,
+        "codec": args.codec,
         "floor": limit,
         "results": results,
     }
-    print(json.dumps(report, indent=2) if given.json else show(results))
+    print(json.dumps(report, indent=2) if args.json else show(results))
     return 0 if all(r["status"] == "finished" for r in results) else 1
 
 

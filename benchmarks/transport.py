@@ -1,28 +1,27 @@
-"""The payload path against a raw asyncio transfer of the same bytes, between two processes.
+"""Payload throughput between two processes, relative to a raw asyncio transfer.
 
     python benchmarks/transport.py --json [--megabytes 256] [--repeats 5] [--congestion cubic]
 
-A holder process serves; this process receives. Variants are interleaved, and each ratio is taken
-within one repeat, because the machine's speed drifts. What each row times, from the request on a
-warm connection:
+A holder process serves and this process receives. The variants are interleaved and each ratio is
+taken within one repeat, because the machine's speed drifts. Transfers are timed from the request,
+on a warm connection:
 
-- raw: the same bytes from memory, until the last one, into one reused buffer, nothing done with
-  them (best of two sizes);
-- raw_cached: the same few bytes again and again, which never leave the processor's cache;
-- hash, seal: no transfer at all, as many bytes hashed or encrypted by one thread;
-- disk: no transfer at all, the same bytes written from memory and made durable: what bounds the
-  stored variants, together with memory that is fresh to the system;
-- clear, encrypted: our data plane, from the holder's file, until every chunk is checked against
-  its blake3 digest; the bytes then go nowhere, so this is the path without the disk;
-- clear_stored, encrypted_stored: the same, until the payload is durable under its root.
+- raw: the same bytes from memory into one reused buffer, unprocessed (best of two buffer sizes).
+- raw_cached: the same few bytes repeatedly, so that they stay in the CPU cache.
+- hash, seal: no transfer; one thread hashes or encrypts as many bytes.
+- disk: no transfer; the bytes are written from memory and synced. This and the cost of faulting in
+  fresh pages bound the stored variants.
+- clear, encrypted: torchbft's data plane, from the holder's file until every chunk is verified
+  against its BLAKE3 digest. The bytes are then discarded, so the disk is not involved.
+- clear_stored, encrypted_stored: the same, until the payload is durably stored.
 
-``ratio_to_raw`` is the median over the repeats, of elapsed times: it needs a quiet machine with two
-free cores. ``ratio_of_best`` compares the fastest of each. The processor time of both processes
-together stands beside them. ``limit`` is the ratio that a raw transfer and the hashing, encrypted
-also sealing and opening, reach together if they keep all cores of this machine busy without a gap.
+``ratio_to_raw`` is the median ratio of wall times over the repeats, and needs an idle machine with
+two free cores. ``ratio_of_best`` compares the fastest repeats. The CPU time of both processes is
+also reported. ``limit`` is the ratio that a raw transfer plus hashing (and, if encrypted,
+encryption and decryption) would reach if they kept all cores fully busy.
 
-``small`` is a round of 7 peers in one process: each pushes 150 kB to the 6 others, until all 42 are
-durable. Median processor time and elapsed time for each payload, in microseconds.
+``small`` is a round of 7 peers in one process, each pushing 150 kB to the other 6 until all 42
+copies are durable. It reports the median CPU and wall time per payload in microseconds.
 """
 
 from __future__ import annotations
@@ -36,12 +35,11 @@ import socket
 import ssl
 import statistics
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+from common import scratch_directory
 from host import Host
 
 from torchbft.net.aead import ENCRYPTED_CHUNK_BYTES, KEY_BYTES, TrafficKey
@@ -64,21 +62,25 @@ VARIANTS = ("clear", "encrypted", "clear_stored", "encrypted_stored")
 
 
 def key_of(name: PeerId) -> SigningKey:
+    """Return a peer's deterministic signing key."""
     return SigningKey.derive(bytes(32), name)
 
 
-# Raw: the fastest that asyncio does without us.
+# The raw baseline: the fastest transfer that asyncio achieves.
 
 
 class RawSender(asyncio.Protocol):
-    """Answers a request of 4 + 1 bytes (piece, whether from the cache) with the payload's bytes, or
-    with as many of its first piece."""
+    """Answers a 5-byte request (write size, cached flag) with the payload.
+
+    If the flag is set, it sends the payload's first piece repeatedly instead.
+    """
 
     def __init__(self, payload: memoryview, congestion: str | None) -> None:
         self._payload, self._congestion = payload, congestion
         self._at, self._writable = len(payload), True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Disable write buffering and set the congestion control."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         transport.set_write_buffer_limits(high=0)
@@ -86,6 +88,7 @@ class RawSender(asyncio.Protocol):
             set_congestion_control(transport.get_extra_info("socket"), self._congestion)
 
     def data_received(self, request: bytes) -> None:
+        """Parse a request and start sending."""
         self._piece, self._cached = int.from_bytes(request[:4], "big"), bool(request[4])
         self._at = 0
         self._pump()
@@ -98,22 +101,28 @@ class RawSender(asyncio.Protocol):
             self._transport.write(self._payload[start : start + size])
 
     def pause_writing(self) -> None:
+        """Stop sending while the socket is full."""
         self._writable = False
 
     def resume_writing(self) -> None:
+        """Continue sending."""
         self._writable = True
         self._pump()
 
 
 class RawReceiver(asyncio.BufferedProtocol):
+    """Receives ``total`` bytes into one reused buffer."""
+
     def __init__(self, total: int, size: int) -> None:
         self._buffer, self._left = memoryview(bytearray(size)), total
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the reused buffer."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
+        """Count the bytes, and resolve ``done`` after the last one."""
         self._left -= nbytes
         if self._left <= 0 and not self.done.done():
             self.done.set_result(None)
@@ -122,6 +131,7 @@ class RawReceiver(asyncio.BufferedProtocol):
 async def time_raw(
     port: int, total: int, size: int, congestion: str | None, *, cached: bool
 ) -> float:
+    """Return the seconds that one raw transfer takes."""
     loop = asyncio.get_running_loop()
     transport, receiver = await loop.create_connection(
         lambda: RawReceiver(total, size), "127.0.0.1", port
@@ -136,11 +146,11 @@ async def time_raw(
     return seconds
 
 
-# Ours
+# torchbft's data plane
 
 
-class _Nowhere(IncomingPayload):
-    """A payload file that keeps nothing: what remains is transfer and verification."""
+class _DiscardedPayload(IncomingPayload):
+    """An incoming payload that discards its bytes, leaving only transfer and verification."""
 
     def __init__(self) -> None:
         pass
@@ -158,13 +168,16 @@ class _Nowhere(IncomingPayload):
         pass
 
 
-class ForgetfulStore(PayloadStore):
+class DiscardingStore(PayloadStore):
+    """A payload store that discards what it receives."""
+
     def receive(self, root: bytes, length: int) -> IncomingPayload:
-        return _Nowhere()
+        """Return a sink for the payload."""
+        return _DiscardedPayload()
 
 
 class Receiver:
-    """One data plane that fetches the same payload again and again."""
+    """A data plane that fetches the same payload repeatedly."""
 
     def __init__(self, endpoint: Endpoint, store: PayloadStore, encrypt: bool, length: int) -> None:
         self._store, self._length = store, length
@@ -178,6 +191,7 @@ class Receiver:
         )
 
     async def seconds(self, root: bytes) -> float:
+        """Drop any stored copy, fetch the payload and return the time taken."""
         self._arrived.clear()
         self._store.release(Round(ROUND + 1))
         began = time.perf_counter()
@@ -187,7 +201,7 @@ class Receiver:
 
 
 def time_hash(total: int) -> float:
-    """Seconds in which one thread hashes so many bytes."""
+    """Return the seconds that one thread needs to hash ``total`` bytes."""
     block = memoryview(os.urandom(SEGMENT_BYTES))
     began = time.perf_counter()
     for _ in range(0, total, len(block)):
@@ -196,19 +210,19 @@ def time_hash(total: int) -> float:
 
 
 def time_seal(total: int) -> float:
-    """Seconds in which one thread encrypts so many bytes; opening them takes as long."""
-    block, room = os.urandom(CHUNK_BYTES), memoryview(bytearray(ENCRYPTED_CHUNK_BYTES))
+    """Return the seconds that one thread needs to encrypt (or decrypt) ``total`` bytes."""
+    block, buffer = os.urandom(CHUNK_BYTES), memoryview(bytearray(ENCRYPTED_CHUNK_BYTES))
     seal = TrafficKey(bytes(KEY_BYTES)).reserve(total)
     began = time.perf_counter()
     for number in range(total // len(block)):
-        seal.encrypt_into(number, block, room)
+        seal.encrypt_into(number, block, buffer)
     return time.perf_counter() - began
 
 
-def time_disk(folder: Path, total: int) -> float:
-    """Seconds to write so many bytes from memory and make them durable."""
+def time_disk(directory: Path, total: int) -> float:
+    """Return the seconds to write ``total`` bytes from memory and sync them."""
     block = memoryview(os.urandom(RAW_SIZES[1]))
-    path = folder / "disk"
+    path = directory / "disk"
     path.unlink(missing_ok=True)
     began = time.perf_counter()
     with path.open("wb", buffering=0) as file:
@@ -219,6 +233,7 @@ def time_disk(folder: Path, total: int) -> float:
 
 
 def endpoint_for(me: PeerId, port: int, congestion: str | None) -> Endpoint:
+    """Return the holder's or the receiver's endpoint, given the holder's port."""
     roster = {
         HOLDER: Contact("127.0.0.1", port, key_of(HOLDER).public),
         RECEIVER: Contact("", 0, key_of(RECEIVER).public),
@@ -226,12 +241,12 @@ def endpoint_for(me: PeerId, port: int, congestion: str | None) -> Endpoint:
     return Endpoint(me, key_of(me), roster, run_id=bytes(32), meter=Meter(), congestion=congestion)
 
 
-async def hold(folder: Path, congestion: str | None) -> None:
-    """The holder process: raw bytes on one port, the payload on two, clear and encrypted."""
-    data.SERVES_PER_PAYLOAD = sys.maxsize  # a benchmark asks for one payload more often than a peer
+async def hold(directory: Path, congestion: str | None) -> None:
+    """Run the holder, with one port each for raw, plaintext and encrypted transfers."""
+    data.SERVES_PER_PAYLOAD = sys.maxsize  # the benchmark exceeds a real peer's limit
     loop = asyncio.get_running_loop()
-    store = PayloadStore(folder)
-    payload = memoryview(store.get(*store.roots()))
+    store = PayloadStore(directory)
+    payload = memoryview(store.path(*store.roots()).read_bytes())
     server = await loop.create_server(lambda: RawSender(payload, congestion), "127.0.0.1", 0)
     ports = [server.sockets[0].getsockname()[1]]
     for encrypt in (False, True):
@@ -248,22 +263,17 @@ async def hold(folder: Path, congestion: str | None) -> None:
     await loop.run_in_executor(None, sys.stdin.read)
 
 
-@contextmanager
-def scratch() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="torchbft-bench-") as folder:
-        yield Path(folder)
-
-
 async def measure(total: int, repeats: int, congestion: str | None) -> dict[str, object]:
-    with scratch() as folder:
+    """Start the holder process and measure all variants."""
+    with scratch_directory() as directory:
         payload = os.urandom(total)
-        root = PayloadStore(folder / "holder").put(payload, ROUND)
+        root = PayloadStore(directory / "holder").put(payload, ROUND)
         assert root == payload_root(payload)
         del payload
         holder = await asyncio.create_subprocess_exec(
             sys.executable,
             __file__,
-            *("--hold", str(folder / "holder")),
+            *("--hold", str(directory / "holder")),
             *(("--congestion", congestion) if congestion else ()),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
@@ -272,14 +282,14 @@ async def measure(total: int, repeats: int, congestion: str | None) -> dict[str,
         raw, clear, encrypted = json.loads(await holder.stdout.readline())
         try:
             ports: dict[str | bool, int] = {"raw": raw, False: clear, True: encrypted}
-            return await compare(folder, root, total, repeats, congestion, ports, holder.pid)
+            return await compare(directory, root, total, repeats, congestion, ports, holder.pid)
         finally:
             holder.kill()
             await holder.wait()
 
 
 async def compare(
-    folder: Path,
+    directory: Path,
     root: bytes,
     total: int,
     repeats: int,
@@ -287,17 +297,20 @@ async def compare(
     ports: dict[str | bool, int],
     holder: int,
 ) -> dict[str, object]:
+    """Time the interleaved variants against a running holder and return the report."""
     receivers, endpoints = {}, {}
     for variant in VARIANTS:
         encrypt, stored = variant.startswith("encrypted"), variant.endswith("stored")
         endpoints[variant] = endpoint_for(RECEIVER, ports[encrypt], congestion)
-        store = (PayloadStore if stored else ForgetfulStore)(folder / variant)
+        store = (PayloadStore if stored else DiscardingStore)(directory / variant)
         receivers[variant] = Receiver(endpoints[variant], store, encrypt, total)
     times: dict[str, list[float]] = {name: [] for name in (*PARTS, *VARIANTS)}
     work: dict[str, list[float]] = {name: [] for name in times}
+    local_steps = {"hash": time_hash, "seal": time_seal, "disk": partial(time_disk, directory)}
     for repeat in range(repeats + 1):
         for name in times:
             before = cpu_seconds(os.getpid()), cpu_seconds(holder)
+            share = 1.0
             if name.startswith("raw"):
                 cached = name == "raw_cached"
                 tries = [
@@ -305,16 +318,12 @@ async def compare(
                     for size in RAW_SIZES
                 ]
                 seconds, share = min(tries), 1 / len(tries)
-            elif name == "hash":
-                seconds, share = time_hash(total), 1.0
-            elif name == "seal":
-                seconds, share = time_seal(total), 1.0
-            elif name == "disk":
-                seconds, share = time_disk(folder, total), 1.0
+            elif name in local_steps:
+                seconds = local_steps[name](total)
             else:
-                seconds, share = await receivers[name].seconds(root), 1.0
+                seconds = await receivers[name].seconds(root)
             after = cpu_seconds(os.getpid()), cpu_seconds(holder)
-            if repeat:  # the first warms connections, caches and the send buffers' autotuning
+            if repeat:  # the first repeat warms up connections, caches and buffer autotuning
                 times[name].append(seconds)
                 work[name].append(share * sum(b - a for a, b in zip(before, after, strict=True)))
     wire = {
@@ -329,10 +338,10 @@ async def compare(
 # Small payloads
 
 
-class Round7:
-    """Seven data planes on one loop that push to each other."""
+class SmallRound:
+    """Seven data planes on one event loop that push payloads to each other."""
 
-    def __init__(self, folder: Path, encrypt: bool) -> None:
+    def __init__(self, directory: Path, encrypt: bool) -> None:
         self._arrived, self._left = asyncio.Event(), 0
         names = [PeerId(f"peer-{number}") for number in range(SMALL_PEERS)]
         self._roster = {name: Contact("", 0, key_of(name).public) for name in names}
@@ -343,7 +352,7 @@ class Round7:
         self._planes = {
             name: DataPlane(
                 self._endpoints[name],
-                PayloadStore(folder / name),
+                PayloadStore(directory / name),
                 encrypt=encrypt,
                 max_payload=SMALL_BYTES,
                 on_stored=self._stored,
@@ -357,6 +366,7 @@ class Round7:
             self._arrived.set()
 
     async def listen(self) -> None:
+        """Open all endpoints and exchange their addresses."""
         for name, endpoint in self._endpoints.items():
             port = await endpoint.listen("127.0.0.1", 0)
             self._roster[name] = Contact("127.0.0.1", port, key_of(name).public)
@@ -364,7 +374,7 @@ class Round7:
             endpoint.update_roster(self._roster)
 
     async def run(self, round: Round) -> tuple[float, float]:
-        """Processor and elapsed seconds for each payload that arrived."""
+        """Run one round, and return the CPU and wall seconds per delivered payload."""
         roots = {
             name: await asyncio.to_thread(plane._store.put, os.urandom(SMALL_BYTES), round)
             for name, plane in self._planes.items()
@@ -378,26 +388,28 @@ class Round7:
         return (time.process_time() - work) / count, (time.perf_counter() - began) / count
 
     async def close(self) -> None:
+        """Close all data planes and endpoints."""
         for name, plane in self._planes.items():
             await plane.close()
             await self._endpoints[name].close()
 
 
 async def measure_small() -> dict[str, dict[str, int]]:
-    found = {}
+    """Measure rounds of small payloads, in plaintext and encrypted."""
+    results = {}
     for name, encrypt in (("clear", False), ("encrypted", True)):
-        with scratch() as folder:
-            peers = Round7(folder, encrypt)
+        with scratch_directory() as directory:
+            peers = SmallRound(directory, encrypt)
             await peers.listen()
             rounds = [await peers.run(Round(number)) for number in range(SMALL_ROUNDS)]
             await peers.close()
         work, elapsed = (statistics.median(each) for each in zip(*rounds[2:], strict=True))
-        found[name] = {"processor_us": round(work * 1e6), "elapsed_us": round(elapsed * 1e6)}
-    return found
+        results[name] = {"processor_us": round(work * 1e6), "elapsed_us": round(elapsed * 1e6)}
+    return results
 
 
 def cpu_seconds(process: int) -> float:
-    """Processor time of a process and all its threads so far; 0 where the system does not tell."""
+    """Return the CPU time of all threads of a process, or 0 if it is not available."""
     tasks = Path(f"/proc/{process}/task").glob("*/schedstat")
     return sum(int(task.read_text().split()[0]) for task in tasks) / 1e9
 
@@ -408,6 +420,7 @@ def report(
     work: dict[str, list[float]],
     wire: dict[str, float],
 ) -> dict[str, object]:
+    """Turn the raw measurements into throughputs and ratios."""
     probe = socket.socket()
     result: dict[str, object] = {
         "bytes": total,
@@ -419,19 +432,19 @@ def report(
         },
         "ratio_to_raw": {
             name: round(
-                statistics.median(r / s for r, s in zip(times["raw"], mine, strict=True)), 3
+                statistics.median(r / s for r, s in zip(times["raw"], values, strict=True)), 3
             )
-            for name, mine in times.items()
+            for name, values in times.items()
         },
         "ratio_of_best": {
-            name: round(min(times["raw"]) / min(mine), 3) for name, mine in times.items()
+            name: round(min(times["raw"]) / min(values), 3) for name, values in times.items()
         },
         "limit": {
             "clear": limit(times["raw"], work["raw"], work["hash"]),
             "encrypted": limit(times["raw"], work["raw"], work["hash"], work["seal"], work["seal"]),
         },
         "processor_seconds_per_gigabyte": {
-            name: round(statistics.median(mine) / total * 1e9, 3) for name, mine in work.items()
+            name: round(statistics.median(values) / total * 1e9, 3) for name, values in work.items()
         },
         "wire_bytes_per_payload_byte": {name: round(value, 5) for name, value in wire.items()},
         "system": platform.platform(),
@@ -442,8 +455,7 @@ def report(
 
 
 def limit(raw: list[float], raw_work: list[float], *steps: list[float]) -> float:
-    """Ratio to raw of a transfer with further steps, each on one thread, that keeps every core
-    busy: the median over the repeats."""
+    """Return the median best-case ratio to raw, given extra single-threaded steps."""
     cores = os.cpu_count() or 1
     return round(
         statistics.median(
@@ -455,6 +467,7 @@ def limit(raw: list[float], raw_work: list[float], *steps: list[float]) -> float
 
 
 def main() -> None:
+    """Run the benchmark, or its holder process."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--megabytes", type=int, default=256)
     parser.add_argument("--repeats", type=int, default=5)
@@ -476,7 +489,7 @@ def main() -> None:
     for name, ratio in result["ratio_to_raw"].items():  # type: ignore[attr-defined]
         speed = result["gigabytes_per_second"][name]  # type: ignore[index]
         print(f"{name:17} {speed:7.3f} GB/s   {ratio:6.3f} of raw")
-    print(f"with nothing but these steps, on all cores without a gap: {result['limit']} of raw")
+    print(f"upper bound for these steps with all cores fully busy: {result['limit']} of raw")
     print(f"a payload of {SMALL_BYTES} bytes among {SMALL_PEERS} peers: {result['small']}")
     print(f"congestion control {result['congestion']}; {result['versions']}")
     print(f"{result['machine']}, {result['processor']}; stolen: {result['stolen']}")

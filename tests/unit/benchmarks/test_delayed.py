@@ -1,4 +1,4 @@
-"""The delaying network delays every packet and delivers what was sent."""
+"""The emulated network delays every packet and delivers it unchanged."""
 
 from __future__ import annotations
 
@@ -8,31 +8,30 @@ import sys
 from pathlib import Path
 
 import pytest
+from delayed import address, support_error
 
-sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
-
-from delayed import address, why_not
-
-BENCHMARKS = Path(sys.path[0])
-needs_root = pytest.mark.skipif(bool(why_not()), reason=why_not())
+BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
+needs_root = pytest.mark.skipif(bool(support_error()), reason=support_error())
 
 
+@pytest.mark.slow
 @needs_root
-def test_a_byte_takes_the_delay_each_way_and_a_handshake_as_well() -> None:
-    """Lower bounds alone: how busy this machine is adds to them."""
+def test_a_round_trip_and_a_handshake_take_twice_the_delay() -> None:
+    """Only lower bounds are checked, because load on the machine adds to the delay."""
     command = [sys.executable, str(BENCHMARKS / "delayed.py"), "--delay-ms", "30"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
-    told = json.loads(done.stdout)
-    assert told["handshake_ms"] >= 60
-    assert told["round_trip_ms"] >= 60
+    measured = json.loads(done.stdout)
+    assert measured["handshake_ms"] >= 60
+    assert measured["round_trip_ms"] >= 60
 
 
+@pytest.mark.slow
 @needs_root
 def test_what_is_sent_arrives_unchanged() -> None:
     code = (
         "import hashlib, os, socket\n"
-        "from delayed import Delayed, address\n"
-        "net, data = Delayed(2, 0.0), os.urandom(1 << 20)\n"
+        "from delayed import DelayedNetwork, address\n"
+        "net, data = DelayedNetwork(2, 0.0), os.urandom(1 << 20)\n"
         "read, write = os.pipe()\n"
         "if os.fork() == 0:\n"
         "    net.enter(1)\n"

@@ -1,4 +1,4 @@
-"""The memory benchmark sees growth where there is some, and none where there is none."""
+"""The memory benchmark detects growth, and reports none for constant memory."""
 
 from __future__ import annotations
 
@@ -6,23 +6,14 @@ import math
 import mmap
 import os
 import sys
-from importlib import util
-from pathlib import Path
 
+import memory
 import pytest
-
-_SPEC = util.spec_from_file_location(
-    "benchmark_memory", Path(__file__).parents[3] / "benchmarks" / "memory.py"
-)
-assert _SPEC is not None
-assert _SPEC.loader is not None
-memory = util.module_from_spec(_SPEC)
-_SPEC.loader.exec_module(memory)
 
 MB = 1_000_000
 
 
-def test_the_slope_is_that_after_the_warm_up() -> None:
+def test_the_slope_ignores_the_warm_up() -> None:
     flat = [(number, 40 * MB + min(number, 50) * MB) for number in range(200)]
     leaking = [(number, 40 * MB + number * MB // 4) for number in range(200)]
     assert abs(memory.slope(flat)) < 1e-6
@@ -41,7 +32,7 @@ def test_the_worst_peer_of_each_role_is_reported() -> None:
     assert report["trainer"]["steepest_mb_per_round"] == 0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="smaps_rollup is Linux's")
+@pytest.mark.skipif(sys.platform != "linux", reason="smaps_rollup exists only on Linux")
 def test_private_bytes_grow_with_what_is_allocated() -> None:
     before = memory.private_bytes(os.getpid())
     with mmap.mmap(-1, 20 * MB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as fresh:

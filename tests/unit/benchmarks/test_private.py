@@ -1,27 +1,12 @@
-"""The benchmark of private data says what its runs said, and fails beyond its bound."""
+"""The private-data benchmark summarizes its runs correctly and enforces its bound."""
 
 from __future__ import annotations
 
 import json
 import sys
-from importlib import util
-from pathlib import Path
-from typing import Any
 
+import private
 import pytest
-
-FOLDER = Path(__file__).parents[3] / "benchmarks"
-
-
-@pytest.fixture
-def private(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    spec = util.spec_from_file_location("benchmark_private", FOLDER / "private.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def accuracies(*rows: tuple[float, float, float]) -> list[dict[str, float]]:
@@ -29,7 +14,7 @@ def accuracies(*rows: tuple[float, float, float]) -> list[dict[str, float]]:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
-def test_gaps_are_means_over_seeds_with_their_errors(private: Any) -> None:
+def test_gaps_are_means_over_seeds_with_their_errors() -> None:
     found = private.figures(0.5, accuracies((98, 97, 90), (99, 96, 95)))
     assert found["rule_gap"] == 2.0
     assert found["rule_gap_error"] == 1.0
@@ -38,14 +23,15 @@ def test_gaps_are_means_over_seeds_with_their_errors(private: Any) -> None:
     assert private.figures(0.5, accuracies((98, 97, 90)))["rule_gap_error"] is None
 
 
-def test_only_a_gap_beyond_the_bound_of_its_parameter_fails(private: Any) -> None:
-    assert private.beyond({"alpha": 0.5, "rule_gap": 2.001})
-    assert not private.beyond({"alpha": 0.5, "rule_gap": 2.0})
-    assert not private.beyond({"alpha": 0.1, "rule_gap": 30.0})
+def test_only_a_gap_beyond_the_bound_of_its_parameter_fails() -> None:
+    assert private.exceeds_bound({"alpha": 0.5, "rule_gap": 2.001})
+    assert not private.exceeds_bound({"alpha": 0.5, "rule_gap": 2.0})
+    assert not private.exceeds_bound({"alpha": 0.1, "rule_gap": 30.0})
 
 
+@pytest.mark.slow
 def test_it_trains_all_three_and_prints_them(
-    private: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     arguments = ["private.py", "--alphas", "0.5", "--seeds", "1", "--rounds", "1"]
     monkeypatch.setattr(sys, "argv", arguments)
