@@ -42,7 +42,7 @@ class WrappedMachine(Protocol):
 class Screened:
     """A machine that asks ``screen`` before submitting its own transaction to its own engine."""
 
-    screen: Callable[[bytes], bool]
+    screen: Callable[[bytes], bool] = staticmethod(lambda tx: True)
 
 
 class Agent(Attack):

@@ -10,25 +10,24 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BasePeer, CometBftPeer, PbftPeer
+from torchbft.protocols.round.machine import RoundMachine
 
 Records = Mapping[str, Sequence[bytes]]
 BuildPeer = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], Agent]
 """Has the signature of ``create_peer``: run, peer name, key, secret, persisted records."""
 
 
+class _UncheckedRound(RoundMachine):
+    """A round machine that does not halt on own statements that are missing from its log."""
+
+    def _check_log(self) -> list[Effect]:
+        return []
+
+
 class _ByzantinePeer(Screened, BasePeer):
-    """An honest peer with two changes that an agent needs.
+    """An honest peer that submits its own transactions only if ``screen`` allows it."""
 
-    It does not halt on seeing statements that its key signed but that are missing from its log, and
-    it submits its own transactions to its own engine only if ``screen`` allows it.
-    """
-
-    def __init__(
-        self, run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
-    ) -> None:
-        self.screen = lambda tx: True
-        super().__init__(run, me, key, secret, records)
-        self._round._guard_log = False
+    _round_class = _UncheckedRound
 
     def _order(self, tx: bytes, sender: PeerId, now: float) -> list[Effect]:
         if sender == self._me and not self.screen(tx):

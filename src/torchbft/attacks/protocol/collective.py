@@ -14,7 +14,7 @@ Shapes: B elements of a slice.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, ClassVar
 
 import numpy as np
@@ -22,7 +22,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from torchbft.attacks.protocol.agent import equivocate
+from torchbft.attacks.protocol.agent import Screened, equivocate
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
 from torchbft.primitives.errors import DecodeError
@@ -45,10 +45,8 @@ from torchbft.protocols.allreduce.state import Group, WindowKind
 from torchbft.protocols.collective_peer import CALLS, TRANSACTION, CollectivePeer
 
 
-class ByzantineCollectivePeer(CollectivePeer):
+class ByzantineCollectivePeer(Screened, CollectivePeer):
     """An honest member that orders its own transactions only if ``screen`` allows it."""
-
-    screen: Callable[[bytes], bool] = staticmethod(lambda tx: True)
 
     def _order(self, tx: bytes, now: float) -> list[Effect]:
         return super()._order(tx, now) if self.screen(tx) else []

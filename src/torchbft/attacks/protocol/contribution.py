@@ -14,6 +14,7 @@ from torchbft.primitives.wire import MAX_ITEM_BYTES
 from torchbft.protocols.pbft.messages import MAX_TX_BYTES
 from torchbft.protocols.peer import TRANSACTION
 from torchbft.protocols.round.interface import OfferPayload, Trained
+from torchbft.protocols.round.kinds import CONVICTABLE
 from torchbft.protocols.round.messages import (
     Attestation,
     Commitment,
@@ -22,7 +23,6 @@ from torchbft.protocols.round.messages import (
     Reveal,
     Statement,
 )
-from torchbft.protocols.round.state import CONVICTABLE
 
 OVERSIZED_LENGTH = 2**40
 """The claimed size of an oversized payload in bytes, more than any run file allows."""
