@@ -133,20 +133,15 @@ async def blocks(rpcs: list[RpcClient], pids: list[int], count: int) -> dict[str
     await wait_for_height(rpcs[0], WARM_UP)
     first, began, before = await rpcs[0].height(), time.perf_counter(), _cpu_seconds(pids)
     await wait_for_height(rpcs[0], first + count)
-    produced, span = await rpcs[0].height() - first, time.perf_counter() - began
-    node, engine = (
-        1e3 * (b - a) / produced for a, b in zip(before, _cpu_seconds(pids), strict=True)
-    )
-    committed = [
-        await rpcs[0].block(Height(height)) for height in range(first + 1, first + produced + 1)
-    ]
+    n, span = await rpcs[0].height() - first, time.perf_counter() - began
+    node, engine = (1e3 * (b - a) / n for a, b in zip(before, _cpu_seconds(pids), strict=True))
+    committed = [await rpcs[0].block(Height(first + 1 + i)) for i in range(n)]
+    sizes = [len(block["block"]["data"]["txs"] or ()) for block in committed]
     return {
-        "ms_per_block": 1e3 * span / produced,
+        "ms_per_block": 1e3 * span / n,
         "node_cpu_ms": node,
         "engine_cpu_ms": engine,
-        "txs_per_block": statistics.mean(
-            len(one["block"]["data"]["txs"] or ()) for one in committed
-        ),
+        "txs_per_block": statistics.mean(sizes),
     }
 
 

@@ -45,9 +45,10 @@ from host import Host
 from replay import Blocks, blocks_of, cpu_of, replay
 
 from torchbft.cli import local
-from torchbft.cli.local import SwarmPlan, create_local_run, free_ports
+from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
+from torchbft.net.ports import free_ports
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.ids import Height, PeerId
@@ -336,12 +337,12 @@ def compare(peers: int, count: int, repeats: int, net: DelayedNetwork | None) ->
     }
 
 
-def one_down(medians: dict[str, dict[str, float]], total: dict[str, float]) -> dict[str, Any]:
+def one_down(medians: dict[str, dict[str, float]], all_up: dict[str, float]) -> dict[str, Any]:
     """Compare CometBFT with one validator down to PBFT with all up, and with one down."""
     away = {name: each["agreement_ms"] for name, each in medians.items()}
     return {
         "one_down_agreement_ms": away,
-        "one_down_round_ratio_to_embedded": away["cometbft"] / total["agreement_ms"],
+        "one_down_round_ratio_to_embedded": away["cometbft"] / all_up["agreement_ms"],
         "one_down_round_ratio_to_embedded_one_down": away["cometbft"] / away["embedded"],
     }
 

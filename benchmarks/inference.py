@@ -51,11 +51,10 @@ from torchbft.distributed.process_group import ProcessGroupBFT
 from torchbft.inference.serving import TextEncoder, embed
 from torchbft.inference.tensor_parallel.module import (
     GroupPeers,
-    NamedTensors,
     TensorParallelRank,
     parallelize,
 )
-from torchbft.inference.tensor_parallel.thread_group import Tamper, ThreadGroup
+from torchbft.inference.tensor_parallel.thread_group import NamedTensors, Tamper, ThreadGroup
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
 from torchbft.sim.collective.thread_group import SimulatedGroup
 from torchbft.tensors.verification.freivalds import DETECTED, FloatWeight

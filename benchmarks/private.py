@@ -24,8 +24,9 @@ from attacks import BYZANTINE, parse_seeds
 from common import scratch_directory
 
 from torchbft.bench.baselines import simulate
-from torchbft.cli.demo import PERCENT, choose_attackers, train_undefended
+from torchbft.cli.demo import choose_attackers, train_undefended
 from torchbft.cli.local import SwarmPlan, create_local_run
+from torchbft.cli.outcome import PERCENT
 
 BOUND = {0.5: 2.0}
 """The largest acceptable mean gap in points, by Dirichlet parameter."""

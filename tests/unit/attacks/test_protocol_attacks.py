@@ -245,13 +245,13 @@ def test_flickerer_is_absent_every_third_round() -> None:
 
 def test_silent_validator_contributes_but_sends_no_timeout_votes_or_attestations() -> None:
     attacker = agent("silent_validator")
-    closing = WindowTimeout(*head(0), "open", b"\1")
+    timeout = WindowTimeout(*head(0), "open", b"\1")
     offer = OfferPayload(Round(0), b"r" * 32, 9)
     sent = emitted(
-        attacker, broadcast(commitment(0)), broadcast(closing), broadcast(attestation(0)), offer
+        attacker, broadcast(commitment(0)), broadcast(timeout), broadcast(attestation(0)), offer
     )
     assert sent == [broadcast(commitment(0)), offer]
-    assert not attacker.should_submit(tx(closing))
+    assert not attacker.should_submit(tx(timeout))
 
 
 def test_omissions_concern_only_own_statements() -> None:

@@ -26,6 +26,7 @@ from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.changes import Change, Remove
 from torchbft.protocols.round.events import MembershipChanged, RoundDecided
 from torchbft.protocols.round.interface import RootAgreed, VoidRequested
+from torchbft.sim.pbft.harness import peer_names
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, admission_of, simulated_run
 from torchbft.sim.runtime.faults import FaultInjector
@@ -175,11 +176,6 @@ class RoundSimResult:
     seconds: float
     messages: int
     stopped: bool = False
-
-
-def peer_names(peers: int) -> tuple[PeerId, ...]:
-    """Return the names of the given number of simulated peers."""
-    return tuple(PeerId(f"peer-{i:02d}") for i in range(peers))
 
 
 class _RoundFuzzer:

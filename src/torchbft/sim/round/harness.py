@@ -19,7 +19,6 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import (
     VOTED_DOMAIN,
-    Aggregation,
     Data,
     Ledger,
     RunSpec,
@@ -154,7 +153,6 @@ def simulated_run(
         members=tuple(new_member(name, identity_of(name), key_of(name)) for name in sorted(names)),
         data=Data(samples=10_000),
         training=Training(rounds=rounds),
-        aggregation=Aggregation(),
         timing=timing or Timing(),
         ledger=ledger or Ledger(),
     )

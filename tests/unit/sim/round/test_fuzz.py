@@ -12,7 +12,7 @@ from checks import raises
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols import peer as whole
+from torchbft.protocols import peer
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.round import transition as reader
 from torchbft.protocols.round.machine import RoundMachine
@@ -114,7 +114,7 @@ def weakening_the_ledgers_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
         members = [Validator(m.name, bytes.fromhex(m.voting)) for m in run.validators]
         return ValidatorSet(members, TooSmall(len(members)))
 
-    monkeypatch.setattr(whole, "genesis_validators", validators)
+    monkeypatch.setattr(peer, "genesis_validators", validators)
 
 
 def weakening_the_quorum_of_roots(monkeypatch: pytest.MonkeyPatch) -> None:
