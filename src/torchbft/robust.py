@@ -1,110 +1,21 @@
-"""Robust aggregation for research: short names, no node and no keys.
+"""Byzantine-robust aggregation rules as a standalone library: no node, no keys, no network.
 
-    rule = robust.get("arc+nnm+trimmed_mean")            # or Compose(ARC(), NNM(), TrimmedMean())
-    rule.check(n=13, f=3)                                # raises, and says what is missing
-    mean_D, info = rule(updates_ND, f=3, mode="fast", return_info=True)
-    outcome = robust.aggregate(rule, [model.state_dict() for model in models], f=3, per="layer")
+A rule turns n updates into one while up to f of them are Byzantine. Look one up with ``get``, then
+call it on a tensor, pass it to ``aggregate`` for state dicts, or to ``stream`` for updates that do
+not fit in memory. ``docs/reference/rules.md`` describes every rule.
 
-``mode="deterministic"``, the default, gives the same bits on every CPU; ``mode="fast"`` uses
-ordinary products on the device of the updates. ``docs/aggregation.md`` helps to choose a rule.
+The default ``mode="deterministic"`` is bitwise identical on every CPU and for any thread count.
+``mode="fast"`` uses ordinary floating-point products on the device of the updates.
+
+Example:
+    >>> import torch
+    >>> from torchbft import robust
+    >>> rule = robust.get("arc+nnm+trimmed_mean")
+    >>> updates = torch.ones(13, 4)
+    >>> updates[:3] = -50.0  # three attackers
+    >>> rule(updates, f=3)
+    tensor([1., 1., 1., 1.])
 """
 
-from torchbft.tensors.aggregation import (
-    ARC,
-    CAF,
-    CGE,
-    FABA,
-    MDA,
-    NNA,
-    NNM,
-    SMEA,
-    AggregationInfo,
-    Bucketing,
-    Bulyan,
-    CentredClipping,
-    Compose,
-    CoordinateRule,
-    Description,
-    DnC,
-    FLTrust,
-    GeometricMedian,
-    Krum,
-    MeaMed,
-    Mean,
-    Median,
-    MinCovariance,
-    MultiKrum,
-    NormClipping,
-    NormScaling,
-    Outcome,
-    Plan,
-    PreAggregation,
-    Rows,
-    Rule,
-    RuleState,
-    SignMajority,
-    SpanRule,
-    StaticClipping,
-    TrimmedMean,
-    WeightedMean,
-    Zeno,
-    aggregate,
-    aggregate_sparse,
-    check_updates,
-    describe,
-    get,
-    known,
-    pre_aggregate,
-    rules_that_fit,
-    stream,
-)
-
-__all__ = [
-    "ARC",
-    "CAF",
-    "CGE",
-    "FABA",
-    "MDA",
-    "NNA",
-    "NNM",
-    "SMEA",
-    "AggregationInfo",
-    "Bucketing",
-    "Bulyan",
-    "CentredClipping",
-    "Compose",
-    "CoordinateRule",
-    "Description",
-    "DnC",
-    "FLTrust",
-    "GeometricMedian",
-    "Krum",
-    "MeaMed",
-    "Mean",
-    "Median",
-    "MinCovariance",
-    "MultiKrum",
-    "NormClipping",
-    "NormScaling",
-    "Outcome",
-    "Plan",
-    "PreAggregation",
-    "Rows",
-    "Rule",
-    "RuleState",
-    "SignMajority",
-    "SpanRule",
-    "StaticClipping",
-    "TrimmedMean",
-    "WeightedMean",
-    "Zeno",
-    "aggregate",
-    "aggregate_sparse",
-    "check_updates",
-    "describe",
-    "get",
-    "known",
-    "pre_aggregate",
-    "rules_that_fit",
-    "stream",
-]
+from torchbft.tensors.aggregation import *  # noqa: F403
+from torchbft.tensors.aggregation import __all__ as __all__

@@ -1,1 +1,1 @@
-"""Pure functions on tensors: exact arithmetic, aggregation, compression and model state."""
+"""Pure functions on tensors: aggregation, compression, verification and the agreed model state."""

@@ -1,30 +1,31 @@
-"""From one agreed state to the next: the pure function that peers, verifier and simulator share.
+"""Compute the next agreed state from a round's updates.
 
-Shape suffixes: N contributions in order of peer id, D parameter values, B float buffer values,
-I integer buffer values, V BatchNorm variances.
+``advance`` is a pure function that the node, the offline verifier and the simulator all call. Its
+sums run in float64 in a fixed order, so the result is bitwise identical on every CPU.
 
-Only parameters meet the aggregation rule and the outer optimizer. Float buffers are a group of
-their own: a running variance in the thousands would otherwise decide every distance, and an outer
-momentum would drive it below zero. Each group is pooled per coordinate:
+Only parameters go through the aggregation rule and the outer optimizer. Buffers stay out of both: a
+running variance in the thousands would dominate every distance, and outer momentum could drive it
+negative. They are pooled per coordinate instead:
 
-* float buffers by the mean of what is left after dropping the f largest and f smallest values;
-* BatchNorm variances as second moments about the pooled mean m: the same trimmed mean of
-  var_i + (mean_i − m)². Without liars and trimming that is the variance of the union of the peers'
-  data, (1/n) Σ (var_i + mean_i²) − m², but no term cancels, so it is never negative;
-* integers by the median (of an even number: the mean of the middle two, rounded down).
-
-Sums are taken in float64 in one order, values sorted first: the same bits on every CPU.
+* Float buffers: the trimmed mean, without the f largest and the f smallest values.
+* BatchNorm variances: the trimmed mean of var_i + (mean_i − m)², where m is the pooled mean.
+  Without attackers or trimming this equals the variance of the union of the peers' data, (1/n) Σ
+  (var_i + mean_i²) − m². No term cancels, so the result is never negative.
+* Integer buffers: the median. For an even count, the mean of the middle two, rounded down.
 
 In a version 2 state a tensor moves only if more than f updates contain it, so f members cannot move
-a tensor that the others froze. An update that lacks a moving tensor counts as having left it
-unchanged. A tensor that does not move keeps its values and loses its outer momentum.
+a tensor that the others froze. An update that omits a moving tensor counts as no change. A tensor
+that does not move keeps its values and loses its outer momentum.
+
+Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, B
+float buffer values, I integer buffer values, V BatchNorm variances.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -34,7 +35,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
-from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
+from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor
@@ -43,12 +44,21 @@ from torchbft.tensors.update_rows import UpdateRows, buffer_rows
 from torchbft.tensors.workspace import pooled_empty
 
 STEP_VALUES = 1 << 17
-"""Values of one block of the outer step: its temporaries fit a core's cache."""
+"""Block size of the outer step, chosen so that its temporaries fit in a core's cache."""
 
 
 @dataclass(frozen=True)
 class LedgerFields:
-    """The fields of the next state that the ledger alone decides."""
+    """The fields of the next ``AgreedState`` that the ledger determines.
+
+    Attributes:
+        round: The number of the next round.
+        inner_step: Total inner steps of all rounds that counted.
+        pass_index: The data epoch.
+        cursor: Samples consumed in the current data epoch.
+        membership_digest: The ledger's 32-byte digest of the membership.
+        credit_digest: The ledger's 32-byte digest of the members' credit.
+    """
 
     round: int
     inner_step: int
@@ -60,7 +70,13 @@ class LedgerFields:
 
 @dataclass(frozen=True)
 class Advanced:
-    """What the rule made of each contribution; for reports, no part of the state."""
+    """How the rule treated each peer's update. For reporting only; not part of the state.
+
+    Attributes:
+        weights: Each update's effective share of the aggregate.
+        refused_by_norm: Peers whose update was dropped for being too far from the median.
+        norms: The Euclidean norm of each update.
+    """
 
     weights: Mapping[PeerId, float]
     refused_by_norm: tuple[PeerId, ...]
@@ -76,18 +92,45 @@ def advance(
     outer: OuterOptimizer,
     ledger: LedgerFields,
 ) -> tuple[AgreedState, Advanced]:
-    """Apply one round's accepted set, given in any order, to the state it was trained from.
+    """Apply one round's accepted updates to the state that they were trained from.
 
-    ``f`` is how many of these contributions may come from liars: the fault model's f less those
-    already excluded by evidence. Raises PreconditionError when the rule or the buffers cannot work
-    with so many, MisuseError on a duplicate or an update that ``check`` refuses: the decoder and
-    the ledger have excluded both.
+    Args:
+        state: The agreed state at the start of the round. It is not modified.
+        updates: (peer, update) pairs in any order.
+        rule: The aggregation rule for the parameters.
+        f: How many of these updates may be Byzantine: the run's f minus the peers that evidence has
+            already excluded.
+        outer: The outer optimizer.
+        ledger: The counters and digests of the next state.
+
+    Returns:
+        The next state, and how the rule treated each update.
+
+    Raises:
+        PreconditionError: n <= 2f, or the rule's own precondition does not hold.
+        MisuseError: A peer appears twice, or an update fails ``update_error``. In a run, the ledger
+            and the decoder rule out both.
+
+    Example:
+        >>> from torchbft import robust
+        >>> model = torch.nn.Linear(2, 1, bias=False)
+        >>> _ = torch.nn.init.zeros_(model.weight)
+        >>> state = AgreedState.initial(model)
+        >>> buffers = state.float_buffers_B, state.int_buffers_I
+        >>> sent = {"a": 1.0, "b": 2.0, "c": 1000.0}  # c is Byzantine
+        >>> updates = [(peer, Update(torch.full((2,), x), *buffers)) for peer, x in sent.items()]
+        >>> ledger = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32))
+        >>> state, _ = advance(
+        ...     state, updates, rule=robust.get("median"), f=1, outer=OuterSGD(0.5), ledger=ledger
+        ... )
+        >>> state.round, state.parameters_D
+        (1, tensor([-1., -1.]))
     """
     refuse_flushed_subnormals("advance")
-    ordered = _ordered(updates, state.layout, f)
+    ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
     rows = [(update, update.layout or state.layout) for _, update in ordered]
-    moving = _moving_part(state, [layout for _, layout in rows], f)
+    moving = _select_moving(state, [layout for _, layout in rows], f)
     layout = moving.layout
     gradient_D, rule_state, info = rule.aggregate(
         UpdateRows(rows, layout),
@@ -112,48 +155,30 @@ def advance(
         ledger.credit_digest,
         state.initial_values,
     )
-    after = moved if moving is state else _with_resting(moved, state)
-    return after, Advanced(
+    if moving is not state:  # keep the tensors that were trained earlier but did not move now
+        moved = moved.select(state.trained() | layout.slices.keys(), source=state)
+    return moved, Advanced(
         dict(zip(peers, info.weights_N, strict=True)),
         tuple(peers[row] for row in info.refused_by_norm),
         dict(zip(peers, info.norms_N, strict=True)),
     )
 
 
-def _moving_part(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:
-    """The state with only the tensors that move in this round."""
+def _select_moving(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:
+    """Return the state restricted to the tensors that move in this round."""
     if state.layout.version == 1:
         return state
     senders = Counter(name for layout in layouts for name in layout.slices)
     return state.select({name for name, count in senders.items() if count > f})
 
 
-def _with_resting(moved: AgreedState, before: AgreedState) -> AgreedState:
-    """Add the tensors that were trained earlier and did not move in this round."""
-    resting = before.trained() - moved.layout.slices.keys()
-    if not resting:
-        return moved
-    layout = moved.layout.select(resting | moved.layout.slices.keys())
-    parameters_D, float_buffers_B, int_buffers_I = (
-        layout.gather(kind, lambda name: (before if name in resting else moved).value(name))
-        for kind in AGREED_DTYPES
-    )
-    return replace(
-        moved,
-        layout=layout,
-        parameters_D=parameters_D,
-        float_buffers_B=float_buffers_B,
-        int_buffers_I=int_buffers_I,
-        outer_momentum_D=layout.realign(moved.outer_momentum_D, moved.layout),
-        rule_state={k: layout.realign(v, moved.layout) for k, v in moved.rule_state.items()},
-    )
-
-
 def _outer_step(
     state: AgreedState, gradient_D: Tensor, outer: OuterOptimizer
 ) -> tuple[Tensor, Tensor]:
-    """New parameters and momentum. SGD is elementwise, so it runs in blocks and overwrites the
-    gradient with the parameters."""
+    """Return the new parameters and momentum.
+
+    ``OuterSGD`` is elementwise, so it runs in blocks and reuses ``gradient_D`` for the parameters.
+    """
     if type(outer) is not OuterSGD:
         return outer.step(state.parameters_D, state.outer_momentum_D, gradient_D)
     momentum_D = pooled_empty(len(gradient_D), gradient_D)
@@ -165,7 +190,7 @@ def _outer_step(
     return gradient_D, momentum_D
 
 
-def _ordered(
+def _validate_and_sort(
     updates: Sequence[tuple[PeerId, Update | PayloadReader]], layout: StateLayout, f: int
 ) -> list[tuple[PeerId, Update | PayloadReader]]:
     if f < 0 or len(updates) <= 2 * f:
@@ -185,29 +210,45 @@ def _ordered(
 
 
 def pool_float_buffers(rows: Sequence[Tensor], layout: StateLayout, f: int) -> Tensor:
-    """One value per float buffer entry from n > 2f rows (float32 B each), f of them lies."""
+    """Pool the peers' float buffers as described in the module docstring.
+
+    Args:
+        rows: One float32 vector (B,) per peer. There must be more than 2f.
+        layout: Locates the BatchNorm means and variances in a vector.
+        f: How many of the vectors may be Byzantine.
+
+    Returns:
+        The pooled buffers, float32 (B,).
+    """
     if layout.float_buffer_count == 0:
         return torch.zeros(0)
     rows_NB = torch.stack(list(rows)).to(torch.float64)
-    mean_places_V, variance_places_V = layout.moments
+    mean_indices_V, variance_indices_V = layout.moments
     pooled_B = _trimmed_mean(rows_NB, f)
-    offsets_NV = rows_NB[:, mean_places_V] - pooled_B[mean_places_V]
-    moments_NV = rows_NB[:, variance_places_V] + offsets_NV * offsets_NV
-    pooled_B[variance_places_V] = _trimmed_mean(moments_NV, f)
+    offsets_NV = rows_NB[:, mean_indices_V] - pooled_B[mean_indices_V]
+    moments_NV = rows_NB[:, variance_indices_V] + offsets_NV * offsets_NV
+    pooled_B[variance_indices_V] = _trimmed_mean(moments_NV, f)
     return pooled_B.to(torch.float32)
 
 
 def _trimmed_mean(rows_NB: Tensor, f: int) -> Tensor:
-    """Mean of the n − 2f middle values of each column (Yin et al. 2018, definition 2)."""
+    """Return the mean of the n − 2f middle values of each column (Yin et al. 2018, def. 2)."""
     positive_zero_NB = rows_NB + 0.0  # a sort may leave −0 and +0 in either order
     kept_MB = positive_zero_NB.sort(dim=0).values[f : len(rows_NB) - f]
     return torch.from_numpy(sum_in_order(kept_MB.numpy(), axis=0)) / len(kept_MB)
 
 
 def integer_median(rows_NI: Tensor) -> Tensor:
-    """Median of each column (int64 N × I); between two middle values, their floored mean."""
+    """Return the median of each column.
+
+    Args:
+        rows_NI: An int64 matrix with one row per peer.
+
+    Returns:
+        int64 (I,). For an even number of rows, the mean of the middle two, rounded down.
+    """
     if rows_NI.numel() == 0:
         return rows_NI.new_zeros(rows_NI.shape[1])
     sorted_NI = rows_NI.sort(dim=0).values
     low_I, high_I = sorted_NI[(len(rows_NI) - 1) // 2], sorted_NI[len(rows_NI) // 2]
-    return (low_I & high_I) + ((low_I ^ high_I) >> 1)  # their sum could overflow
+    return (low_I & high_I) + ((low_I ^ high_I) >> 1)  # low + high could overflow

@@ -1,21 +1,20 @@
-"""The canonical order of a model's tensors: what "the same model" means on every peer.
+"""The canonical order of a model's tensors, on which all peers must agree.
 
-Shape suffixes: D parameter values, B float buffer values, I integer buffer values,
-V BatchNorm variances.
+Tensors are sorted by name and flattened into three groups:
 
-Three groups are flattened apart, each in the order of its names:
+* Parameters, as a float32 master copy, whatever the model's own precision.
+* Float buffers, as float32.
+* Integer and bool buffers, as int64, including scalars such as ``num_batches_tracked``.
 
-* parameters. What is agreed is a float32 master, whatever the model's own precision;
-* float buffers, as float32;
-* integer and boolean buffers, as int64, zero-dimensional ones (``num_batches_tracked``) included.
+Tied weights are stored once, under the smallest of their names. The prefix that ``torch.compile``
+adds to names is removed. Buffers with ``persistent=False`` are ignored.
 
-A tensor that several names share (tied weights) is stored once, under the smallest of its names.
-``torch.compile`` wrappers leave no trace in a name. Buffers that a module does not save
-(``persistent=False``) are not state.
+A version 1 layout stores every tensor. A version 2 layout records a digest of each tensor's initial
+values and may omit tensors from the flat groups by listing them as ``frozen``. The layout of an
+update uses ``frozen`` for the tensors that the update does not contain.
 
-A version 1 layout stores every tensor. A version 2 layout knows the digest of each tensor's initial
-values, and may leave tensors out of the flat groups as ``frozen``. The layout of an update leaves
-out, in the same way, the tensors that the update does not contain.
+Shape suffixes: D parameter values, B float buffer values, I integer buffer values, V BatchNorm
+variances.
 """
 
 from __future__ import annotations
@@ -60,18 +59,26 @@ INT_DTYPES = {
 }
 
 MAX_TENSORS = 1 << 16
-"""Names in one layout: ten times the largest published models; bounds what a foreign file costs."""
+"""Limit on the names in an untrusted layout: ten times as many as the largest public models have.
+"""
 MAX_NAME_BYTES = 1024
-"""One tensor name: module paths are far shorter; bounds what a foreign file costs."""
+"""Limit on the length of an untrusted tensor name. Real module paths are far shorter."""
 MAX_DIMENSIONS = 16
-"""Dimensions of one tensor: torch itself prints and indexes fewer than this in practice."""
+"""Limit on the dimensions of an untrusted tensor. Real tensors have far fewer."""
 MAX_VALUES = 1 << 40
-"""Values in one layout: 4 TiB of float32, beyond any model that fits one machine."""
+"""Limit on the values in an untrusted layout: 4 TiB of float32, more than one machine holds."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """One named tensor: its shape, the dtype it has inside the model, and its group."""
+    """The description of one tensor of a model.
+
+    Attributes:
+        name: Its key in ``state_dict()``.
+        shape: Its shape.
+        dtype: The name of its dtype in the model, such as ``"bfloat16"``.
+        kind: The flat group that it belongs to.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -80,10 +87,12 @@ class TensorSpec:
 
     @cached_property
     def size(self) -> int:
+        """The number of values."""
         return math.prod(self.shape)
 
     @property
     def torch_dtype(self) -> torch.dtype:
+        """The tensor's dtype in the model."""
         return (INT_DTYPES if self.kind == "int_buffer" else FLOAT_DTYPES)[self.dtype]
 
     @property
@@ -96,7 +105,13 @@ class TensorSpec:
 
 @dataclass(frozen=True)
 class FlatModel:
-    """A model's values, one flat CPU tensor a group, in the layout's order and owned by itself."""
+    """A copy of a model's values, as one flat CPU tensor per group, in layout order.
+
+    Attributes:
+        parameters_D: The parameters, float32.
+        float_buffers_B: The float buffers, float32.
+        int_buffers_I: The integer and bool buffers, int64.
+    """
 
     parameters_D: Tensor
     float_buffers_B: Tensor
@@ -105,24 +120,33 @@ class FlatModel:
 
 @dataclass(frozen=True)
 class StateLayout:
-    """Names, shapes, dtypes and ties of a model, in canonical order. Equal by value."""
+    """The names, shapes, dtypes and ties of a model's tensors, in canonical order.
+
+    Attributes:
+        tensors: The tensors stored in the flat groups, sorted by name.
+        aliases: Sorted (alias, stored name) pairs for tied weights.
+        frozen: The model's remaining tensors, which the flat groups omit.
+        initial_digests: The digest of the initial values of each of ``all_tensors``, or None in
+            version 1. ``digest`` covers them, but ``==`` does not.
+    """
 
     tensors: tuple[TensorSpec, ...]
     aliases: tuple[tuple[str, str], ...] = ()
-    """Pairs (further name, name that is stored), sorted."""
     frozen: tuple[TensorSpec, ...] = ()
-    """The model's other tensors, which have no place in the flat groups."""
     initial_digests: tuple[bytes, ...] | None = field(default=None, compare=False)
-    """Of the initial values of ``all_tensors``; None in version 1. Only ``digest`` covers them."""
 
     @staticmethod
     def from_module(model: nn.Module) -> StateLayout:
-        """Read the layout of ``model``. Raises MisuseError for tensors that cannot be agreed on."""
+        """Return the layout of ``model``, with every tensor stored.
+
+        Raises:
+            MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
+        """
         first: dict[tuple[object, ...], str] = {}
         specs: list[TensorSpec] = []
         aliases: list[tuple[str, str]] = []
         for name, (tensor, owner) in sorted(_named_tensors(model).items()):
-            place = _place(name, tensor, owner)
+            place = _tie_key(name, tensor, owner)
             if place in first:
                 aliases.append((name, first[place]))
                 continue
@@ -132,16 +156,17 @@ class StateLayout:
 
     @property
     def version(self) -> int:
+        """The format version, 1 or 2."""
         return 1 if self.initial_digests is None else 2
 
     @cached_property
     def all_tensors(self) -> tuple[TensorSpec, ...]:
-        """Stored and frozen tensors, in order of name."""
+        """The stored and the frozen tensors, sorted by name."""
         return tuple(sorted((*self.tensors, *self.frozen), key=lambda spec: spec.name))
 
     @cached_property
     def architecture(self) -> StateLayout:
-        """The layout that ``from_module`` gives: equal for two states of one model."""
+        """The layout as ``from_module`` returns it, which all states of one model share."""
         return StateLayout(self.all_tensors, self.aliases)
 
     @cached_property
@@ -151,7 +176,7 @@ class StateLayout:
 
     @cached_property
     def slices(self) -> dict[str, slice]:
-        """Where each stored tensor is in its flat group."""
+        """The slice of each stored tensor within its flat group, by name."""
         return {spec.name: place for kind in AGREED_DTYPES for spec, place in self.group(kind)}
 
     @cached_property
@@ -160,11 +185,11 @@ class StateLayout:
         return dict(zip(self.specs, self.initial_digests or (), strict=False))
 
     def is_initial(self, spec: TensorSpec, digest: bytes) -> bool:
-        """Whether ``digest`` is that of the tensor's initial values."""
+        """Return whether ``digest`` is the digest of the tensor's initial values."""
         return self.initial_digest.get(spec.name) == digest
 
     def select(self, names: Collection[str]) -> StateLayout:
-        """Return the layout that stores exactly these tensors; this one if it does already."""
+        """Return the layout that stores exactly these tensors; ``self`` if it already does."""
         if self.slices.keys() == set(names):
             return self
         return replace(
@@ -174,14 +199,14 @@ class StateLayout:
         )
 
     def gather(self, kind: Kind, tensor_of: Callable[[str], Tensor]) -> Tensor:
-        """Copy tensors, given by name and on any device, into one flat group on the CPU."""
+        """Copy the tensors of one group, looked up by name on any device, to a flat CPU tensor."""
         flat = torch.empty(self.count(kind), dtype=AGREED_DTYPES[kind], device="cpu")
         for spec, place in self.group(kind):
             flat[place].copy_(tensor_of(spec.name).detach().reshape(-1))
         return flat
 
     def realign(self, values_D: Tensor, source: StateLayout) -> Tensor:
-        """Return per-parameter values of ``source`` in this layout; zero where it has none."""
+        """Rearrange per-parameter values from layout ``source`` to this one, filling with zeros."""
         if source.tensors == self.tensors:
             return values_D
         aligned_D = lazy_zeros(self.parameter_count)
@@ -191,11 +216,11 @@ class StateLayout:
         return aligned_D
 
     def count(self, kind: Kind) -> int:
-        """The length of one flat group."""
+        """Return the number of values in one flat group."""
         return sum(spec.size for spec, _ in self.group(kind))
 
     def group(self, kind: Kind) -> Iterator[tuple[TensorSpec, slice]]:
-        """The tensors of one group in order, with their places in the flat tensor."""
+        """Yield each tensor of the group ``kind`` in order, with its slice of the flat tensor."""
         start = 0
         for spec in self.tensors:
             if spec.kind == kind:
@@ -204,19 +229,22 @@ class StateLayout:
 
     @cached_property
     def parameter_count(self) -> int:
+        """The number of stored parameter values, D."""
         return self.count("parameter")
 
     @cached_property
     def float_buffer_count(self) -> int:
+        """The number of stored float buffer values, B."""
         return self.count("float_buffer")
 
     @cached_property
     def int_buffer_count(self) -> int:
+        """The number of stored integer buffer values, I."""
         return self.count("int_buffer")
 
     @cached_property
     def moments(self) -> tuple[Tensor, Tensor]:
-        """Places (int64 V, int64 V) of running means and of their running variances in B."""
+        """The indices of the running means, and of their variances, in the float buffers (V,)."""
         places = {spec.name: (spec.shape, place) for spec, place in self.group("float_buffer")}
         pairs = [
             (places[mean_name][1], place)
@@ -230,7 +258,7 @@ class StateLayout:
 
     @cached_property
     def integer_limits(self) -> tuple[Tensor, Tensor]:
-        """Smallest and largest value (int64 I, int64 I) that each integer buffer can hold."""
+        """The minimum and the maximum that each integer buffer value can hold, as int64 (I,)."""
         low_I = torch.zeros(self.int_buffer_count, dtype=torch.int64)
         high_I = torch.ones(self.int_buffer_count, dtype=torch.int64)
         for spec, place in self.group("int_buffer"):
@@ -238,7 +266,7 @@ class StateLayout:
         return low_I, high_I
 
     def digest(self) -> bytes:
-        """32 bytes that name this layout, whichever tensors it stores."""
+        """Return the layout's 32-byte digest, which ignores which tensors are stored."""
         return self._digest
 
     @cached_property
@@ -252,7 +280,11 @@ class StateLayout:
         return blake3_digest("state/layout", count, *parts, *ties, *(self.initial_digests or ()))
 
     def validate(self) -> None:
-        """Check a layout that came from outside. Raises DecodeError at the first broken bound."""
+        """Check an untrusted layout.
+
+        Raises:
+            DecodeError: The layout is not canonical or exceeds a size limit.
+        """
         if len(self.tensors) + len(self.aliases) > MAX_TENSORS:
             raise DecodeError(f"the layout has more than {MAX_TENSORS} tensors")
         names = [spec.name for spec in self.tensors]
@@ -265,8 +297,8 @@ class StateLayout:
         self._validate_aliases(set(names))
 
     def _validate_aliases(self, names: set[str]) -> None:
-        further = [alias for alias, _ in self.aliases]
-        if any(a >= b for a, b in pairwise(further)):
+        alias_names = [alias for alias, _ in self.aliases]
+        if any(a >= b for a, b in pairwise(alias_names)):
             raise DecodeError("aliases are not in strictly ascending order")
         for alias, name in self.aliases:
             if name not in names or alias in names or alias <= name:
@@ -275,7 +307,11 @@ class StateLayout:
                 raise DecodeError(f"a tensor name is longer than {MAX_NAME_BYTES} bytes")
 
     def tensors_of(self, model: nn.Module) -> dict[str, Tensor]:
-        """The live tensors of ``model`` by stored name. Raises MisuseError on another layout."""
+        """Return the tensors of ``model`` by name, without copying them.
+
+        Raises:
+            MisuseError: The model has a different layout.
+        """
         found = StateLayout.from_module(model)
         if found != self.architecture:
             raise MisuseError(
@@ -287,12 +323,20 @@ class StateLayout:
         return {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
 
     def flatten(self, model: nn.Module) -> FlatModel:
-        """Copy the values of ``model`` to the CPU: float32 D, float32 B, int64 I."""
+        """Copy the stored tensors of ``model`` to flat CPU tensors.
+
+        Raises:
+            MisuseError: The model has a different layout.
+        """
         live = self.tensors_of(model)
         return FlatModel(*(self.gather(kind, live.__getitem__) for kind in AGREED_DTYPES))
 
     def gradients(self, model: nn.Module) -> Tensor:
-        """The gradients of ``model`` (float32 D); zero where a parameter has none."""
+        """Return the gradients of ``model`` as float32 (D,), with zeros where ``grad`` is None.
+
+        Raises:
+            MisuseError: The model has a different layout.
+        """
         live = self.tensors_of(model)
 
         def gradient(name: str) -> Tensor:
@@ -302,7 +346,7 @@ class StateLayout:
         return self.gather("parameter", gradient)
 
     def rounded(self, parameters_D: Tensor) -> Tensor:
-        """The master as the model sees it: each value rounded to its tensor's own dtype."""
+        """Return a copy of the float32 master weights, each rounded to its dtype in the model."""
         seen_D = parameters_D.clone()
         for spec, place in self.group("parameter"):
             seen_D[place] = seen_D[place].to(spec.torch_dtype).to(torch.float32)
@@ -310,7 +354,7 @@ class StateLayout:
 
 
 def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None]]:
-    """Every saved tensor under every name it has; with buffers, the module that they belong to."""
+    """Map every name of a persistent tensor to the tensor and, for a buffer, its module."""
     found: dict[str, tuple[Tensor, nn.Module | None]] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):
         unsaved = module._non_persistent_buffers_set
@@ -331,9 +375,11 @@ def _without_wrappers(name: str) -> str:
     return ".".join(part for part in name.split(".") if part != "_orig_mod")
 
 
-def _place(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object, ...]:
-    """What two names share when they are tied: storage, offset and shape, and for buffers their
-    module: those of several modules come apart when a model moves to another device."""
+def _tie_key(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object, ...]:
+    """Return a key that two tensors share exactly if they are tied.
+
+    A buffer's key includes its module, because ``Module.to`` unties buffers of different modules.
+    """
     if is_lazy(tensor) or tensor.is_meta:
         raise MisuseError(
             f"tensor {name!r} has no values yet",

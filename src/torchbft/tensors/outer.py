@@ -1,9 +1,9 @@
-"""The outer optimizer: one step from the aggregated pseudo-gradient, the same bits on every CPU.
+"""The outer optimizer, which takes one step per round on the aggregated pseudo-gradient.
+
+``torch.optim`` is not used because it fuses multiplications and additions differently for each SIMD
+width. Here every operation is rounded separately, so the result is bitwise identical on every CPU.
 
 Shape suffix: D parameter values.
-
-``torch.optim`` fuses multiply and add in ways that depend on the vector width; here every product
-and every sum is an operation of its own, rounded once as IEEE 754 says.
 """
 
 from __future__ import annotations
@@ -18,22 +18,37 @@ from torchbft.primitives.errors import PreconditionError
 
 
 class OuterOptimizer(Protocol):
-    """What ``advance`` asks of an outer optimizer; all its memory is the momentum it is handed."""
+    """The interface that ``advance`` requires. The momentum is the only state allowed."""
 
     def step(
         self, parameters_D: Tensor, momentum_D: Tensor, pseudo_gradient_D: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """New parameters and momentum (float32 D each); no argument is changed."""
-        ...
+        """Take one step without modifying the arguments.
+
+        Args:
+            parameters_D: The current parameters, float32.
+            momentum_D: The momentum from the previous step, float32.
+            pseudo_gradient_D: The aggregate of the round's updates, float32.
+
+        Returns:
+            The new parameters and the new momentum.
+        """
 
 
 @dataclass(frozen=True)
 class OuterSGD:
     """SGD with momentum on the pseudo-gradient (DiLoCo, Douillard et al. 2023, algorithm 1).
 
-    m ← μ·m + g;  θ ← θ − lr·m, or θ ← θ − lr·(g + μ·m) with Nesterov (Sutskever et al. 2013 as
-    PyTorch writes it, without dampening). The momentum starts at zero. Raises PreconditionError
-    unless lr > 0, 0 ≤ momentum < 1, and momentum > 0 where Nesterov is asked for.
+    Starting from m = 0, each step computes m ← μ·m + g and θ ← θ − lr·m. With Nesterov momentum
+    (Sutskever et al. 2013, in PyTorch's form, without dampening) it is θ ← θ − lr·(g + μ·m).
+
+    Attributes:
+        lr: The learning rate, greater than 0.
+        momentum: μ, in [0, 1).
+        nesterov: Use Nesterov momentum, which requires ``momentum > 0``.
+
+    Raises:
+        PreconditionError: An argument is out of range.
     """
 
     lr: float
@@ -54,6 +69,7 @@ class OuterSGD:
     def step(
         self, parameters_D: Tensor, momentum_D: Tensor, pseudo_gradient_D: Tensor
     ) -> tuple[Tensor, Tensor]:
+        """Return the new parameters and momentum. See ``OuterOptimizer.step``."""
         if self.momentum == 0:
             return parameters_D - pseudo_gradient_D * self.lr, momentum_D
         momentum_D = (momentum_D * self.momentum).add_(pseudo_gradient_D)
@@ -64,4 +80,4 @@ class OuterSGD:
 
 
 DILOCO = OuterSGD(lr=0.7, momentum=0.5, nesterov=True)
-"""The default. DiLoCo's own momentum of 0.9 diverges over the few rounds of a small run."""
+"""The default outer optimizer. DiLoCo's own momentum of 0.9 diverges in short runs."""

@@ -1,4 +1,4 @@
-"""What a run file says about tensors, as objects: rule, codec, outer optimizer, and their needs."""
+"""Build and validate the rule, codec and outer optimizer that a run file names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torchbft.tensors.outer import OuterSGD
 
 @dataclass(frozen=True)
 class UpdatePipeline:
-    """How a run's contributions become bytes and an agreed state."""
+    """How a run encodes its updates, aggregates them and applies the aggregate."""
 
     rule: Rule
     codec: Codec
@@ -24,15 +24,21 @@ class UpdatePipeline:
 
     @staticmethod
     def from_run(run: RunSpec) -> UpdatePipeline:
-        """Build and check it. Raises ConfigError unless the rule holds for the fewest
-        contributions that a round may have, ``m_min``, with all f liars among them."""
+        """Build the pipeline of a run.
+
+        The rule must tolerate the worst round that still counts: ``m_min`` updates, f of them
+        Byzantine.
+
+        Raises:
+            ConfigError: The rule or the codec is unknown, or is not valid for this run.
+        """
         f = run.contributor_faults.f
         try:
             rule = aggregation.get(run.aggregation.rule)
             codec = get_codec(run.aggregation.codec)
             codec.check(rule.name, f)
         except PreconditionError as error:
-            raise _refusal(run, error, error.hint) from None
+            raise _config_error(run, error, error.hint) from None
         try:
             rule.check(n=run.m_min, f=f)
             if rule.last.inputs:
@@ -43,11 +49,11 @@ class UpdatePipeline:
                 )
         except PreconditionError as error:
             fitting = ", ".join(aggregation.rules_that_fit(run.m_min, f)) or "none; raise m_min"
-            raise _refusal(run, error, f"rules that fit: {fitting}") from None
+            raise _config_error(run, error, f"rules that fit: {fitting}") from None
         return UpdatePipeline(rule, codec, outer_optimizer_for(run))
 
 
-def _refusal(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
+def _config_error(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
     f = run.contributor_faults.f
     return ConfigError(
         f"{error.what} (a round may have as few as {run.m_min} updates, with f={f})",
@@ -59,8 +65,10 @@ def _refusal(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
 
 @cache
 def min_updates_by_f(rule: str) -> tuple[int, ...]:
-    """For f = 0, 1, …: the fewest contributions with which an aggregation rule withstands f of
-    them. Empty for a rule that nobody knows: no run starts with it."""
+    """Return the minimum number of updates that a rule needs for f = 0, 1, 2, ...
+
+    The result is empty for an unknown rule, with which no run can start.
+    """
     try:
         known = aggregation.get(rule)
     except PreconditionError:
@@ -74,8 +82,11 @@ def min_updates_by_f(rule: str) -> tuple[int, ...]:
 
 
 def outer_optimizer_for(run: RunSpec) -> OuterSGD:
-    """DiLoCo's outer optimizer for pseudo-gradients; plain SGD for gradients and their momentum,
-    whose history the contribution already holds (DESIGN §3, step 1)."""
+    """Return the outer optimizer of a run.
+
+    Only pseudo-gradients get outer momentum. With the other kinds of contribution, any momentum is
+    already part of the update.
+    """
     if run.training.contribution != "pseudo_gradient":
         return OuterSGD(run.outer.learning_rate)
     nesterov = run.outer.nesterov and run.outer.momentum > 0

@@ -1,13 +1,14 @@
-"""The state that every honest peer holds bit for bit, and its root.
+"""The agreed state, which is bitwise identical at every honest peer, and its root hash.
+
+The state lives on the CPU, whichever device trains the model. Its root covers every field. A state
+read from a file is untrusted until its root has been compared with a signed root. ``state_file``
+specifies the file format.
+
+A version 2 state omits frozen tensors, which still have their initial values. Its root does not
+depend on which tensors are stored, so members that froze different tensors of the same model start
+from the same root.
 
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values.
-
-``AgreedState`` lives on the CPU, whatever device trains. Its root covers every field; reading a
-file proves nothing until its root is compared with a signed one. ``state_file`` has the format.
-
-A version 2 state does not store frozen tensors, which still have their initial values. Its root
-does not depend on which tensors are stored, so members that froze different tensors of one model
-start from the same root.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
 from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
-from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, START_FILE, Header
+from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, START_FILE, StateHeader
 from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
-from torchbft.tensors.tensor_file import Entry, stream
+from torchbft.tensors.tensor_file import TensorEntry, stream
 from torchbft.tensors.workspace import lazy_zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]
 
 MAX_STATE_BYTES = 1 << 40
-"""Default bound of a state file: 1 TiB, the largest model one machine would hold in memory."""
+"""Default size limit of a state file: 1 TiB, the largest model that one machine would hold."""
 
 _VALUES_KEY = blake3_digest("state/values")
 
@@ -54,15 +55,39 @@ def values_digest(tensor: Tensor, dtype: torch.dtype) -> bytes:
 
 @dataclass(frozen=True, eq=False)
 class AgreedState:
-    """The agreed model and everything else that decides the next round. Never changed in place.
+    """The agreed model and everything else that determines the next round. Immutable.
 
-    ``parameters_D``, ``outer_momentum_D`` and ``float_buffers_B`` are float32, ``int_buffers_I``
-    int64; all are contiguous CPU tensors that hold ``layout.tensors``. ``rule_state`` is the
-    aggregation rule's history. ``round`` is the number of the round that follows, ``inner_step``
-    the inner steps of all rounds that counted, ``pass_index`` the data epoch and ``cursor`` the
-    samples consumed in it. The two digests are the ledger's own (membership, credit).
-    ``initial_values`` supplies frozen tensors by name; it comes from the start state, is checked
-    against the layout's digests when used, and is not part of the root.
+    The flat tensors are contiguous, on the CPU, and hold ``layout.tensors``.
+
+    Attributes:
+        layout: The names, shapes and order of the model's tensors.
+        parameters_D: The float32 master weights.
+        float_buffers_B: The float buffers, float32.
+        int_buffers_I: The integer and bool buffers, int64.
+        outer_momentum_D: The outer optimizer's momentum, float32.
+        rule_state: The state of the aggregation rule, if it has any.
+        round: The number of the next round.
+        inner_step: Total inner steps of all rounds that counted.
+        pass_index: The data epoch.
+        cursor: Samples consumed in the current data epoch.
+        membership_digest: The ledger's 32-byte digest of the membership.
+        credit_digest: The ledger's 32-byte digest of the members' credit.
+        initial_values: The values of frozen tensors by name, from the start state. They are not
+            part of the root, and are checked against the layout's digests when used.
+        mapped: The memory-mapped file that the tensors are views of, if any.
+
+    Raises:
+        MisuseError: A field has the wrong shape, dtype, device or range.
+
+    Example:
+        >>> state = AgreedState.initial(nn.Linear(4, 2))
+        >>> copy = AgreedState.decode(state.encode())
+        >>> copy.root() == state.root()
+        True
+        >>> model = nn.Linear(4, 2)
+        >>> copy.load_into(model)
+        >>> torch.equal(model.weight, state.state_dict()["weight"])
+        True
     """
 
     layout: StateLayout
@@ -79,7 +104,6 @@ class AgreedState:
     credit_digest: bytes = NO_DIGEST
     initial_values: Mapping[str, Tensor] = field(default_factory=dict, repr=False)
     mapped: memoryview | None = field(default=None, init=False, repr=False)
-    """The mapped file that the tensors are views of, if they are."""
 
     def __post_init__(self) -> None:
         reason = _shape_error(self)
@@ -99,17 +123,24 @@ class AgreedState:
         version: int = 1,
         directory: Path | None = None,
     ) -> AgreedState:
-        """Return the state before round 0: the values of ``model``, zero momentum and counters.
+        """Return the state before round 0: the model's values, with zero momentum and counters.
 
         Args:
-            rule: The aggregation rule, whose history starts here.
-            version: 2 leaves out parameters that do not require a gradient.
-            directory: Where a version 2 state keeps its snapshot of the model, in a file without
-                a name. By default the temporary directory.
+            model: The model to copy.
+            rule: The aggregation rule, whose initial state is included.
+            membership_digest: The ledger's digest of the initial membership.
+            credit_digest: The ledger's digest of the initial credit.
+            version: The format version. Version 2 omits parameters that do not require a gradient.
+            directory: Where a version 2 state keeps its snapshot of the model, in an anonymous
+                file. Defaults to the temporary directory.
+
+        Raises:
+            MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
+            StorageError: The snapshot cannot be written.
         """
         layout = StateLayout.from_module(model)
         if version > 1:
-            header = Header(layout, (0, 0, 0, 0), membership_digest, credit_digest)
+            header = StateHeader(layout, (0, 0, 0, 0), membership_digest, credit_digest)
             return _snapshot(model, header, list(rule.init(0)) if rule else [], directory)
         flat = layout.flatten(model)
         return AgreedState(
@@ -161,17 +192,18 @@ class AgreedState:
         return found | {alias: found[name] for alias, name in self.layout.aliases if name in found}
 
     def load_into(self, model: nn.Module, *, skip: Collection[str] = ()) -> None:
-        """Write the state into ``model`` in place: same storages, so ties and optimizers hold.
+        """Copy the state into ``model`` in place, so that weight ties and optimizers stay valid.
 
         Each value is rounded to its tensor's dtype and copied to its device. A frozen tensor is
         compared by digest, and restored only if it differs.
 
         Args:
+            model: The model to overwrite.
             skip: Frozen tensors that the caller knows to be unchanged.
 
         Raises:
-            MisuseError: The model has another layout, or a frozen tensor cannot be restored.
-                Nothing is written then.
+            MisuseError: The model has a different layout, or a frozen tensor cannot be restored.
+                The model is then left unmodified.
         """
         layout, live = self.layout, self.layout.tensors_of(model)
         unknown = (spec for spec in layout.frozen if spec.name not in skip)
@@ -181,16 +213,23 @@ class AgreedState:
             for spec, values in sources:
                 live[spec.name].copy_(values.view(spec.shape))
 
-    def select(self, names: Collection[str]) -> AgreedState:
-        """Return this state with exactly these tensors stored; newly stored ones have no momentum.
+    def select(self, names: Collection[str], source: AgreedState | None = None) -> AgreedState:
+        """Return a state that stores exactly these tensors. Added tensors get zero momentum.
 
-        The root stays the same if every tensor left out has its initial values and no momentum.
+        The root is unchanged if every dropped tensor has its initial values and zero momentum.
+
+        Args:
+            names: The tensors to store.
+            source: The state that supplies the added tensors. By default they have their initial
+                values.
         """
         layout = self.layout.select(names)
         if layout is self.layout:
             return self
+        stored, other = self.layout.slices, source or self
         parameters_D, float_buffers_B, int_buffers_I = (
-            layout.gather(kind, self.value) for kind in AGREED_DTYPES
+            layout.gather(kind, lambda name: (self if name in stored else other).value(name))
+            for kind in AGREED_DTYPES
         )
         return replace(
             self,
@@ -208,7 +247,7 @@ class AgreedState:
         return {s.name for s in layout.tensors if not layout.is_initial(s, digests[s.name])}
 
     def root(self) -> bytes:
-        """32 bytes that name this state: the root that validators sign. Computed once."""
+        """Return the 32-byte hash of the state, which validators sign. The result is cached."""
         return self._root
 
     @cached_property
@@ -254,24 +293,28 @@ class AgreedState:
         return {spec.name: _digest_of(spec, self.value(spec.name)) for spec in self.layout.tensors}
 
     def encode_chunks(self, *, frozen: bool = True) -> Iterator[memoryview]:
-        """Yield the state's file piece by piece.
+        """Yield the state's safetensors file in chunks.
 
         Args:
             frozen: Include the frozen tensors if this is the start state.
         """
         fixed = (self.parameters_D, self.float_buffers_B, self.int_buffers_I, self.outer_momentum_D)
         entries = {
-            name: Entry.of(values) for name, values in zip(FIXED_TENSORS, fixed, strict=True)
+            name: TensorEntry.of(values) for name, values in zip(FIXED_TENSORS, fixed, strict=True)
         }
-        entries |= {state_file.RULE + key: Entry.of(v) for key, v in self.rule_state.items()}
+        entries |= {state_file.RULE + key: TensorEntry.of(v) for key, v in self.rule_state.items()}
         for spec in self.layout.frozen if frozen and not self.inner_step else ():
             values = map(self.value, [spec.name])
-            entries[state_file.FROZEN + spec.name] = Entry(spec.torch_dtype, spec.shape, values)
-        header = Header(self.layout, _counters(self), self.membership_digest, self.credit_digest)
+            entries[state_file.FROZEN + spec.name] = TensorEntry(
+                spec.torch_dtype, spec.shape, values
+            )
+        header = StateHeader(
+            self.layout, _counters(self), self.membership_digest, self.credit_digest
+        )
         return state_file.encode(header, entries)
 
     def encode(self) -> bytes:
-        """The state as one safetensors file. Equal states give equal bytes."""
+        """Return the state as a safetensors file. Equal states give equal bytes."""
         return b"".join(self.encode_chunks())
 
     @staticmethod
@@ -282,16 +325,17 @@ class AgreedState:
         initial_values: Mapping[str, Tensor] | None = None,
         trusted: bool = False,
     ) -> AgreedState:
-        """Return the state of ``encode``'s bytes.
+        """Parse the bytes that ``encode`` returns.
 
         Args:
-            layout: The model that the state must be of.
-            initial_values: The source of frozen tensors, unless ``data`` holds them.
-            trusted: ``data`` is this member's own and never changes. A large state then stays a
+            data: The contents of a state file.
+            layout: If given, the state must belong to this model.
+            initial_values: The source of frozen tensors, unless ``data`` contains them.
+            trusted: ``data`` is this member's own and never changes. A large state then remains a
                 view of it, and frozen tensors are not checked until they are used.
 
         Raises:
-            DecodeError: The bytes are not a state, or not one of ``layout``.
+            DecodeError: ``data`` is not a valid state, or does not match ``layout``.
         """
         view = memoryview(data).cast("B")
         copied = view.readonly or view.nbytes < MIN_MAPPED_BYTES
@@ -310,14 +354,18 @@ class AgreedState:
         return state
 
     def remap(self, path: Path, initial_values: Mapping[str, Tensor]) -> AgreedState:
-        """Return this state as a view of the file that it was saved to, which frees its memory."""
+        """Return this state backed by the file that it was saved to, so its memory can be freed."""
         found = AgreedState.load(path, initial_values=initial_values, trusted=True)
         for cached in {"_root", "_value_digests"} & vars(self).keys():
             vars(found)[cached] = vars(self)[cached]
         return found
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the file durably: whole under its name, or not at all. Raises StorageError."""
+        """Write the state to ``path`` atomically and durably.
+
+        Raises:
+            StorageError: The file cannot be written.
+        """
         target = Path(path)
         draft = target.with_name(target.name + ".part")
         try:
@@ -326,11 +374,11 @@ class AgreedState:
                 file.flush()
                 os.fsync(file.fileno())
             draft.replace(target)
-            folder = os.open(target.parent, os.O_RDONLY)
+            directory = os.open(target.parent, os.O_RDONLY)
             try:
-                os.fsync(folder)
+                os.fsync(directory)
             finally:
-                os.close(folder)
+                os.close(directory)
         except OSError as error:
             raise StorageError(
                 f"cannot write the model state: {error.strerror}",
@@ -348,14 +396,19 @@ class AgreedState:
         initial_values: Mapping[str, Tensor] | None = None,
         trusted: bool = False,
     ) -> AgreedState:
-        """Read a file that may come from anyone. It proves nothing: compare ``root()``.
+        """Read a state file, which may be untrusted. Compare ``root()`` to authenticate it.
 
-        The arguments are those of ``decode``. Without ``initial_values``, frozen tensors come from
-        a start state in the file's directory or the one above.
+        Args:
+            path: The file to read.
+            layout: If given, the state must belong to this model.
+            max_bytes: Reject larger files.
+            initial_values: The source of frozen tensors. By default they come from the start state
+                in the file's directory or its parent.
+            trusted: See ``decode``.
 
         Raises:
             StorageError: The file cannot be read.
-            DecodeError: It is larger than ``max_bytes``, not a state, or not one of ``layout``.
+            DecodeError: The file is too large, is not a valid state, or does not match ``layout``.
         """
         try:
             data = map_file(path)
@@ -389,7 +442,7 @@ def _initial_values_near(checkpoint: Path) -> Mapping[str, Tensor]:
 
 
 def _from_content(
-    content: state_file.Content, initial_values: Mapping[str, Tensor], *, clone: bool
+    content: state_file.StateFileContent, initial_values: Mapping[str, Tensor], *, clone: bool
 ) -> AgreedState:
     def own(values: Tensor) -> Tensor:
         return values.clone() if clone else values  # another process may rewrite a mapped file
@@ -419,19 +472,21 @@ def _from_content(
 
 
 def _snapshot(
-    model: nn.Module, header: Header, rule_keys: list[str], directory: Path | None
+    model: nn.Module, header: StateHeader, rule_keys: list[str], directory: Path | None
 ) -> AgreedState:
     """Stream the model into a version 2 start state on disk, without a copy in memory."""
     whole, live = header.layout, header.layout.tensors_of(model)
     digests = tuple(_digest_of(spec, live[spec.name]) for spec in whole.tensors)
     frozen = {n for n, t in live.items() if isinstance(t, nn.Parameter) and not t.requires_grad}
     layout = replace(whole, initial_digests=digests).select(whole.specs.keys() - frozen)
-    entries = {state_file.FROZEN + spec.name: Entry.of(live[spec.name]) for spec in layout.frozen}
+    entries = {
+        state_file.FROZEN + spec.name: TensorEntry.of(live[spec.name]) for spec in layout.frozen
+    }
     for name, (kind, dtype) in zip(FIXED_TENSORS, AGREED_DTYPES.items(), strict=False):
         parts = [live[spec.name] for spec, _ in layout.group(kind)]
-        entries[name] = Entry(dtype, (layout.count(kind),), parts)
+        entries[name] = TensorEntry(dtype, (layout.count(kind),), parts)
     for name in (FIXED_TENSORS[-1], *(state_file.RULE + key for key in rule_keys)):
-        entries[name] = Entry.of(lazy_zeros(layout.parameter_count))
+        entries[name] = TensorEntry.of(lazy_zeros(layout.parameter_count))
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             file.writelines(state_file.encode(replace(header, layout=layout), entries))
@@ -469,7 +524,7 @@ def _shape_error(state: AgreedState) -> str | None:
         ("float_buffers_B", state.float_buffers_B, torch.float32, layout.float_buffer_count),
         ("int_buffers_I", state.int_buffers_I, torch.int64, layout.int_buffer_count),
     ]
-    if layout.version > 1:  # the history is split by tensor, like the momentum
+    if layout.version > 1:  # the rule state is split by tensor, like the momentum
         histories = state.rule_state.values()
         expected += [("rule_state", h, torch.float32, layout.parameter_count) for h in histories]
     for name, values, dtype, size in expected:

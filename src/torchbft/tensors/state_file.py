@@ -21,23 +21,23 @@ from torch import Tensor
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors import tensor_file
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
-from torchbft.tensors.tensor_file import Entry
+from torchbft.tensors.tensor_file import TensorEntry
 
 START_FILE = "start.safetensors"
-"""The state before round 0 in a member's directory."""
+"""The file in a member's directory that holds the state before round 0."""
 FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
-"""What every state file holds, in the order of ``AgreedState``'s fields."""
+"""The tensors in every state file, in the order of the fields of ``AgreedState``."""
 RULE, FROZEN = "rule/", "frozen/"
 MAX_RULE_TENSORS = 64
-"""Tensors of rule history: every built-in rule keeps at most three."""
+"""Limit on the tensors of an untrusted rule state. Built-in rules have at most three."""
 MAX_RULE_KEY_BYTES = 256
 RULE_DTYPES = (torch.float64, torch.float32, torch.int64)
 NO_DIGEST = bytes(32)
 
 
 @dataclass(frozen=True)
-class Header:
-    """Everything in a state file but the tensors."""
+class StateHeader:
+    """Everything in a state file except the tensors."""
 
     layout: StateLayout
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
@@ -46,10 +46,10 @@ class Header:
 
 
 @dataclass(frozen=True)
-class Content:
-    """A decoded state file. The tensors are views of its bytes; their sizes are unchecked."""
+class StateFileContent:
+    """A parsed state file. The tensors are views of its bytes, and their sizes are unchecked."""
 
-    header: Header
+    header: StateHeader
     fixed: tuple[Tensor, ...]
     rule_state: dict[str, Tensor] = field(default_factory=dict)
     frozen: dict[str, Tensor] = field(default_factory=dict)
@@ -69,8 +69,8 @@ class _MetadataV2(_Metadata, frozen=True):
     """For each tensor: the digest of its initial values, and whether it is frozen."""
 
 
-def encode(header: Header, entries: Mapping[str, Entry]) -> Iterator[memoryview]:
-    """Yield a state file piece by piece."""
+def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[memoryview]:
+    """Yield a state file in chunks."""
     layout = header.layout
     fields = (
         layout.version,
@@ -88,8 +88,13 @@ def encode(header: Header, entries: Mapping[str, Entry]) -> Iterator[memoryview]
     return tensor_file.encode(entries, {"torchbft": msgspec.json.encode(metadata).decode()})
 
 
-def decode(data: memoryview) -> Content:
-    """Parse untrusted bytes. Raises DecodeError, or ValueError for malformed metadata."""
+def decode(data: memoryview) -> StateFileContent:
+    """Parse an untrusted state file.
+
+    Raises:
+        DecodeError: The file is invalid.
+        ValueError: Its metadata is malformed.
+    """
     tensors, metadata = tensor_file.decode(data)
     if metadata.keys() != {"torchbft"}:
         raise DecodeError("the file has no torchbft metadata")
@@ -104,7 +109,9 @@ def decode(data: memoryview) -> Content:
     wanted = {spec.name: (spec.torch_dtype, spec.shape) for spec in header.layout.frozen}
     if tensors.keys() != set(FIXED_TENSORS) or (frozen and found != wanted):
         raise DecodeError("the file has missing or unexpected tensors")
-    return Content(header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen)
+    return StateFileContent(
+        header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen
+    )
 
 
 def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
@@ -112,7 +119,7 @@ def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensors.pop(name) for name in names}
 
 
-def _header(text: str) -> Header:
+def _header(text: str) -> StateHeader:
     version = msgspec.json.decode(text, type=list[msgspec.Raw])[:1]
     kind = _MetadataV2 if version == [msgspec.Raw(b"2")] else _Metadata
     metadata = msgspec.json.decode(text, type=kind)
@@ -130,4 +137,4 @@ def _header(text: str) -> Header:
         stored = {spec.name for spec, (_, frozen) in pairs if not frozen}
         layout = StateLayout(layout.tensors, layout.aliases, (), digests).select(stored)
     membership, credit = bytes.fromhex(metadata.membership), bytes.fromhex(metadata.credit)
-    return Header(layout, metadata.counters, membership, credit)
+    return StateHeader(layout, metadata.counters, membership, credit)

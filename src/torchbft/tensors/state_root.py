@@ -1,9 +1,9 @@
-"""The root of one tensor: a domain-separated blake3 Merkle tree whose pieces are small.
+"""Hash one tensor as a domain-separated BLAKE3 Merkle tree.
 
-A dispute about one value opens one piece and its path. Matrices are cut into tiles of 64 x 64
-values (row-major inside, edge tiles smaller), tiles in row-major order; every other tensor into
-pieces of 64 KiB. The tensor's digest covers name, dtype and shape, hence the number of pieces and
-the place of each. Integers are little-endian.
+Leaves are small, so that a dispute about one value needs only one leaf and its path. A matrix is
+split into 64 x 64 tiles, smaller at the edges; tiles, and the values in a tile, are in row-major
+order. Any other tensor is split into 64 KiB chunks. The digest covers the tensor's name, dtype and
+shape, and hence the number and position of the leaves. Integers are little-endian.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from torch import Tensor
 from torchbft.primitives.digests import CHUNK_BYTES, blake3_digest, merkle_root
 
 TILE = 64
-"""Side of a matrix tile: 16 KiB of float32, small enough to ship in one message of a dispute."""
+"""Side length of a matrix tile. 16 KiB of float32 fits in a single dispute message."""
 
 if sys.byteorder != "little":
     raise ImportError("torchbft hashes and sends little-endian tensors; this machine is big-endian")
 
 
 def tensor_view(tensor: Tensor) -> memoryview:
-    """The bytes of a CPU tensor in order, little-endian; shares memory where it is contiguous."""
+    """Return the little-endian bytes of a CPU tensor, without copying if it is contiguous."""
     raw = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     return memoryview(raw.numpy()).cast("B")  # type: ignore[arg-type]
 
 
 def tensor_root(name: str, tensor: Tensor) -> bytes:
-    """Digest of one named CPU tensor of any dtype and shape, 32 bytes."""
+    """Return the 32-byte Merkle root of a named CPU tensor of any dtype and shape."""
     return root_of_bytes(name, tensor_view(tensor), tensor.dtype, tuple(tensor.shape))
 
 
 def root_of_bytes(name: str, flat: memoryview, dtype: torch.dtype, shape: tuple[int, ...]) -> bytes:
-    """``tensor_root`` of a tensor whose bytes (``tensor_view``) are at hand."""
+    """Return ``tensor_root`` of a tensor, given its bytes."""
     sizes = b"".join(n.to_bytes(8, "little") for n in shape)
     pieces = [blake3_digest("state/piece", piece) for piece in _pieces(flat, dtype, shape)]
     tree = merkle_root("state/pieces", pieces)

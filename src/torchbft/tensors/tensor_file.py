@@ -1,7 +1,7 @@
-"""The safetensors format, written as a stream and read without copying.
+"""A streaming writer and a zero-copy reader for the safetensors format.
 
-The safetensors library builds a whole file in memory and reads only from paths. The files written
-here are byte for byte those that it writes.
+The safetensors library builds the whole file in memory and maps files only by path. The output of
+this writer is byte-for-byte identical to the library's.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from torchbft.primitives.filemap import evict
 from torchbft.tensors.state_root import tensor_view
 
 MAX_HEADER_BYTES = 1 << 26
-"""65,536 names of 1 KiB each; bounds what an untrusted file costs."""
+"""Limit on the header of an untrusted file: enough for 65,536 names of 1 KiB."""
 STREAMED_VALUES = 1 << 20
-"""Values that are converted, hashed or written at once."""
+"""Values converted, hashed or written at a time."""
 
 _DTYPES = {
     "I64": torch.int64,
@@ -36,14 +36,14 @@ _DTYPES = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
-"""In the order in which the library stores them: widest first, which keeps every tensor aligned."""
+"""In the library's storage order: widest first, which keeps every tensor aligned."""
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 _METADATA = "__metadata__"
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 @dataclass(frozen=True)
-class Entry:
+class TensorEntry:
     """A tensor to write: the concatenation of ``parts``, converted to ``dtype``."""
 
     dtype: torch.dtype
@@ -51,8 +51,9 @@ class Entry:
     parts: Iterable[Tensor]
 
     @staticmethod
-    def of(tensor: Tensor) -> Entry:
-        return Entry(tensor.dtype, tuple(tensor.shape), (tensor,))
+    def of(tensor: Tensor) -> TensorEntry:
+        """Return the entry that writes ``tensor`` unchanged."""
+        return TensorEntry(tensor.dtype, tuple(tensor.shape), (tensor,))
 
 
 class _Stored(msgspec.Struct, forbid_unknown_fields=True):
@@ -76,8 +77,8 @@ def evict_tensor(tensor: Tensor) -> None:
         evict(tensor.data_ptr(), tensor.numel() * tensor.element_size())
 
 
-def encode(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> Iterator[memoryview]:
-    """Yield a safetensors file piece by piece."""
+def encode(entries: Mapping[str, TensorEntry], metadata: Mapping[str, str]) -> Iterator[memoryview]:
+    """Yield a safetensors file in chunks."""
     order = list(_NAMES)
     names = sorted(entries, key=lambda name: (order.index(entries[name].dtype), name))
     header: dict[str, object] = {_METADATA: metadata}
@@ -118,16 +119,16 @@ def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
         end = offset + count * dtype.itemsize
         if entry.data_offsets != (offset, end) or end > body.nbytes:
             raise DecodeError(f"the offsets of tensor {name[:80]!r} do not match its shape")
-        tensors[name] = _view(body[offset:end], dtype, entry.shape)
+        tensors[name] = tensor_from_bytes(body[offset:end], dtype).view(entry.shape)
         offset = end
     if offset != body.nbytes:
         raise DecodeError(f"{body.nbytes - offset} bytes follow the last tensor")
     return tensors, metadata
 
 
-def _view(data: memoryview, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+def tensor_from_bytes(data: memoryview, dtype: torch.dtype) -> Tensor:
+    """Return the values in a writable buffer as a flat tensor, copying only if it is unaligned."""
     if not data.nbytes:
-        return torch.zeros(shape, dtype=dtype, device="cpu")
+        return torch.zeros(0, dtype=dtype, device="cpu")
     raw = torch.frombuffer(data, dtype=torch.uint8)
-    aligned = raw.clone() if raw.data_ptr() % dtype.itemsize else raw
-    return aligned.view(dtype).view(shape)
+    return (raw.clone() if raw.data_ptr() % dtype.itemsize else raw).view(dtype)

@@ -1,10 +1,10 @@
-"""What one peer contributes in a round, how it is measured, and when it is refused.
+"""A peer's update for one round: how it is computed and validated.
+
+Buffers are sent unchanged. In particular BatchNorm sends (running mean, running variance), not
+(mean, E[x²]). That way a negative variance can be rejected here, and ``advance`` can form the
+second moment about the pooled mean, where it does not suffer from cancellation.
 
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values.
-
-Buffers travel as they are: BatchNorm's (running mean, running variance) rather than (mean, E[x²]).
-The second moment is formed about the agreed mean when updates are pooled (``advance``), where it
-cannot cancel, and a negative variance can be refused here.
 """
 
 from __future__ import annotations
@@ -30,9 +30,13 @@ INTEGER_RANGE = "integer buffer beyond the range of its dtype"
 
 @dataclass(frozen=True, eq=False)
 class Update:
-    """A contribution: float32 D pseudo-gradient, float32 B buffers, int64 I integer buffers.
+    """One peer's contribution to a round.
 
-    ``layout`` says which tensors it contains; None stands for those that the agreed state stores.
+    Attributes:
+        parameters_D: The pseudo-gradient, float32.
+        float_buffers_B: The peer's float buffers, float32.
+        int_buffers_I: The peer's integer and bool buffers, int64.
+        layout: The tensors that the update contains. None means those that the agreed state stores.
     """
 
     parameters_D: Tensor
@@ -53,16 +57,21 @@ def difference(
     layout: StateLayout | None = None,
     out_D: Tensor | None = None,
 ) -> Update:
-    """The pseudo-gradient start − end of a model that trained from ``start``, and its buffers.
+    """Return the pseudo-gradient (start − end) and the buffers of a locally trained model.
 
-    The start is taken as the model saw it: parameters of a bf16 model were rounded when they were
-    loaded, and that rounding is not training, so it is no part of the update (float32 master,
-    Micikevicius et al. 2018, section 3.1). Source of the pseudo-gradient: DiLoCo, Douillard et al.
-    2023, algorithm 1, line 11. Raises MisuseError when the model has another layout.
+    This is the pseudo-gradient of DiLoCo (Douillard et al. 2023, algorithm 1, line 11). The start
+    values are first rounded to the model's dtypes, as they were on loading, so that the rounding of
+    a bfloat16 model does not count as training (float32 master weights: Micikevicius et al. 2018,
+    section 3.1).
 
     Args:
-        layout: The tensors to include; by default those that ``start`` stores.
-        out_D: Takes the pseudo-gradient.
+        start: The state that the model started the round from.
+        model: The model after its inner steps.
+        layout: The tensors to include. Defaults to those that ``start`` stores.
+        out_D: Receives the pseudo-gradient, if given.
+
+    Raises:
+        MisuseError: The model has a different layout.
     """
     layout = layout or start.layout
     live = layout.tensors_of(model)
@@ -82,9 +91,14 @@ def difference(
 
 
 def update_error(update: Update, layout: StateLayout) -> str | None:
-    """Why this update is refused before any rule sees it, or None. Never raises."""
+    """Return why an update must not be aggregated, or None if it is valid. Never raises.
+
+    Args:
+        update: The update to check.
+        layout: Used if the update has no layout of its own.
+    """
     layout = update.layout or layout
-    reason = _form_fault(update, layout)
+    reason = _shape_error(update, layout)
     if reason is not None:
         return reason
     if not all_finite(update.parameters_D):
@@ -108,7 +122,7 @@ def buffers_error(layout: StateLayout, read: Callable[[Kind, slice], Tensor]) ->
     return None
 
 
-def _form_fault(update: Update, layout: StateLayout) -> str | None:
+def _shape_error(update: Update, layout: StateLayout) -> str | None:
     expected = (
         (update.parameters_D, torch.float32, layout.parameter_count),
         (update.float_buffers_B, torch.float32, layout.float_buffer_count),

@@ -1,4 +1,4 @@
-"""The updates of one round as a matrix that a rule reads by blocks of columns.
+"""Present a round's updates as a matrix that a rule reads in blocks of columns.
 
 Shape suffixes: N updates, B columns of one block.
 """
@@ -19,11 +19,12 @@ from torchbft.tensors.state import AgreedState
 class Readable(Protocol):
     """An ``Update`` or a ``PayloadReader``."""
 
-    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor: ...
+    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
+        """Return a slice of one flat group, written to ``into_B`` if that is given."""
 
 
 class _Segment(NamedTuple):
-    """Columns that are consecutive in an update too, from ``source`` on; None if it lacks them."""
+    """A run of columns, and where it starts in an update (None if the update omits it)."""
 
     start: int
     stop: int
@@ -31,10 +32,11 @@ class _Segment(NamedTuple):
 
 
 class UpdateRows:
-    """A ``RowSource`` over the parameters of ``layout``; a tensor that an update lacks is zero.
+    """A ``RowSource`` over the updates' parameters. A tensor that an update omits reads as zero.
 
     Args:
-        updates: Each with the layout of the tensors that it contains.
+        updates: Each update, with the layout of the tensors that it contains.
+        layout: Defines the columns.
     """
 
     dtype, device = torch.float32, torch.device("cpu")
@@ -71,8 +73,10 @@ class UpdateRows:
 def buffer_rows(
     kind: Kind, updates: Sequence[tuple[Readable, StateLayout]], state: AgreedState
 ) -> Tensor:
-    """Return a row for each update with one group of the buffers that ``state`` stores. A buffer
-    that an update lacks has the values of ``state``."""
+    """Return one group of buffers as a matrix with one row per update.
+
+    A buffer that an update omits takes its values from ``state``.
+    """
     rows_NB = state.flat(kind).repeat(len(updates), 1)
     for (update, own), row_B in zip(updates, rows_NB, strict=True):
         for spec, place in state.layout.group(kind):

@@ -1,8 +1,10 @@
-"""Memory that is used again: an allocator gives large blocks back to the system, and the page
-faults of the next round would cost more than its arithmetic.
+"""Reusable memory for large temporaries.
 
-Scratch space belongs to a thread and a name (``workspace``). Tensors that are handed on come from a
-pool to which their memory returns by itself (``memory``)."""
+The allocator returns large blocks to the operating system, and faulting them in again in the next
+round would cost more than the arithmetic. ``workspace`` and ``scratch`` return thread-local scratch
+space. The ``pooled_*`` functions return memory that may outlive the call and goes back to a pool
+when it is garbage-collected.
+"""
 
 from __future__ import annotations
 
@@ -17,71 +19,77 @@ import torch
 from numpy.typing import DTypeLike, NDArray
 from torch import Tensor
 
-MOST_HELD_BYTES = 1 << 23
-"""One buffer that a thread keeps: eight times the work block of a few rows. Larger requests, for
-many rows, are allocated each time; beside their work the faults are few."""
+MAX_SCRATCH_BYTES = 1 << 23
+"""Largest scratch buffer that a thread keeps: eight times the work block for a few updates. Larger
+requests come with so much work that the page faults of a new allocation do not matter."""
 _CACHE_LINE = 64
-"""Bytes. Where a buffer begins on one, no vector is written across two."""
+"""Buffers are aligned to this many bytes, so that no SIMD store spans two cache lines."""
 
 
-class _Held(threading.local):
+class _ThreadBuffers(threading.local):
     def __init__(self) -> None:
         self.buffers: dict[str, NDArray[np.uint8]] = {}
         self.scratch = ctypes.create_string_buffer(0)
 
 
-_held = _Held()
+_thread_buffers = _ThreadBuffers()
 
 
 def workspace(name: str, *shape: int, dtype: DTypeLike = np.float64) -> NDArray[Any]:
-    """Return an uninitialised array, valid until this thread asks for ``name`` again."""
+    """Return an uninitialised scratch array, valid until this thread asks for ``name`` again.
+
+    Args:
+        name: Identifies the buffer within the thread.
+        *shape: The shape of the array.
+        dtype: Its NumPy dtype.
+    """
     size = prod(shape) * np.dtype(dtype).itemsize
-    if size > MOST_HELD_BYTES:
+    if size > MAX_SCRATCH_BYTES:
         return np.empty(shape, dtype)
-    flat = _held.buffers.get(name)
+    flat = _thread_buffers.buffers.get(name)
     if flat is None or len(flat) < size:
         flat = np.empty(size + _CACHE_LINE, np.uint8)
-        flat = _held.buffers[name] = flat[-flat.ctypes.data % _CACHE_LINE :]
+        flat = _thread_buffers.buffers[name] = flat[-flat.ctypes.data % _CACHE_LINE :]
     return flat[:size].view(dtype).reshape(shape)
 
 
 def scratch(size: int) -> ctypes.Array[ctypes.c_char]:
-    """Return so many bytes or more for one call of a compiled function."""
-    found = _held.scratch
+    """Return at least ``size`` bytes of scratch space for one call of a C kernel."""
+    found = _thread_buffers.scratch
     if len(found) < size:
         found = ctypes.create_string_buffer(size)
-        if size <= MOST_HELD_BYTES:
-            _held.scratch = found
+        if size <= MAX_SCRATCH_BYTES:
+            _thread_buffers.scratch = found
     return found
 
 
-# Large tensors that outlive a function
+# The pool, for large tensors that outlive a call.
 
-LEAST_POOLED_BYTES = 1 << 20
-"""Smaller blocks come from memory that the allocator keeps anyway."""
-MOST_POOLED_BYTES = 1 << 30
-"""Free memory that a process keeps; what was given back first goes first."""
+MIN_POOLED_BYTES = 1 << 20
+"""Smaller blocks are not pooled, because the allocator already reuses them."""
+MAX_POOLED_BYTES = 1 << 30
+"""Limit on the free memory in the pool. The oldest blocks are released first."""
 
 _free: dict[int, NDArray[np.uint8]] = {}
-"""By identity. Each access is one step of the interpreter, since a collection may give memory back
-at any moment, on any thread."""
+"""Free blocks by ``id``. The garbage collector may add one at any time and on any thread, so every
+access must be a single operation that is atomic under the GIL."""
 
 
 class _Lease:
-    """Owns memory for as long as an array or tensor looks at it; then it is free again."""
+    """Owns a block while any array or tensor refers to it, then returns it to the pool."""
 
     def __init__(self, block: NDArray[np.uint8]) -> None:
         self._block, self.__array_interface__ = block, block.__array_interface__
 
     def __del__(self) -> None:
         _free[id(self._block)] = self._block
-        while sum(map(len, list(_free.values()))) > MOST_POOLED_BYTES:
+        while sum(map(len, list(_free.values()))) > MAX_POOLED_BYTES:
             _free.pop(next(iter(list(_free))), None)
 
 
 def pooled_bytes(size: int) -> NDArray[np.uint8]:
-    """Return uninitialised bytes, of a block that was used before if there is one of this size."""
-    if size < LEAST_POOLED_BYTES:
+    """Return ``size`` uninitialised bytes, reusing a free block of that size if there is one."""
+    if size < MIN_POOLED_BYTES:
         return np.empty(size, np.uint8)
     for key, block in list(_free.items()):
         if len(block) == size and _free.pop(key, None) is not None:
@@ -90,23 +98,18 @@ def pooled_bytes(size: int) -> NDArray[np.uint8]:
 
 
 def pooled_empty(elements: int, like: Tensor) -> Tensor:
-    """Return room for a flat CPU tensor, see ``memory``."""
+    """Return an uninitialised flat CPU tensor from the pool, with the dtype of ``like``."""
     if not elements:
         return torch.empty(0, dtype=like.dtype)
     return torch.from_numpy(pooled_bytes(elements * like.itemsize)).view(like.dtype)
 
 
 def lazy_zeros(elements: int) -> Tensor:
-    """Return float32 zeros on the CPU that take no memory until they are written to."""
+    """Return float32 zeros on the CPU that occupy no memory until they are written to."""
     return torch.from_numpy(np.zeros(elements, np.float32))
 
 
 def pooled_cat(pieces: Sequence[Tensor], into_D: Tensor | None = None) -> Tensor:
-    """Return the parts of a vector as one, in memory of its own or in ``into_D``."""
+    """Concatenate vectors into ``into_D``, or into a new tensor from the pool."""
     whole_D = pooled_empty(sum(map(len, pieces)), pieces[0]) if into_D is None else into_D
     return torch.cat(list(pieces), out=whole_D)
-
-
-def stack(rows: Sequence[Tensor]) -> Tensor:
-    """Return rows (B,) as a matrix (N, B)."""
-    return pooled_cat(rows).view(len(rows), len(rows[0]))

@@ -1,8 +1,6 @@
-"""Robust aggregation rules: many contributions in, one vector out, at most f of them a liar's."""
+"""Byzantine-robust aggregation rules. ``torchbft.robust`` is the public name of this package."""
 
-from torchbft.tensors.aggregation.bulyan import (
-    Bulyan,
-)
+from torchbft.tensors.aggregation.bulyan import Bulyan
 from torchbft.tensors.aggregation.compose import (
     Compose,
     Description,
@@ -26,16 +24,8 @@ from torchbft.tensors.aggregation.preaggregation import (
     NormScaling,
     StaticClipping,
 )
-from torchbft.tensors.aggregation.rows import (
-    Rows,
-)
-from torchbft.tensors.aggregation.rule import (
-    AggregationInfo,
-    Plan,
-    PreAggregation,
-    Rule,
-    RuleState,
-)
+from torchbft.tensors.aggregation.rows import Rows
+from torchbft.tensors.aggregation.rule import AggregationInfo, Plan, PreAggregation, Rule, RuleState
 from torchbft.tensors.aggregation.selection import (
     CAF,
     CGE,
@@ -55,22 +45,11 @@ from torchbft.tensors.aggregation.span import (
     SpanRule,
     WeightedMean,
 )
-from torchbft.tensors.aggregation.sparse import (
-    aggregate_sparse,
-)
+from torchbft.tensors.aggregation.sparse import aggregate_sparse
 from torchbft.tensors.aggregation.stages import pre_aggregate
-from torchbft.tensors.aggregation.state_dict import (
-    Outcome,
-    aggregate,
-    stream,
-)
-from torchbft.tensors.aggregation.trust import (
-    FLTrust,
-    Zeno,
-)
-from torchbft.tensors.aggregation.validation import (
-    check_updates,
-)
+from torchbft.tensors.aggregation.state_dict import Outcome, aggregate, stream
+from torchbft.tensors.aggregation.trust import FLTrust, Zeno
+from torchbft.tensors.aggregation.validation import check_updates
 
 __all__ = [
     "ARC",

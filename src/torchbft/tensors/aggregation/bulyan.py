@@ -1,6 +1,6 @@
-"""Bulyan: Krum picks rows one after another, then each coordinate is judged among them.
+"""Bulyan: select updates with Krum, then filter each coordinate among the selected ones.
 
-Shapes: N rows, P rows and references.
+Shape suffixes: N updates, P updates and reference vectors, L updates not yet selected.
 """
 
 from __future__ import annotations
@@ -17,27 +17,16 @@ from torchbft.tensors.exact import Float64s
 
 
 class RepeatedKrum(PreAggregation):
-    """Bulyan's first step: n − 2f times the row of least Krum score among those left is picked.
-
-    Of r rows left the r − f − 2 nearest count, at least one. Where two rows are each other's only
-    neighbours their scores are equal: then the one nearer to all that are left is picked, then the
-    first.
-    Need n >= 4f + 3. Cost O(n²d). Source: after El Mhamdi et al. 2018.
-    """
+    """The first step of ``Bulyan``, which selects n − 2f updates one at a time by Krum score."""
 
     name = "repeated_krum"
-    requirement = "n >= 4f + 3"
-
-    def fits(self, n: int, f: int) -> bool:
-        """n >= 4f + 3."""
-        return n >= 4 * f + 3
 
     def rows_after(self, n: int, f: int) -> int:
-        """n − 2f rows are picked."""
+        """Return n − 2f."""
         return n - 2 * f
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return one picked row per mixed row, in order of row."""
+        """Return a one-hot row for each selected update, in input order."""
         distances_NN, left = squared_distances(gram_PP[:n, :n]), list(range(n))
         while len(left) > 2 * f:
             among_LL = distances_NN[np.ix_(left, left)]
@@ -49,33 +38,36 @@ class RepeatedKrum(PreAggregation):
 
 
 class Bulyan(ClosestToMedian):
-    """Of n − 2f rows picked by Krum, the n − 4f values of each coordinate nearest to its median.
+    """Select n − 2f updates with Krum, then average the n − 4f values nearest to each median.
 
-    F_k = Σ_{i∈S_k} x_ik/(n − 4f), S_k the picked rows of the least |x_ik − median_k|.
-    Krum picks one row at a time, by max(1, r − f − 2) neighbours among the r rows left. Scores of
-    mutual neighbours are equal: then the least sum of squared distances to all r decides, then the
-    first row.
+    F_k = Σ_{i∈S_k} x_ik/(n − 4f), where S_k holds the selected updates with the smallest
+    |x_ik − median_k|.
 
-    Need n >= 4f + 3. Cost O(n²d + n log² n · d). No published κ.
-    Source: after El Mhamdi, Guerraoui and Rouault 2018, "The hidden vulnerability of distributed
-    learning in Byzantium", section 4, with Krum as the base rule, θ = n − 2f and β = θ − 2f.
+    Krum selects one update at a time, scoring each of the r remaining ones by its max(1, r − f − 2)
+    nearest neighbours. Mutual neighbours have equal scores. Such ties go to the smaller sum of
+    squared distances to all r updates, and then to the lower index. No κ has been published.
+
+    * Requires: n ≥ 4f + 3.
+    * Cost: O(n²d + n log² n · d).
+    * Source: El Mhamdi, Guerraoui and Rouault 2018, "The hidden vulnerability of distributed
+      learning in Byzantium", section 4, with Krum as the base rule, θ = n − 2f and β = θ − 2f.
     """
 
     name = "bulyan"
     requirement = "n >= 4f + 3"
 
     def fits(self, n: int, f: int) -> bool:
-        """n >= 4f + 3."""
+        """Return whether n >= 4f + 3."""
         return n >= 4 * f + 3
 
     def count(self, m: int, f: int) -> int:
-        """β = θ − 2f of the θ = m picked rows."""
+        """Return β = θ − 2f for θ = m selected updates."""
         return m - 2 * f
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
-        """Krum does."""
+        """Return True: Krum needs the pairwise distances."""
         return True
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """See Rule."""
+        """Plan with the Krum selection as an extra pre-aggregation."""
         return super().plan(gram_TT, case._replace(stages=(*case.stages, RepeatedKrum())))

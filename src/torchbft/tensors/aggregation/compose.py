@@ -1,4 +1,4 @@
-"""Rules by composition and by name."""
+"""Compose pre-aggregations with a rule, and look up rules by name."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from torchbft.tensors.aggregation.preaggregation import (
     StaticClipping,
 )
 from torchbft.tensors.aggregation.rule import (
+    AggregationCall,
     AggregationInfo,
     GramContext,
     Plan,
     PreAggregation,
     Rule,
     RuleState,
-    Work,
 )
 from torchbft.tensors.aggregation.selection import (
     CAF,
@@ -63,6 +63,7 @@ _RULES: dict[str, type[Rule]] = {
 _PRE_AGGREGATIONS: dict[str, type[PreAggregation]] = {
     stage.name: stage for stage in (NNM, ARC, NormClipping, StaticClipping, NormScaling, Bucketing)
 }
+_PARTS: dict[str, Any] = {**_RULES, **_PRE_AGGREGATIONS}
 STANDARD = (
     "norm_scaling+min_covariance",
     "arc+nnm+trimmed_mean",
@@ -78,14 +79,24 @@ STANDARD = (
     "norm_clipping+mean",
     "mean",
 )
-"""Compositions worth naming in an error message, the default first."""
+"""The rules that error messages suggest, starting with the default."""
 
 
 class Compose(Rule):
-    """Pre-aggregations, then one rule: ``Compose(ARC(), NNM(), TrimmedMean())``.
+    """A sequence of pre-aggregations followed by one rule.
 
-    Each part's need on n and f must hold. A mean at the end is allowed with f > 0 only behind a
-    stage that bounds each row's influence (norm clipping).
+    The precondition of every part must hold. With f > 0, a composition may end in ``Mean`` only if
+    one of its pre-aggregations bounds the influence of each update, as norm clipping does.
+
+    Args:
+        *parts: Any number of pre-aggregations, then one rule that is not itself a ``Compose``.
+
+    Raises:
+        MisuseError: The parts are not in that order.
+
+    Example:
+        >>> Compose(ARC(), NNM(), TrimmedMean()).name
+        'arc+nnm+trimmed_mean'
     """
 
     def __init__(self, *parts: PreAggregation | Rule) -> None:
@@ -102,11 +113,11 @@ class Compose(Rule):
 
     @property
     def last(self) -> Rule:
-        """The rule that runs after the stages."""
+        """The rule that runs after the pre-aggregations."""
         return self._last
 
     def check(self, *, n: int, f: int) -> None:
-        """Raise PreconditionError unless every part's need holds."""
+        """Raise ``PreconditionError`` unless every part tolerates f Byzantine updates out of n."""
         for stage in self.stages:
             stage.check(n=n, f=f)
             n = stage.rows_after(n, f)
@@ -114,41 +125,52 @@ class Compose(Rule):
         self._last.check(n=n, f=0 if bounded and self._last.name == Mean.name else f)
 
     def kappa(self, n: int, f: int) -> float | None:
-        """The last rule's, as each stage before it changes it."""
+        """Return the final rule's κ as transformed by each pre-aggregation, or None if unknown."""
         kappa = self._last.kappa(n, f) if not isinstance(self._last, Mean) or f == 0 else None
         for stage in reversed(self.stages):
             kappa = None if kappa is None else stage.kappa_after(kappa, n, f)
         return kappa
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:
-        """The history of the last rule: pre-aggregations have none."""
+        """Return the final rule's initial state. Pre-aggregations are stateless."""
         return self._last.init(d, device)
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
-        """The last rule's."""
+        """Delegate to the final rule."""
         return self._last.reads_gram(stages)
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """The last rule's."""
+        """Delegate to the final rule."""
         return self._last.plan(gram_TT, case)
 
-    def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
-        """The last rule's."""
+    def carry_out(self, work: AggregationCall, plan: Plan) -> AggregationInfo:
+        """Delegate to the final rule."""
         return self._last.carry_out(work, plan)
 
 
 def known() -> tuple[str, ...]:
-    """Return the names of all rules, then of all pre-aggregations."""
-    return (*_RULES, *_PRE_AGGREGATIONS)
+    """Return the names of all rules, followed by the names of all pre-aggregations."""
+    return tuple(_PARTS)
 
 
 def get(name: str | Rule, **more: Any) -> Rule:
-    """Return the rule of a name such as ``"trimmed_mean"`` or ``"arc+nnm+trimmed_mean"``.
+    """Return the aggregation rule with this name.
 
-    Parameters stand in brackets: ``"bucketing(size=2)+krum(variant=allouah)"``. Those of the
-    last part that are no text come as ``more``: ``get("zeno(penalty=0.1)", score=function)``.
-    Raises PreconditionError for a name that is not known or does not end with a rule, and for
-    parameters that a part does not take. A rule is returned as it is.
+    Args:
+        name: Any number of pre-aggregations and one rule, joined with ``+``. Parameters go in
+            parentheses, as in ``"bucketing(size=2)+krum(variant=allouah)"``. A ``Rule`` is returned
+            unchanged.
+        **more: Arguments of the final rule that cannot be written as text, as in
+            ``get("zeno(penalty=0.1)", score=function)``.
+
+    Raises:
+        PreconditionError: A part is unknown, the last part is not a rule, or a parameter is
+            invalid.
+
+    Example:
+        >>> rule = get("nnm+krum(variant=allouah)")
+        >>> rule.withstands(n=5, f=2), rule.withstands(n=4, f=2)
+        (True, False)
     """
     if isinstance(name, Rule):
         return name
@@ -169,7 +191,11 @@ def get(name: str | Rule, **more: Any) -> Rule:
 
 
 def get_stage(name: str) -> PreAggregation:
-    """Return the one pre-aggregation of a name such as ``"nnm"``. Raises PreconditionError."""
+    """Return the single pre-aggregation with this name, such as ``"nnm"``.
+
+    Raises:
+        PreconditionError: The name is unknown or a parameter is invalid.
+    """
     part = _PART.fullmatch(name)
     if part is None or part["name"] not in _PRE_AGGREGATIONS:
         raise PreconditionError(
@@ -187,7 +213,7 @@ _PART = re.compile(r"(?P<name>\w+)(\((?P<given>[^()]*)\))?")
 
 
 def _build(name: str, given: str | None, /, **more: Any) -> PreAggregation | Rule:
-    cls: Any = {**_RULES, **_PRE_AGGREGATIONS}[name]
+    cls = _PARTS[name]
     pairs = [pair.partition("=") for pair in (given or "").split(",") if pair.strip()]
     try:
         values = {key.strip(): _value(text) for key, _, text in pairs}
@@ -214,7 +240,18 @@ def _value(text: str) -> int | float | bool | str:
 
 @dataclass(frozen=True)
 class Description:
-    """What is known of a rule or a pre-aggregation: from its documentation, for tables and help."""
+    """The documented facts about a rule or pre-aggregation, taken from its docstring.
+
+    Attributes:
+        name: The name that ``get`` accepts.
+        need: The precondition on n and f.
+        cost: The time complexity.
+        source: The paper that it comes from.
+        text: The whole docstring.
+        inputs: What the caller must supply besides the updates.
+        proven: The proven κ as a formula, or empty if none is known. ``Rule.kappa`` evaluates it.
+        parameters: The constructor's parameters with their defaults.
+    """
 
     name: str
     need: str
@@ -223,37 +260,46 @@ class Description:
     text: str
     inputs: tuple[str, ...]
     proven: str
-    """κ in words, empty where none is known; ``Rule.kappa`` computes it."""
     parameters: str
-    """With their defaults: they choose among the variants that ``text`` explains."""
 
 
-_FACTS = {
-    "need": re.compile(r"\bNeed (.+?)\.(?= [-A-Z]|$)"),
-    "cost": re.compile(r"\bCost (.+?)\.(?= [A-Z]|$)"),
-    "proven": re.compile(r"\bProven:? (.+?)\.(?= [A-Z]|$)"),
-    "source": re.compile(r"\bSource: (.+)"),
-}
+_FACT = re.compile(r"^\* (Requires|Cost|Guarantee|Source): (.+(?:\n  .+)*)", re.MULTILINE)
+"""One item of the list of facts in the docstring of a rule."""
 
 
 def describe(name: str) -> Description:
-    """Return what is known of the single rule or pre-aggregation of this name."""
-    try:
-        cls: Any = {**_RULES, **_PRE_AGGREGATIONS}[name]
-    except KeyError:
+    """Return the documented facts about one rule or pre-aggregation.
+
+    Args:
+        name: One of ``known()``, without parameters.
+
+    Raises:
+        PreconditionError: The name is unknown.
+
+    Example:
+        >>> describe("bulyan").need
+        'n ≥ 4f + 3'
+    """
+    if (cls := _PARTS.get(name)) is None:
         raise PreconditionError(
             f"unknown rule or pre-aggregation {name[:80]!r}",
             code="unknown-rule",
             hint="describe one part of a composition at a time, without parameters",
-        ) from None
+        )
     text = inspect.cleandoc(cls.__doc__ or "")
-    flat = " ".join(text.split())
-    facts = {key: m[1] if (m := pattern.search(flat)) else "" for key, pattern in _FACTS.items()}
-    taken = inspect.signature(cls).parameters.values()
-    facts["parameters"] = ", ".join(str(each.replace(annotation=each.empty)) for each in taken)
-    return Description(name, text=text, inputs=getattr(cls, "inputs", ()), **facts)
+    facts = {label: " ".join(fact.split()).rstrip(".") for label, fact in _FACT.findall(text)}
+    need, cost, source, proven = (
+        facts.get(key, "") for key in ("Requires", "Cost", "Source", "Guarantee")
+    )
+    signature = inspect.signature(cls).parameters.values()
+    parameters = ", ".join(str(each.replace(annotation=each.empty)) for each in signature)
+    inputs = getattr(cls, "inputs", ())
+    return Description(name, need, cost, source, text, inputs, proven, parameters)
 
 
 def rules_that_fit(n: int, f: int) -> list[str]:
-    """Return the standard compositions whose need holds for n contributions with f liars."""
+    """Return the names of the commonly used rules that tolerate f Byzantine updates out of n.
+
+    This is a short list of suggestions. ``Rule.withstands`` answers the question for any rule.
+    """
     return [name for name in STANDARD if get(name).withstands(n=n, f=f)]

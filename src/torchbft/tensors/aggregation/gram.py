@@ -1,14 +1,14 @@
-"""One pass over the contributions: inner products of rows and reference vectors, centred.
+"""Compute the centred Gram matrix of the updates and reference vectors in one pass.
 
-Each block of columns is centred on the coordinate-wise *median* of the contributions. Distances do
-not change, but near-equal rows keep all their digits (an uncentred Gram matrix of values near 1
-with spread 3e-5 loses them in the expanded square), and unlike the mean no single row of 1e20 can
-move the centre.
+Each block of columns is centred on the coordinate-wise median of the updates. That leaves distances
+unchanged and avoids cancellation: without centring, ‖x‖² + ‖y‖² − 2x·y loses every digit for values
+near 1 with a spread of 3e-5. The mean would not do, since one update of 1e20 could move it.
 
-The *border* of a Gram matrix is its diagonal and the rows and columns of the references. It gives
-each contribution's distance to the centre, to zero and to a history, at a cost of O(nd).
+The *border* of a Gram matrix is its diagonal plus the rows and columns of the reference vectors. It
+costs only O(nd), and gives each update's distance to the centre, to zero and to the rule state.
 
-Shapes: N contributions, R references, T = N + R, D coordinates, B columns of one block.
+Shape suffixes: N updates, R reference vectors, T = N + R points, D coordinates, B columns of one
+block, K blocks.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.aggregation.sorting_network import as_block, median_of, pairs
+from torchbft.tensors.aggregation.sorting_network import as_block, kernel_comparators, median_of
 from torchbft.tensors.aggregation.validation import check_values
 from torchbft.tensors.exact import (
     LARGEST_SINGLE,
@@ -38,22 +38,22 @@ from torchbft.tensors.exact import (
     working_dtype,
     workspace,
 )
-from torchbft.tensors.kernels import BORDER_REFERENCES, Kernels, active, serving
+from torchbft.tensors.kernels import BORDER_REFERENCES, Kernels, active, kernels_for
 
 NORM_BOUND = 100.0
-"""Rows farther from the median than this many times the (n−f)-th smallest distance are refused.
-Honest rows that differ this much have no common mean worth protecting, so the bound refuses faults
-only; a lie below it is the rule's business. It never refuses more than f rows."""
+"""An update is dropped if its distance to the median is more than this many times the (n−f)-th
+smallest such distance, so at most f are dropped. Honest updates this far apart have no meaningful
+mean, so the bound only catches faults. Smaller attacks are left to the rule."""
 
 
 PLAIN_COLUMNS = 1 << 14
-"""Columns of a block without quantisation: a float32 row is 64 KiB."""
-LEAST_SQUARE = 2.0**-60
-"""Below it the squares of single values may be lost in float32, which ends at 2^-149."""
+"""Columns per block for unquantised products: 64 KiB per float32 row."""
+MIN_SQUARE = 2.0**-60
+"""Below this squared norm, the squares of individual values may underflow float32 (2^-149)."""
 FAR_CENTRE = 64.0
-"""A centre is far off when the (n−f)-th squared length about it is this many times the squared
-diameter of as many rows. Up to there a squared distance in float32 keeps four digits, in relation
-to that diameter."""
+"""A centre is too far away if the (n−f)-th smallest squared distance to it exceeds this many times
+the squared diameter of n − f updates. Within that limit, float32 squared distances keep four digits
+relative to the diameter."""
 
 
 def centred_gram(
@@ -65,22 +65,29 @@ def centred_gram(
     precise: bool = False,
     border: bool = False,
 ) -> Float64s:
-    """Return the Gram matrix (T, T) of rows, at most f of them a liar's, zero, then references.
+    """Return the Gram matrix (T, T) of the updates, the zero vector and the references, in order.
 
-    rows_ND: floats; a tensor that holds NaN or infinity is refused. references: float vectors of D
-    entries. exact: quantised operands, same bits everywhere. Otherwise plain products: of float32
-    about the middle of three rows, checked, and of float64 about the median where that centre turns
-    out to be far off or a square overflows. precise: about zero, in either way. border: only that
-    will be read, so other entries may be 0.
+    Args:
+        rows_ND: The updates.
+        references: Additional float vectors (D,).
+        f: How many of the updates may be Byzantine.
+        exact: Quantise the operands, so that the result is bitwise reproducible. Otherwise first
+            try float32 products centred on the median of three updates. If that centre turns out to
+            be too far away or a square overflows, use float64 and the true median.
+        precise: Centre on zero instead, and use float64 even if not ``exact``.
+        border: Only the border will be read, so other entries may be left as zero.
+
+    Raises:
+        MisuseError: A value is NaN or Inf, or a squared norm overflows.
     """
-    kernels = None if precise else _serving(rows_ND, references)
+    kernels = None if precise else _kernels_for_all(rows_ND, references)
     border = border and len(references) < BORDER_REFERENCES
     found_TT = None
     if exact and kernels is not None:
-        found_TT = _compiled_exact(kernels, rows_ND, references, border=border)
+        found_TT = _kernel_exact_gram(kernels, rows_ND, references, border=border)
     elif not (exact or precise):
-        found_TT = _quick_gram(kernels, rows_ND, references, f, border=border)
-    # Either gives up at a value that is no number, so nobody has to look for one before.
+        found_TT = _fast_gram(kernels, rows_ND, references, f, border=border)
+    # Both paths above give up on NaN or Inf, so their success makes a separate check redundant.
     if found_TT is None or rows_ND.dtype == torch.float64:
         check_values(rows_ND, references)
     if found_TT is not None:
@@ -90,15 +97,18 @@ def centred_gram(
         gram_TT = _exact_gram(rows_ND, [zero_D, *references], about_zero=precise)
     else:
         centre_of = _zero if precise else _true_median
-        gram_TT = _product(rows_ND, references, centre_of, torch.float64)
+        gram_TT = _torch_gram(rows_ND, references, centre_of, torch.float64)
     if not np.isfinite(gram_TT).all():
         raise MisuseError("the squared norms of the updates overflow", code="aggregation-overflow")
     return gram_TT
 
 
 def _exact_gram(rows_ND: RowSource, references: list[Tensor], *, about_zero: bool) -> Float64s:
-    """``about_zero``: a majority of liars would set a median so far away that the others' lengths
-    are lost in its rounding."""
+    """Compute the exact Gram matrix without the C kernels.
+
+    ``about_zero`` is for rules that tolerate a Byzantine majority. Such a majority could place the
+    median so far away that the honest norms would be lost to rounding.
+    """
     n, d = rows_ND.shape
     size, width = n + len(references), block_columns(d)
     total_TT = np.zeros((size, size))
@@ -114,28 +124,28 @@ def _exact_gram(rows_ND: RowSource, references: list[Tensor], *, about_zero: boo
 def _add_blocks_(
     block_NB: Array, others: list[Array], centre_B: Array, width: int, total_TT: Float64s
 ) -> None:
-    """Add the exact products of contributions and references about a centre."""
+    """Add the exact centred products of one span of columns to ``total_TT``."""
     rows_TB = [*block_NB, *others]
-    single = all(row_B.dtype == np.float32 for row_B in rows_TB)
-    points_TKB = _centred(rows_TB, centre_B, width, np.float32 if single else np.float64)
+    is_float32 = all(row_B.dtype == np.float32 for row_B in rows_TB)
+    points_TKB = _centred(rows_TB, centre_B, width, np.float32 if is_float32 else np.float64)
     largest_TK = magnitude(points_TKB, -1)
-    if single and largest_TK.max() >= LARGEST_SINGLE:
+    if is_float32 and largest_TK.max() >= LARGEST_SINGLE:
         points_TKB = _centred(rows_TB, centre_B, width, np.float64)
         largest_TK = magnitude(points_TKB, -1)
     add_gram_(points_TKB, largest_TK, total_TT)
 
 
-def _serving(rows_ND: RowSource, references: list[Tensor]) -> Kernels | None:
-    return serving(rows_ND) if all(map(serving, references)) else None
+def _kernels_for_all(rows_ND: RowSource, references: list[Tensor]) -> Kernels | None:
+    return kernels_for(rows_ND) if all(map(kernels_for, references)) else None
 
 
-def _compiled_exact(
+def _kernel_exact_gram(
     kernels: Kernels, rows_ND: RowSource, references: list[Tensor], *, border: bool
 ) -> Float64s | None:
-    """Return the bits of ``_exact_gram``, or None where a value is too large for float32."""
+    """Compute ``_exact_gram`` with the C kernels, or None if a value is too large for float32."""
     n, d = rows_ND.shape
     size, width = n + 1 + len(references), block_columns(d)
-    total_TT, network = np.zeros((size, size)), pairs(n, (n - 1) // 2, n // 2 + 1)
+    total_TT, network = np.zeros((size, size)), kernel_comparators(n, (n - 1) // 2, n // 2 + 1)
     for span, rows in float32_blocks(rows_ND, width):
         points, columns = rows.with_references(references, span), span.stop - span.start
         if not kernels.add_gram_(points, n, columns, width, network, total_TT, border=border):
@@ -144,39 +154,39 @@ def _compiled_exact(
 
 
 def _centred(rows_TB: list[Array], centre_B: Array, width: int, dtype: type) -> Array:
-    """Return rows less centre by blocks (T, K, width), the last one filled up with zeros."""
+    """Return the centred rows as blocks (T, K, width), padding the last block with zeros."""
     filled = len(centre_B)
     points_TKB = workspace("points", len(rows_TB), -(-filled // width), width, dtype=dtype)
     points_TB = points_TKB.reshape(len(rows_TB), -1)
     points_TB[:, filled:] = 0.0
-    with np.errstate(over="ignore"):  # looked for by the caller
+    with np.errstate(over="ignore"):  # the caller checks for overflow
         for point_B, row_B in zip(points_TB, rows_TB, strict=True):
             np.subtract(row_B, centre_B, out=point_B[:filled], dtype=dtype)
     return points_TKB
 
 
-def _quick_gram(
+def _fast_gram(
     kernels: Kernels | None, rows_ND: RowSource, references: list[Tensor], f: int, *, border: bool
 ) -> Float64s | None:
-    """The same in float32 on a CPU, or None where that is not precise enough."""
+    """Compute the Gram matrix in float32 on a CPU, or None if that is not accurate enough."""
     n, d = rows_ND.shape
     if kernels is not None and d:
         if border and 2 * f + 1 < n:
-            quick_TT = _compiled_quick(kernels, rows_ND, references, border=True)
-            if kernels.neighbours_apart(quick_TT, n, f, least=LEAST_SQUARE, far=FAR_CENTRE):
-                return quick_TT
-        quick_TT = _compiled_quick(kernels, rows_ND, references, border=False)
+            fast_TT = _kernel_fast_gram(kernels, rows_ND, references, border=True)
+            if kernels.are_neighbours_apart(fast_TT, n, f, least=MIN_SQUARE, far=FAR_CENTRE):
+                return fast_TT
+        fast_TT = _kernel_fast_gram(kernels, rows_ND, references, border=False)
     elif rows_ND.device.type == "cpu" and torch.get_float32_matmul_precision() == "highest":
-        quick_TT = _product(rows_ND, references, median_of_three, working_dtype(rows_ND.dtype))
+        fast_TT = _torch_gram(rows_ND, references, median_of_three, working_dtype(rows_ND.dtype))
     else:
         return None
-    return quick_TT if near_centre(quick_TT, n, max(1, n - f)) else None
+    return fast_TT if is_centre_near(fast_TT, n, max(1, n - f)) else None
 
 
-def _compiled_quick(
+def _kernel_fast_gram(
     kernels: Kernels, rows_ND: RowSource, references: list[Tensor], *, border: bool
 ) -> Float64s:
-    """Return the same product as ``_product`` about the middle of three rows, by compiled loops."""
+    """Compute ``_torch_gram`` with ``median_of_three``, using the C kernels."""
     total_TT = None
     for span, rows in float32_blocks(rows_ND):
         points, columns = rows.with_references(references, span), span.stop - span.start
@@ -186,13 +196,13 @@ def _compiled_quick(
     return total_TT
 
 
-def _product(
+def _torch_gram(
     rows_ND: RowSource,
     references: list[Tensor],
     centre_of: Callable[[Tensor], Tensor],
     dtype: torch.dtype,
 ) -> Float64s:
-    """Return the Gram matrix about a centre of each block: products in dtype, float64 sums."""
+    """Compute the Gram matrix with products in ``dtype`` and float64 sums over the blocks."""
     n, d = rows_ND.shape
     size = n + 1 + len(references)
     total_TT = torch.zeros(size, size, dtype=torch.float64, device=rows_ND.device)
@@ -210,7 +220,7 @@ def _product(
 
 
 def plain_product(left: Tensor, right: Tensor) -> Tensor:
-    """Multiply matrices in their dtype: autocast leaves an operation with ``out`` alone."""
+    """Multiply matrices in their own dtype. Passing ``out`` makes autocast skip the operation."""
     return torch.mm(left, right, out=left.new_empty(len(left), right.shape[1]))
 
 
@@ -223,39 +233,42 @@ def _true_median(block_NB: Tensor) -> Tensor:
 
 
 def median_of_three(block_NB: Tensor) -> Tensor:
-    """A centre at a fifth of a median's cost; two liars among the three can move it."""
+    """Return a centre at a fifth of the median's cost. Two attackers can move it."""
     first_B, middle_B, last_B = block_NB[0], block_NB[len(block_NB) // 2], block_NB[-1]
     low_B, high_B = torch.minimum(first_B, middle_B), torch.maximum(first_B, middle_B)
     return torch.maximum(low_B, torch.minimum(high_B, last_B))
 
 
-def near_centre(gram_TT: Float64s, n: int, honest: int) -> bool:
-    """Whether float32 held the squares, and so many of n rows lie about as far from the centre as
-    from each other."""
+def is_centre_near(gram_TT: Float64s, n: int, honest: int) -> bool:
+    """Return whether a float32 Gram matrix is accurate enough to use.
+
+    Its squares must not have overflowed or underflowed, and any ``honest`` of the n updates must be
+    about as far from each other as from the centre (see ``FAR_CENTRE``).
+    """
     if (kernels := active()) is not None:
-        return kernels.near_centre(gram_TT, n, honest, least=LEAST_SQUARE, far=FAR_CENTRE)
+        return kernels.is_centre_near(gram_TT, n, honest, least=MIN_SQUARE, far=FAR_CENTRE)
     if not np.isfinite(gram_TT).all():
         return False
     reach = kth_smallest(gram_TT.diagonal()[:n], honest)
     close = np.count_nonzero(squared_distances(gram_TT[:n, :n]) * FAR_CENTRE < reach)
-    # the matrix holds the n zeros of its diagonal and each pair twice
-    return reach > LEAST_SQUARE and int(close) < n + max(2, honest * (honest - 1))
+    # The count includes the n diagonal zeros, and each pair twice.
+    return reach > MIN_SQUARE and int(close) < n + max(2, honest * (honest - 1))
 
 
 def squared_distances(gram_TT: Float64s) -> Float64s:
-    """Return the squared distances between the points of a Gram matrix, >= 0.
+    """Return the non-negative squared distances between the points of a Gram matrix.
 
-    Symmetric to the last bit, which a mixed Gram matrix need not be: equal distances stay ties.
+    The result is exactly symmetric even if a mixed Gram matrix is not, so that ties stay ties.
     """
     squares_T = gram_TT.diagonal()
     distances_TT = np.maximum(squares_T[:, None] + squares_T - (gram_TT + gram_TT.T), 0.0)
-    distances_TT.flat[:: len(distances_TT) + 1] = 0.0  # fill_diagonal takes twice as long
+    distances_TT.flat[:: len(distances_TT) + 1] = 0.0  # twice as fast as fill_diagonal
     return distances_TT
 
 
-def squares_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
-    """Return ``squared_distances(gram_TT)[point, :n]`` for a point behind the first n, alone."""
-    squares_T = gram_TT.diagonal().tolist()  # so few values are quicker without NumPy
+def squared_distances_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
+    """Return ``squared_distances(gram_TT)[point, :n]`` for a reference vector, in O(n)."""
+    squares_T = gram_TT.diagonal().tolist()  # lists beat NumPy at this size
     own, row_T, column_T = squares_T[point], gram_TT[point].tolist(), gram_TT[:, point].tolist()
     found_N = []
     for i in range(n):
@@ -264,18 +277,18 @@ def squares_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
     return found_N
 
 
-def lengths_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
-    """Return the correctly rounded roots of ``squares_from``."""
-    return [*map(math.sqrt, squares_from(gram_TT, point, n))]
+def distances_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
+    """Return the correctly rounded square roots of ``squared_distances_from``."""
+    return [*map(math.sqrt, squared_distances_from(gram_TT, point, n))]
 
 
 def kth_smallest(values_N: Float64s | list[float], k: int) -> float:
-    """Return the k-th smallest of finite values, k from 1."""
+    """Return the k-th smallest of finite values, counting from 1."""
     return float(sorted(values_N if isinstance(values_N, list) else values_N.tolist())[k - 1])
 
 
-def beyond_norm_bound(gram_NN: Float64s, n: int, f: int) -> tuple[int, ...]:
-    """Return the rows (at most f) that lie too far from the coordinate-wise median."""
+def norm_outliers(gram_NN: Float64s, n: int, f: int) -> tuple[int, ...]:
+    """Return the indices of the at most f updates that exceed ``NORM_BOUND``."""
     squares_N = gram_NN.diagonal().tolist()[:n]
     bound = NORM_BOUND * NORM_BOUND * sorted(squares_N)[n - f - 1]
     return () if max(squares_N) <= bound else tuple(i for i in range(n) if squares_N[i] > bound)

@@ -1,13 +1,14 @@
-"""Weight space: contributions as coefficients over rows and references, and their Gram matrix.
+"""Apply pre-aggregations in weight space, without touching the update vectors.
 
-Pre-aggregations and span rules never touch the vectors. They read inner products and return
-coefficients; the vectors are combined once, at the end. References (the zero vector to which
-clipping pulls, a rule's history) are points like the rows, behind them.
+Pre-aggregations and span rules read only inner products and return only coefficients. The vectors
+are combined once, at the end::
 
-    Gram matrix → refuse by norm → stage → stage → ... → (coefficients, Gram matrix)
+    Gram matrix → drop norm outliers → stage → stage → ... → (coefficients, Gram matrix)
 
-Shapes: N contributions, M mixed rows, R references, T = N + R, P = M + R, D coordinates,
-B columns of one block.
+Reference vectors, such as the zero vector that clipping shrinks towards and the rule's state, are
+extra points that follow the updates in the Gram matrix.
+
+Shape suffixes: N updates, M mixed rows, R reference vectors, T = N + R, P = M + R.
 """
 
 from __future__ import annotations
@@ -18,30 +19,35 @@ from types import MappingProxyType
 
 import numpy as np
 
-from torchbft.tensors.aggregation.gram import beyond_norm_bound, lengths_from
+from torchbft.tensors.aggregation.gram import distances_from, norm_outliers
 from torchbft.tensors.aggregation.rule import GramContext, PreAggregation
 from torchbft.tensors.exact import Float64s, matmul_in_order
 
 
-class Mixture:
-    """The rows of a case without those beyond the norm bound, and after its stages.
+class MixedUpdates:
+    """The updates after dropping norm outliers and applying the pre-aggregations.
 
-    m mixed rows, f of them a liar's: x'_m = Σ_t coefficients_MT[m, t] · x_t. coefficients_MT: None
-    as long as they are the rows themselves. norms_N: of the original rows, if they are wanted.
+    Attributes:
+        m: The number of mixed rows.
+        f: How many of them may be Byzantine.
+        coefficients_MT: Mixed row m is Σ_t coefficients_MT[m, t] · x_t. None if the mixed rows are
+            the original updates.
+        refused: The indices of the dropped updates.
+        norms_N: The norms of the original updates, if they were requested.
     """
 
     def __init__(self, gram_TT: Float64s, case: GramContext) -> None:
         n, f, stages = case.n, case.f, case.stages
-        self.norms_N = lengths_from(gram_TT, n, n) if case.info else []
-        levelled = stages and stages[0].levels_lengths
-        # With a majority of liars the median is theirs: rules that allow it trust something else.
-        self.refused = beyond_norm_bound(gram_TT, n, f) if 2 * f < n and not levelled else ()
+        self.norms_N = distances_from(gram_TT, n, n) if case.info else []
+        equalised = stages and stages[0].levels_lengths
+        # A Byzantine majority controls the median, so it cannot serve to find outliers.
+        self.refused = norm_outliers(gram_TT, n, f) if 2 * f < n and not equalised else ()
         self.m, self.f = n - len(self.refused), f - len(self.refused)
         self.coefficients_MT: Float64s | None = None
         self._names, self._gram_before = case.names, gram_TT
-        self._step_PP: Float64s | None = None  # the last mixing: a coordinate rule reads no product
+        self._step_PP: Float64s | None = None  # applied lazily: coordinate rules never need it
         if self.refused:
-            kept = [place for place in range(len(gram_TT)) if place not in self.refused]
+            kept = [index for index in range(len(gram_TT)) if index not in self.refused]
             self.coefficients_MT = np.eye(len(gram_TT))[kept[: self.m]]
             self._gram_before = gram_TT[np.ix_(kept, kept)]
         for stage in stages:
@@ -49,18 +55,18 @@ class Mixture:
 
     @property
     def refs(self) -> Mapping[str, int]:
-        """Where each reference stands in ``gram_PP``."""
-        return _places(self._names, self.m)
+        """The index of each reference vector in ``gram_PP``."""
+        return _reference_indices(self._names, self.m)
 
     @property
     def gram_PP(self) -> Float64s:
-        """Inner products of the mixed rows, then of the references, about a common centre."""
+        """The centred Gram matrix of the mixed rows, followed by the reference vectors."""
         if self._step_PP is None:
             return self._gram_before
         return matmul_in_order(matmul_in_order(self._step_PP, self._gram_before), self._step_PP.T)
 
     def compose(self, mixing_MP: Float64s) -> Float64s:
-        """Turn coefficients over mixed rows and references into ones over the original points."""
+        """Convert coefficients over the mixed rows to coefficients over the original points."""
         if self.coefficients_MT is None:
             return mixing_MP
         return matmul_in_order(mixing_MP, self._with_references(self.coefficients_MT))
@@ -77,12 +83,12 @@ class Mixture:
 
 
 @cache
-def _places(names: tuple[str, ...], first: int) -> Mapping[str, int]:
-    return MappingProxyType({name: place for place, name in enumerate(names, first)})
+def _reference_indices(names: tuple[str, ...], first: int) -> Mapping[str, int]:
+    return MappingProxyType({name: index for index, name in enumerate(names, first)})
 
 
-def shares(weights_N: Float64s) -> list[float]:
-    """Scale non-negative weights to sum 1, as Python floats; all zero stays all zero."""
+def normalise_weights(weights_N: Float64s) -> list[float]:
+    """Scale non-negative weights to sum to 1. All-zero weights stay zero."""
     total = 0.0
     for weight in weights_N.tolist():
         total += weight

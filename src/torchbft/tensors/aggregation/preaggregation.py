@@ -1,6 +1,6 @@
-"""Pre-aggregations: what is done to the rows before a rule runs.
+"""Pre-aggregations, which mix, clip or scale the updates before a rule runs.
 
-Shapes: N rows, R references, P = N + R points.
+Shape suffixes: N updates, R reference vectors, P = N + R points, B buckets.
 """
 
 from __future__ import annotations
@@ -12,29 +12,32 @@ import numpy as np
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors.aggregation.gram import kth_smallest, lengths_from, squared_distances
+from torchbft.tensors.aggregation.gram import distances_from, kth_smallest, squared_distances
 from torchbft.tensors.aggregation.rule import ZERO, PreAggregation, Reads
 from torchbft.tensors.exact import Float64s
 
 
 class NNM(PreAggregation):
-    """Nearest-neighbour mixing: each row becomes the mean of its n − f nearest rows, itself first.
+    """Nearest-neighbour mixing: replace each update by the mean of its n − f nearest updates.
 
-    y_i = Σ_{j∈S_i} x_j/(n − f), S_i the n − f rows of the least ‖x_j − x_i‖.
-    Ties go to the first row. Need 2f < n. Cost O(n²d).
-    Proven: 8f/(n − f)·(1 + κ) before a rule of κ.
-    Source: after Allouah et al. 2023, "Fixing by mixing", with the equation as ByzFL 0.0.11 states
-    it (``NNM``).
+    y_i = Σ_{j∈S_i} x_j/(n − f), where S_i holds the n − f updates with the smallest ‖x_j − x_i‖. An
+    update is always its own nearest neighbour. Other ties go to the lower index.
+
+    * Requires: 2f < n.
+    * Cost: O(n²d).
+    * Guarantee: turns a rule's κ into 8f/(n − f)·(1 + κ).
+    * Source: Allouah et al. 2023, "Fixing by mixing", with the equation as stated in ByzFL 0.0.11
+      (``NNM``).
     """
 
     name = "nnm"
 
     def kappa_after(self, kappa: float, n: int, f: int) -> float | None:
-        """8f/(n−f)·(1 + κ): Guerraoui, Gupta and Pinot 2024, theorem 5.1."""
+        """Return 8f/(n − f)·(1 + κ) (Guerraoui, Gupta and Pinot 2024, theorem 5.1)."""
         return 8 * f / (n - f) * (1 + kappa)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return 1/(n−f) at each row's nearest rows."""
+        """Give each update's n − f nearest neighbours the weight 1/(n − f)."""
         mixing_NP = np.zeros((n, len(gram_PP)))
         distances_NN = squared_distances(gram_PP[:n, :n])
         distances_NN.flat[:: n + 1] = -1.0
@@ -44,25 +47,25 @@ class NNM(PreAggregation):
 
 
 class _Clipping(PreAggregation):
-    """Rows longer than a bound are shortened to it."""
+    """Base class of pre-aggregations that clip each update to a maximum norm."""
 
     pairwise = False
     reads = "lengths"
 
     def bound(self, norms_N: list[float], n: int, f: int) -> float:
-        """Return the length to which longer rows are clipped."""
+        """Return the norm to clip to."""
         raise NotImplementedError
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return each row's factor, the rest of its weight on the zero vector."""
+        """Give each update its clipping factor, and the zero vector the remaining weight."""
         zero = refs[ZERO]
-        norms_N = lengths_from(gram_PP, zero, n)
+        norms_N = distances_from(gram_PP, zero, n)
         bound = float(self.bound(norms_N, n, f))
         return _scaled([bound / norm if norm > bound else 1.0 for norm in norms_N], gram_PP, zero)
 
 
 def _scaled(factors_N: list[float], gram_PP: Float64s, zero: int) -> Float64s:
-    """Return the mixing that multiplies each row by its factor."""
+    """Return the mixing matrix that multiplies each update by its factor."""
     mixing_NP = np.zeros((len(factors_N), len(gram_PP)))
     for row, factor in enumerate(factors_N):
         mixing_NP[row, row], mixing_NP[row, zero] = factor, 1.0 - factor
@@ -70,19 +73,22 @@ def _scaled(factors_N: list[float], gram_PP: Float64s, zero: int) -> Float64s:
 
 
 class ARC(_Clipping):
-    """Adaptive robust clipping: the k = ⌊2(f/n)(n−f)⌋ longest rows are clipped to the next norm.
+    """Adaptive robust clipping: clip the k = ⌊2(f/n)(n − f)⌋ largest updates to the next norm.
 
-    y_i = x_i·min(1, C/‖x_i‖), C the (k+1)-th largest norm.
-    Need 2f < n. Cost O(nd). Keeps the robustness of the rule behind it; on its own it is none.
-    Proven: κ + 2f/(n − 2f) before a rule of κ.
-    Source: after Allouah et al. 2025, "Adaptive gradient clipping for robust federated learning",
-    algorithm 2.
+    y_i = x_i·min(1, C/‖x_i‖), where C is the (k+1)-th largest norm. It preserves the robustness of
+    the rule that follows, but is not robust on its own.
+
+    * Requires: 2f < n.
+    * Cost: O(nd).
+    * Guarantee: turns a rule's κ into κ + 2f/(n − 2f).
+    * Source: Allouah et al. 2025, "Adaptive gradient clipping for robust federated learning",
+      algorithm 2.
     """
 
     name = "arc"
 
     def kappa_after(self, kappa: float, n: int, f: int) -> float | None:
-        """κ + 2f/(n − 2f): theorem 3.2 of the source."""
+        """Return κ + 2f/(n − 2f) (Allouah et al. 2025, theorem 3.2)."""
         return kappa + 2 * f / (n - 2 * f)
 
     def bound(self, norms_N: list[float], n: int, f: int) -> float:
@@ -92,13 +98,21 @@ class ARC(_Clipping):
 
 
 class NormClipping(_Clipping):
-    """Rows longer than ``threshold`` are shortened to it; by default to the (n−f)-th smallest norm.
+    """Clip each update to a maximum norm, by default the (n − f)-th smallest.
 
-    y_i = x_i·min(1, threshold/‖x_i‖).
-    Bounds what f rows can do to a mean, and is called *bounded*, not robust: the bias stays.
-    Need 2f < n. Cost O(nd).
-    Source: after Sun et al. 2019, "Can you really backdoor federated learning?", section 4 (static
-    bound); the bound from the rows themselves is a variant.
+    y_i = x_i·min(1, threshold/‖x_i‖). This bounds how far f updates can move a mean, but their bias
+    remains, so it is *bounded* rather than robust.
+
+    * Requires: 2f < n.
+    * Cost: O(nd).
+    * Source: Sun et al. 2019, "Can you really backdoor federated learning?", section 4, which uses
+      a fixed threshold. The adaptive default is a variant.
+
+    Args:
+        threshold: A fixed maximum norm, greater than 0. None adapts it to the updates.
+
+    Raises:
+        PreconditionError: ``threshold`` is not positive.
     """
 
     name = "norm_clipping"
@@ -118,11 +132,19 @@ class NormClipping(_Clipping):
 
 
 class StaticClipping(NormClipping):
-    """Rows longer than ``threshold`` are shortened to it, whatever the others are.
+    """Clip each update to a fixed maximum norm.
 
-    y_i = x_i·min(1, threshold/‖x_i‖).
-    Need 2f < n. Cost O(nd). Bounded, not robust. Source: after Sun et al. 2019, "Can you really
-    backdoor federated learning?", section 4.
+    y_i = x_i·min(1, threshold/‖x_i‖). Like ``NormClipping``, it is bounded rather than robust.
+
+    * Requires: 2f < n.
+    * Cost: O(nd).
+    * Source: Sun et al. 2019, "Can you really backdoor federated learning?", section 4.
+
+    Args:
+        threshold: The maximum norm, greater than 0.
+
+    Raises:
+        PreconditionError: ``threshold`` is not positive.
     """
 
     name = "static_clipping"
@@ -132,17 +154,26 @@ class StaticClipping(NormClipping):
 
 
 class NormScaling(PreAggregation):
-    """Rows are scaled to their median length, the ⌈n/2⌉-th smallest; as they are at f = 0.
+    """Scale every update to the median norm. With f = 0 the updates are left unchanged.
 
-    y_i = x_i·min(most, L/‖x_i‖), L that length.
-    One row then has as much say as another: who still has much to learn is not outvoted by those
-    who have learnt, and a lie gains nothing by being long. Rows are stretched at most ``most``
-    times, since what is left of a row that short is rounding. For updates, not for values whose
-    size matters. Need 2f < n. Cost O(nd). On its own it is not robust.
-    Proven: (√κ + δ·√(1 + κ))² before a rule of κ, δ² = (n − f)/(⌈n/2⌉ − f).
-    Source: after Zuo et al. 2025, "Efficient federated learning against Byzantine attacks and data
-    heterogeneity via aggregating normalized gradients", algorithm 1; the median length instead of 1
-    is ours.
+    y_i = x_i·min(most, L/‖x_i‖), where L is the ⌈n/2⌉-th smallest norm. All updates then have equal
+    influence: a peer with much left to learn is not outvoted by those that have converged, and an
+    attacker gains nothing from a large norm. It is not robust on its own. Use it for model updates,
+    not for values whose magnitude matters.
+
+    * Requires: 2f < n.
+    * Cost: O(nd).
+    * Guarantee: turns a rule's κ into (√κ + δ·√(1 + κ))², with δ² = (n − f)/(⌈n/2⌉ − f).
+    * Source: Zuo et al. 2025, "Efficient federated learning against Byzantine attacks and data
+      heterogeneity via aggregating normalized gradients", algorithm 1. Scaling to the median norm
+      instead of 1 is specific to torchbft.
+
+    Args:
+        most: The largest factor by which an update is scaled up, at least 1. A much smaller update
+            is mostly rounding noise.
+
+    Raises:
+        PreconditionError: ``most`` is below 1 or not finite.
     """
 
     name = "norm_scaling"
@@ -159,12 +190,13 @@ class NormScaling(PreAggregation):
         self.most = most
 
     def kappa_after(self, kappa: float, n: int, f: int) -> float | None:
-        """(√κ + δ·√(1 + κ))² with δ² = (n−f)/(⌈n/2⌉ − f); κ at f = 0. Ours.
+        """Return (√κ + δ·√(1 + κ))² with δ² = (n − f)/(⌈n/2⌉ − f), or κ if f = 0.
 
-        Of the n − f honest rows, of variance σ², ⌈n/2⌉ − f or more are at least as long as the
-        median L, and as many at most that long. So the mean of (‖x_i‖ − L)² is at most δ²σ², by
-        Cantelli's inequality, and no row is moved farther than that. The mean of the changes moves
-        the honest mean, their deviation adds to σ: the sum of both is greatest at the value above.
+        This bound is not from the paper. Let the n − f honest updates have variance σ². At least
+        ⌈n/2⌉ − f of them have a norm of at least L, and as many a norm of at most L. By Cantelli's
+        inequality, the mean of (‖x_i‖ − L)² is then at most δ²σ², and scaling moves no update by
+        more than |‖x_i‖ − L|. The mean of these moves shifts the honest mean, and their deviation
+        adds to σ. The maximum of the combined effect is the value above.
         """
         if f == 0:
             return kappa
@@ -172,10 +204,10 @@ class NormScaling(PreAggregation):
         return (math.sqrt(kappa) + shift * math.sqrt(1 + kappa)) ** 2
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return each row's factor, the rest of its weight on the zero vector."""
+        """Give each update its scaling factor, and the zero vector the remaining weight."""
         zero, factors_N = refs[ZERO], [1.0] * n
         if f > 0:
-            norms_N = lengths_from(gram_PP, zero, n)
+            norms_N = distances_from(gram_PP, zero, n)
             length = kth_smallest(norms_N, (n + 1) // 2)
             least = length / float(self.most)
             factors_N = [length / max(norm, least) if norm > 0.0 else 1.0 for norm in norms_N]
@@ -183,18 +215,30 @@ class NormScaling(PreAggregation):
 
 
 class Bucketing(PreAggregation):
-    """Rows in random order, each ``size`` of them replaced by their mean.
+    """Shuffle the updates and replace each bucket of ``size`` updates by its mean.
 
-    y_b = Σ_{i∈B_b} x_i/|B_b|, B_b the rows at the places (b−1)·size + 1 to b·size.
-    The order follows from ``seed`` and from a digest of the rows' inner products: new in each
-    round, the same for all peers, and not known before the rows are. A liar who sees the rows
-    before it sends its own, which commit–reveal rules out, can try lies until it likes the order.
-    It changes with the rounding of those products: with the blocks of a stream or the slices, and
-    in ``fast`` with device, CPU and threads.
-    With ``from_rows=False`` the seed alone decides, as in the paper: give a new one for each round.
-    ⌈n/size⌉ rows come out, up to f of them spoiled. Need 2f < ⌈n/size⌉. Cost O(n²d).
-    Source: after Karimireddy, He and Jaggi 2022, "Byzantine-robust learning on heterogeneous
-    datasets via bucketing", algorithm 1.
+    y_b = Σ_{i∈B_b} x_i/|B_b|. This gives ⌈n/size⌉ rows, of which up to f are corrupted.
+
+    By default the shuffle is derived from ``seed`` and a hash of the updates' inner products. It is
+    then the same at all peers, new in each round, and unknown until the updates are fixed. An
+    attacker who sees the other updates before sending its own, which commit-reveal prevents, can
+    search for a shuffle that suits it. The shuffle also changes with the rounding of the inner
+    products: with the block boundaries of a stream or of slices, and in ``fast`` mode with the
+    device, CPU and thread count.
+
+    * Requires: 2f < ⌈n/size⌉.
+    * Cost: O(n²d).
+    * Source: Karimireddy, He and Jaggi 2022, "Byzantine-robust learning on heterogeneous datasets
+      via bucketing", algorithm 1.
+
+    Args:
+        size: Updates per bucket, at least 1.
+        seed: A non-negative seed for the shuffle.
+        from_rows: If False, the shuffle depends only on ``seed``, as in the paper. Use a new seed
+            for each round then.
+
+    Raises:
+        PreconditionError: ``size`` or ``seed`` is out of range.
     """
 
     name = "bucketing"
@@ -209,20 +253,20 @@ class Bucketing(PreAggregation):
         self.size, self.seed, self.from_rows = size, seed, from_rows
 
     def fits(self, n: int, f: int) -> bool:
-        """Spoiled buckets are a minority."""
+        """Return whether the corrupted buckets are a minority."""
         return 2 * f < self.rows_after(n, f)
 
     @property
     def reads(self) -> Reads:
-        """Inner products are read only to draw from them."""
+        """The inner products are read only if they seed the shuffle."""
         return "products" if self.from_rows else "nothing"
 
     def rows_after(self, n: int, f: int) -> int:
-        """⌈n/size⌉: the last bucket may be smaller."""
+        """Return ⌈n/size⌉. The last bucket may be smaller than the others."""
         return -(-n // self.size)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return 1/size at the rows of each bucket."""
+        """Give the updates in each bucket equal weights."""
         drawn = gram_PP[:n, :n].tobytes() if self.from_rows else b""
         key = sha256("aggregation/bucketing", str(self.seed).encode(), drawn)
         order = sorted(range(n), key=lambda row: sha256("bucket", key, row.to_bytes(4, "big")))

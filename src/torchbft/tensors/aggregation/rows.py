@@ -1,9 +1,9 @@
-"""Rows that are not one matrix: vectors, dictionaries of parameters, or files that outgrow memory.
+"""Read updates block by block from vectors, state dicts or files.
 
-``Rows`` reads them by blocks of columns, so that a rule runs on 64 updates of 10^8 parameters in
-the memory of its result and some blocks.
+With ``Rows``, aggregating 64 updates of 10^8 parameters needs memory only for the result and a few
+blocks.
 
-Shapes: N rows, D columns, B columns of one block.
+Shape suffixes: N updates, D columns, B columns of one block.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.aggregation.validation import (
     SUPPORTED_DTYPES,
     check_dense,
-    odd_one,
-    refuse_non_finite,
+    check_finite,
+    find_mismatch,
 )
 
 Parameters = Mapping[str, Tensor]
-"""One contribution by parameter name, as ``state_dict()`` or gradients give it."""
+"""One update by parameter name, such as a ``state_dict()`` or a dict of gradients."""
 _WITH_HEADER = (".npy", ".npz", ".pt", ".pth", ".safetensors")
-"""Files whose header would be read as values."""
+"""Suffixes of formats whose header would be misread as values."""
 
 
 class Piece(Protocol):
-    """Consecutive values of one row."""
+    """A run of consecutive values of one update."""
 
     size: int
 
     def read(self, start: int, stop: int, into_B: Tensor) -> None:
-        """Write the values from start to stop."""
+        """Copy the values from ``start`` to ``stop`` into ``into_B``."""
 
 
 class _InMemory:
@@ -51,7 +51,7 @@ class _InMemory:
 
 
 class _InFile:
-    """Raw values of a float dtype, in the byte order of this machine."""
+    """A file of raw floats in native byte order."""
 
     def __init__(self, path: Path, dtype: torch.dtype) -> None:
         if path.suffix in _WITH_HEADER:
@@ -85,16 +85,31 @@ class _InFile:
 
 
 class Rows:
-    """N rows of D values of one float dtype, read by blocks; each is checked for NaN and infinity.
+    """N updates of D values that a rule reads in blocks, without stacking them.
 
-    Use ``of`` or ``from_files``.
+    Create one with ``of`` or ``from_files``, and pass it to a rule in place of a tensor. Each block
+    is checked for NaN and Inf as it is read.
+
+    Args:
+        pieces: For each update, its consecutive pieces. All updates must be split alike.
+        dtype: The float dtype of the blocks.
+
+    Raises:
+        MisuseError: There are no updates, their sizes differ, or the dtype is not supported.
+
+    Example:
+        >>> rows = Rows.of([{"w": torch.zeros(2, 2), "b": torch.ones(2)}] * 3)
+        >>> rows.shape
+        torch.Size([3, 6])
+        >>> rows[:1, 3:]
+        tensor([[0., 1., 1.]])
     """
 
     def __init__(self, pieces: Sequence[Sequence[Piece]], dtype: torch.dtype) -> None:
         sizes = [[piece.size for piece in row] for row in pieces]
         if not sizes:
             raise MisuseError("there are no updates to aggregate", code="no-updates")
-        if odd := odd_one([tuple(row) for row in sizes]):
+        if odd := find_mismatch([tuple(row) for row in sizes]):
             raise MisuseError(
                 f"updates {odd[0]} and {odd[1]} differ in size", code="update-mismatch"
             )
@@ -108,12 +123,17 @@ class Rows:
 
     @staticmethod
     def of(updates: Sequence[Tensor] | Sequence[Parameters]) -> Rows:
-        """Rows of equally shaped tensors on the CPU, or of dictionaries with the same entries.
+        """Wrap CPU tensors or state dicts without copying them.
 
-        Nothing is copied. Of several dtypes the widest is read. Entries keep the first row's order.
+        Args:
+            updates: Tensors of one shape, or dicts with the same keys and shapes. Dicts are read in
+                the first one's key order. Mixed dtypes are promoted to the widest.
+
+        Raises:
+            MisuseError: The updates do not match, or contain a tensor that is not floating-point.
         """
         rows = [[one] if isinstance(one, Tensor) else _entries(one, updates[0]) for one in updates]
-        if odd := odd_one([tuple(values.shape for values in row) for row in rows]):
+        if odd := find_mismatch([tuple(values.shape for values in row) for row in rows]):
             raise MisuseError(
                 f"updates {odd[0]} and {odd[1]} differ in shape", code="update-mismatch"
             )
@@ -132,11 +152,19 @@ class Rows:
 
     @staticmethod
     def from_files(paths: Sequence[str | Path], dtype: torch.dtype = torch.float32) -> Rows:
-        """Rows of files that hold raw values, one file a row; read as they are needed."""
+        """Wrap files of raw values, which are read on demand.
+
+        Args:
+            paths: One file per update, in native byte order and without a header.
+            dtype: The dtype of the values.
+
+        Raises:
+            MisuseError: The files differ in size, or one is not a file of raw ``dtype`` values.
+        """
         return Rows([[_InFile(Path(path), dtype)] for path in paths], dtype)
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
-        """Return a copy of some rows and consecutive columns. Raises MisuseError (step, values)."""
+        """Return a copy of a block. Raise ``MisuseError`` for NaN, Inf or a column step."""
         chosen, columns = self._pieces[at[0]], range(*at[1].indices(self.shape[1]))
         if columns.step != 1:
             raise MisuseError(
@@ -150,7 +178,7 @@ class Rows:
             for pieces, into_B in zip(chosen, block_NB[:, low - start : high - start], strict=True):
                 pieces[place].read(low - first, high - first, into_B)
             place, low = place + 1, high
-        refuse_non_finite(block_NB, start)
+        check_finite(block_NB, start)
         return block_NB
 
 

@@ -1,8 +1,17 @@
-"""What every rule shares: precondition, call, history, and the pipeline from rows to result.
+"""The base classes of rules and pre-aggregations, and the pipeline that runs them.
 
-A rule is pre-aggregations (``stages``, none for a single rule) and one last step.
+A rule consists of any number of pre-aggregations (``stages``) and one final step. A call runs in
+four steps:
 
-Shapes: N contributions, T contributions and references, D coordinates.
+1. Validate the updates and prepare an ``AggregationCall``.
+2. Compute the Gram matrix of the updates, if any part needs it.
+3. ``plan``: turn the Gram matrix into mixing coefficients.
+4. ``carry_out``: apply the plan to the updates, block by block.
+
+Throughout the package a *row* is one update, or a mixture of updates, as a row of a matrix.
+
+Shape suffixes: N updates, M mixed rows, T updates and reference vectors, D coordinates, B columns
+of a slice.
 """
 
 from __future__ import annotations
@@ -21,14 +30,14 @@ from torch.autograd.graph import increment_version
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.gram import centred_gram
 from torchbft.tensors.aggregation.validation import (
-    Listed,
+    UncheckedRowList,
+    allocate,
     as_rows,
     check_dense,
     check_values,
-    joined,
-    no_tensor,
-    readable,
-    real_memory,
+    make_not_dense_error,
+    materialise,
+    stack_updates,
 )
 from torchbft.tensors.exact import (
     Float64s,
@@ -40,13 +49,13 @@ from torchbft.tensors.exact import (
 from torchbft.tensors.kernels import is_lazy
 
 RuleState = dict[str, Tensor]
-"""A rule's history, named float tensors of shape (D,); empty for rules without history."""
+"""The state that a rule carries between rounds: named float vectors (D,). Often empty."""
 
 Updates = Tensor | Sequence[Tensor] | RowSource
-"""Contributions (N, ...): one tensor, a list of N tensors, or rows that are read by blocks."""
+"""N updates: a tensor (N, ...), a list of N tensors, or a source that is read in blocks."""
 
 Reads = Literal["nothing", "lengths", "products"]
-"""Of a Gram matrix. lengths: each row's distance to zero, whatever the centre."""
+"""What a pre-aggregation reads from the Gram matrix. "lengths" means the updates' norms."""
 
 MODES = ("deterministic", "fast")
 _CPU = torch.device("cpu")
@@ -54,13 +63,16 @@ _CPU = torch.device("cpu")
 
 @dataclass(frozen=True)
 class AggregationInfo:
-    """What a rule did with each contribution, in the order of the rows. Accuses nobody.
+    """How a rule treated each update, in input order. A low weight is not evidence of a fault.
 
-    weights_N: effective shares, of sum 1 (all 0 if every row was clipped to nothing). For
-    coordinate rules the share of coordinates (of at most some thousands, evenly spaced) in which
-    the row, or the mixtures it is part of, lay within the kept range. refused_by_norm: rows that
-    got weight 0 because of their distance to the coordinate-wise median. norms_N: Euclidean norms
-    of the rows.
+    Attributes:
+        weights_N: Each update's effective share of the result. They sum to 1, unless every update
+            was clipped to zero. For a coordinate-wise rule, the share reflects how often the
+            update, or a mixture containing it, was within the kept range, over a few thousand
+            evenly spaced coordinates.
+        refused_by_norm: The indices of the updates that were dropped for being too far from the
+            coordinate-wise median.
+        norms_N: The Euclidean norm of each update.
     """
 
     weights_N: list[float]
@@ -69,15 +81,20 @@ class AggregationInfo:
 
 
 NO_INFO = AggregationInfo([], (), [])
-"""Where nobody asked for it."""
+"""Returned when the caller did not ask for the info."""
 ZERO = "zero"
-"""The reference vector 0."""
+"""The name of the zero vector among the reference vectors."""
 
 
 class GramContext(NamedTuple):
-    """What a Gram matrix is of: n rows, f of them a liar's, then the references ``names``.
+    """What ``Rule.plan`` needs to know about a Gram matrix.
 
-    info: norms are wanted.
+    Attributes:
+        n: The number of updates, which are its first points.
+        f: How many of them may be Byzantine.
+        stages: The pre-aggregations to apply.
+        names: The reference vectors, which follow the updates.
+        info: Whether to compute the norms.
     """
 
     n: int
@@ -88,10 +105,14 @@ class GramContext(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a rule does to the rows, slice by slice, once it knows how they lie to each other.
+    """What a rule has decided from the Gram matrix. It can be applied to any slice of the columns.
 
-    mixing_MT: the coefficients of each mixed row over the rows and the references (the zero vector,
-    then the history); None leaves the rows as they are. f: liars left after refusals.
+    Attributes:
+        mixing_MT: The coefficients of each mixed row over the updates, the zero vector and the rule
+            state, in that order. None leaves the updates unmixed.
+        f: How many Byzantine updates may remain after those in ``refused`` are dropped.
+        refused: The indices of the updates that were dropped as norm outliers.
+        norms_N: The norms of the updates, if they were computed.
     """
 
     mixing_MT: Float64s | None
@@ -101,11 +122,19 @@ class Plan(NamedTuple):
 
 
 @dataclass(slots=True)
-class Work:
-    """One call: checked rows, and how to aggregate them. info: norms and shares are wanted.
+class AggregationCall:
+    """The arguments of one call of a rule, validated except for their values.
 
-    out_D: where the result goes, in the working dtype and on the device of the rows. precise: as
-    the rule says. home: the device on which the caller has the rows.
+    Attributes:
+        rows_ND: The updates.
+        f: How many of them may be Byzantine.
+        stages: The pre-aggregations to apply.
+        state: The rule's state and extra inputs.
+        exact: Whether the mode is ``"deterministic"``.
+        info: Whether the caller wants an ``AggregationInfo``.
+        out_D: Receives the result, in the working dtype and on the device of ``rows_ND``.
+        precise: See ``Rule.precise``.
+        home: The device on which the caller passed the updates.
     """
 
     rows_ND: RowSource
@@ -119,40 +148,37 @@ class Work:
     home: torch.device = _CPU
 
     def check(self) -> None:
-        """Raise MisuseError if a value is NaN or infinite, in the rows or in the history."""
+        """Raise ``MisuseError`` if the updates or the state contain NaN or Inf."""
         check_values(self.rows_ND, self.state.values())
 
     def gram(self, *, border: bool = False) -> Float64s:
-        """Inner products of the rows, the zero vector and the history, by one pass.
-
-        border: as ``centred_gram`` takes it. Raises MisuseError as ``check`` does.
-        """
+        """Return the ``centred_gram`` of the updates, zero and the state. It implies ``check``."""
         references, precise = list(self.state.values()), self.precise
         return centred_gram(
             self.rows_ND, references, self.f, exact=self.exact, precise=precise, border=border
         )
 
 
-def replaced_after(cls: type, claim: str, methods: set[str]) -> bool:
-    """Whether a class replaces a method of which an inherited attribute claims something."""
+def is_stale(cls: type, claim: str, methods: set[str]) -> bool:
+    """Return whether ``cls`` overrides one of ``methods`` without redefining ``claim`` too."""
     return claim not in next(
         own for own in map(vars, cls.__mro__) if own.keys() & {claim, *methods}
     )
 
 
 class Stage(ABC):
-    """Anything with a name and a need on n and f."""
+    """The common base class of rules and pre-aggregations: a name and a precondition."""
 
     name: str
     requirement: ClassVar[str] = "2f < n"
-    """The need, in words."""
+    """The precondition, for error messages."""
     pairwise: ClassVar[bool] = True
-    """False if it neither reads the inner product of two contributions nor mixes them for a later
-    step; only then are shortcuts taken. A subclass that replaces ``select``, ``plan`` or
-    ``carry_out`` has to say so again."""
+    """False if the stage neither reads the inner product of two updates nor mixes updates for a
+    later stage, which enables O(nd) shortcuts. It is reset to True in a subclass that overrides
+    ``select``, ``plan`` or ``carry_out``."""
     stretches = False
-    """True if it may make a row longer, so that finite rows can give more than their dtype holds.
-    The result then ends at the dtype's largest number."""
+    """True if the stage can increase a norm, so that finite updates may overflow their dtype. The
+    result is then clamped to the largest finite value."""
     _by_user: ClassVar[bool]
 
     def __init_subclass__(cls) -> None:
@@ -160,28 +186,32 @@ class Stage(ABC):
         cls._by_user = not cls.__module__.startswith("torchbft.")
         if cls._by_user and not hasattr(cls, "name"):
             cls.name = cls.__name__
-        if replaced_after(cls, "pairwise", {"select", "plan", "carry_out"}):
+        if is_stale(cls, "pairwise", {"select", "plan", "carry_out"}):
             cls.pairwise = True
 
     def fits(self, n: int, f: int) -> bool:
-        """Whether n contributions, at most f of them a liar's, are enough."""
+        """Return whether this stage alone tolerates f Byzantine updates out of n."""
         return 2 * f < n
 
     def check(self, *, n: int, f: int) -> None:
-        """Raise PreconditionError unless n contributions with f liars among them are enough."""
-        self.need(n >= 1 and f >= 0 and self.fits(n, f), self.requirement, n=n, f=f)
+        """Raise ``PreconditionError`` unless f Byzantine updates out of n are tolerated."""
+        self.require(n >= 1 and f >= 0 and self.fits(n, f), self.requirement, n=n, f=f)
 
     def withstands(self, *, n: int, f: int) -> bool:
-        """Whether ``check`` passes, that of every stage included."""
+        """Return whether ``check`` passes, including for any pre-aggregations."""
         try:
             self.check(n=n, f=f)
         except PreconditionError:
             return False
         return True
 
-    def returned(
+    def check_result(
         self, result: Any, shape: tuple[int, ...], wanted: str, *, finite: bool = True
     ) -> None:
+        """Raise ``MisuseError`` unless what a subclass computed has this shape and is finite.
+
+        Finiteness is checked only for user-defined classes; tests cover the built-in ones.
+        """
         if (got := getattr(result, "shape", type(result))) != shape:
             what, hint = f"{got} instead of an array of shape {tuple(shape)}", f"return {wanted}"
         elif finite and self._by_user and not (abs(result) < math.inf).all():  # array or tensor
@@ -192,8 +222,8 @@ class Stage(ABC):
             f"{type(self).__name__} returned {what}", code="invalid-rule-result", hint=hint
         )
 
-    def need(self, holds: bool, bound: str, *, n: int, f: int) -> None:
-        """Raise PreconditionError, naming rule, n, f and the bound, unless ``holds``."""
+    def require(self, holds: bool, bound: str, *, n: int, f: int) -> None:
+        """Raise a ``PreconditionError`` that quotes ``bound`` unless ``holds``."""
         if not hasattr(f, "__index__"):
             raise PreconditionError(f"f must be an integer, got {f!r}", code="invalid-option")
         if n < 1 or f < 0 or not holds:
@@ -205,78 +235,106 @@ class Stage(ABC):
 
 
 class PreAggregation(Stage):
-    """Turns contributions into mixtures of them before a rule runs."""
+    """Base class of steps that replace the updates by mixtures of them before a rule runs.
+
+    A subclass implements ``select``, and ``rows_after`` if it changes the number of rows.
+    """
 
     bounds_influence = False
-    """True if a plain mean of this stage's output is moved only a bounded distance by f rows."""
+    """True if f updates can move the mean of this stage's output only by a bounded amount."""
 
     levels_lengths = False
-    """True if rows of any length come out alike: then none is refused before as too long."""
+    """True if the stage equalises norms. As the first stage, it then disables the norm bound."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        if replaced_after(cls, "reads", {"select"}):
+        if is_stale(cls, "reads", {"select"}):
             cls.reads = "products"  # type: ignore[assignment, method-assign]
 
     @property
     def reads(self) -> Reads:
-        """How much of the Gram matrix ``select`` reads. A subclass that replaces it has to say so
-        again."""
+        """What ``select`` reads from the Gram matrix. Overriding ``select`` resets this."""
         return "products"
 
     def rows_after(self, n: int, f: int) -> int:
-        """How many rows come out of n."""
+        """Return the number of mixed rows that n updates give."""
         return n
 
     def kappa_after(self, kappa: float, n: int, f: int) -> float | None:
-        """The proven κ of this stage and a rule of κ behind it; None if none is published."""
+        """Return the proven κ of this stage followed by a rule with ``kappa``, or None."""
         return None
 
     def mixing(self, gram_TT: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return what ``select`` does. Raises MisuseError as ``returned`` does."""
+        """Call ``select``, and raise ``MisuseError`` if its result is invalid."""
         mixing_MT = self.select(gram_TT, n=n, f=f, refs=refs)
         wanted = "rows_after(n, f) rows, each with a weight for each update and each reference"
-        self.returned(mixing_MT, (self.rows_after(n, f), len(gram_TT)), wanted)
+        self.check_result(mixing_MT, (self.rows_after(n, f), len(gram_TT)), wanted)
         return mixing_MT
 
     @abstractmethod
     def select(self, gram_TT: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return mixing_NT: each mixed row's coefficients over rows and references, sum 1.
+        """Compute the mixing matrix.
 
-        gram_TT: inner products of n rows and of the references, placed where refs says.
+        Args:
+            gram_TT: The centred inner products of the n updates and the reference vectors.
+            n: The number of updates.
+            f: How many of them may be Byzantine.
+            refs: The index of each reference vector, such as ``"zero"``, in ``gram_TT``.
+
+        Returns:
+            An array (M, T) with the coefficients of each mixed row. Each row sums to 1.
         """
 
 
 class Rule(Stage):
-    """An aggregation rule. Composed rules are rules."""
+    """Base class of aggregation rules. Call an instance to aggregate updates.
+
+    To write a new rule, subclass ``SpanRule`` or ``CoordinateRule``.
+
+    Example:
+        >>> from torchbft import robust
+        >>> updates = torch.tensor([[1.0, 1.0], [2.0, 2.0], [3.0, 3.0], [4.0, 4.0], [50.0, 0.0]])
+        >>> result, info = robust.get("mda")(updates, f=1, return_info=True)
+        >>> result, info.weights_N
+        (tensor([2.5000, 2.5000]), [0.25, 0.25, 0.25, 0.25, 0.0])
+    """
 
     stages: tuple[PreAggregation, ...] = ()
+    """The pre-aggregations that run first."""
     inputs: ClassVar[tuple[str, ...]] = ()
-    """What a caller must supply beside the updates: vectors in ``state``, or a function. A run
-    knows the contributions only, so it cannot use such a rule."""
+    """What the caller must supply besides the updates: vectors in ``state``, or a function. A run
+    has only the updates, so it cannot use such a rule."""
 
     precise: ClassVar[bool] = False
-    """Whether even ``fast`` needs inner products in float64, because short rows are divided by
-    their length."""
+    """True if the rule divides by small norms, and so needs float64 products even in ``fast``."""
 
     @property
     def last(self) -> Rule:
-        """The rule that runs after the stages."""
+        """The rule that runs after the pre-aggregations."""
         return self
 
     def kappa(self, n: int, f: int) -> float | None:
-        """The proven coefficient, or None if none is published.
+        """Return the proven robustness coefficient κ, or None if none is known.
 
-        ‖F(x) − x̄_S‖² <= κ·(1/|S|)·Σ_{i∈S} ‖x_i − x̄_S‖² for each set S of n − f rows (after Allouah
-        et al. 2023, "Fixing by mixing"). None can be below f/(n − 2f) (Guerraoui, Gupta and Pinot
-        2024, "Robust machine learning", chapter 5). n and f fit.
+        A rule F is (f, κ)-robust if ‖F(x) − x̄_S‖² ≤ κ·(1/|S|)·Σ_{i∈S} ‖x_i − x̄_S‖² for every set
+        S of n − f updates (Allouah et al. 2023, "Fixing by mixing"). No rule can have a κ below
+        f/(n − 2f) (Guerraoui, Gupta and Pinot 2024, "Robust machine learning", chapter 5).
+
+        Args:
+            n: The number of updates.
+            f: How many of them may be Byzantine. The rule's precondition must hold.
         """
         return None
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:
-        """Return the history before the first round, for vectors of d entries.
+        """Return the rule's state before the first round.
 
-        The rule's ``inputs`` stand in it as zeros, to be replaced.
+        Args:
+            d: The length of an update.
+            device: The device of the state's tensors.
+
+        Returns:
+            The state. It includes zero placeholders for the vectors in ``inputs``.
         """
         return {name: torch.zeros(d, dtype=torch.float32, device=device) for name in self.inputs}
 
@@ -285,7 +343,7 @@ class Rule(Stage):
         return (*self.init(1),)
 
     def advance(self, state: RuleState, result_D: Tensor) -> RuleState:
-        """Return the history after a round that gave ``result_D`` (in the working dtype)."""
+        """Return the next state, given the round's result in the working dtype."""
         return {}
 
     @overload
@@ -322,26 +380,39 @@ class Rule(Stage):
         out: Tensor | None = None,
         return_info: bool = False,
     ) -> Tensor | tuple[Tensor, AggregationInfo]:
-        """Aggregate updates of shape (N, ...), f liars among them, to one of shape (...). A list of
-        vectors on the CPU is read where it lies; other lists are copied first.
+        """Aggregate N updates, up to f of them Byzantine.
 
-        dtype: float32 in, float32 out; float16 and bfloat16 are computed in float32 and rounded
-        to their own dtype at the end; float64 stays float64. Rows are read in the caller's order,
-        which is peer id. The input is neither changed nor aliased. ``state`` is read, never
-        written: rules with history go on through ``aggregate``. ``out`` takes the result if it is
-        given: of its shape and dtype, perhaps one of the updates; after an error it may
-        hold the beginning of the result. Rows that do not fit in memory come as a ``Rows`` object
-        and are read by blocks; ``out`` must be no part of those, nor of ``state``.
-        Raises PreconditionError (n and f), MisuseError (dtype, shape, non-finite values, mode).
+        The updates are read in the order given, and are neither modified nor aliased. float16 and
+        bfloat16 are computed in float32 and rounded at the end.
+
+        Args:
+            updates_ND: A tensor (N, ...), a list of N tensors, or ``Rows`` for updates that do not
+                fit in memory. A list of long CPU vectors is read in place; other lists are stacked.
+            f: How many of the updates may be Byzantine.
+            state: The rule's state and extra inputs. It is only read; use ``aggregate`` to get the
+                next state.
+            mode: ``"deterministic"`` computes on the CPU and is bitwise identical on every machine.
+                ``"fast"`` uses ordinary products on the device of the updates.
+            out: Receives the result, and must have its shape and dtype. It may be one of the
+                updates, but must not overlap ``state`` or the tensors behind ``Rows``. After an
+                error it may be partly written.
+            return_info: Also return an ``AggregationInfo``.
+
+        Returns:
+            The aggregate, with the shape and dtype of one update, and the info if requested.
+
+        Raises:
+            PreconditionError: The rule does not tolerate f of N.
+            MisuseError: An update contains NaN or Inf, or an argument is invalid.
         """
         bare = state is None and not return_info
-        if bare and (result := self._at_once(updates_ND, f, mode, out)) is not None:
+        if bare and (result := self._fast_path(updates_ND, f, mode, out)) is not None:
             return result
         result, _, info = self._run(updates_ND, f, state, mode, out, want_info=return_info)
         return (result, info) if return_info else result
 
-    def _at_once(self, updates: Updates, f: int, mode: str, out: Tensor | None) -> Tensor | None:
-        """Answer a call, of which nothing is checked yet, without the pipeline; or return None."""
+    def _fast_path(self, updates: Updates, f: int, mode: str, out: Tensor | None) -> Tensor | None:
+        """Return the result of an unvalidated call without the pipeline if possible, or None."""
         return None
 
     def aggregate(
@@ -352,10 +423,20 @@ class Rule(Stage):
         mode: str = "deterministic",
         out: Tensor | None = None,
     ) -> tuple[Tensor, RuleState, AggregationInfo]:
-        """Aggregate as ``__call__`` does; return result, next history and what was done. No state
-        stands for that before the first round."""
+        """Aggregate like ``__call__``, and also return the rule's next state.
+
+        Args:
+            updates_ND: The updates.
+            f: How many of them may be Byzantine.
+            state: The state from the previous call, or None in the first round.
+            mode: ``"deterministic"`` or ``"fast"``.
+            out: Receives the result, if given.
+
+        Returns:
+            The aggregate, the next state, and how each update was treated.
+        """
         result, work, info = self._run(updates_ND, f, state, mode, out, want_info=True)
-        after = {  # a copy, since the caller may write to the result
+        after = {  # copied, because the caller may modify the result
             name: vector_D.to(result.device, copy=True)
             for name, vector_D in self.last.advance(work.state, work.out_D).items()
         }
@@ -370,13 +451,13 @@ class Rule(Stage):
         out: Tensor | None,
         *,
         want_info: bool,
-    ) -> tuple[Tensor, Work, AggregationInfo]:
-        work, result = self._work(updates, f, state, mode, out=out, want_info=want_info)
+    ) -> tuple[Tensor, AggregationCall, AggregationInfo]:
+        work, result = self._prepare(updates, f, state, mode, out=out, want_info=want_info)
         self.check(n=work.rows_ND.shape[0], f=f)
         info = self.last.run(work)
-        return delivered(work.out_D, result, self), work, info
+        return write_result(work.out_D, result, self), work, info
 
-    def _work(
+    def _prepare(
         self,
         updates: Updates,
         f: int,
@@ -385,21 +466,23 @@ class Rule(Stage):
         *,
         out: Tensor | None,
         want_info: bool,
-    ) -> tuple[Work, Tensor]:
-        """Return the work, of values not looked at, and the tensor that takes the result."""
-        updates = checked_call(updates, mode, self.name)
+    ) -> tuple[AggregationCall, Tensor]:
+        """Validate everything but the values, and return the call and the result tensor."""
+        updates = validate_call(updates, mode, self.name)
         rows_ND: RowSource = as_rows(updates) if isinstance(updates, Tensor) else updates
         exact = mode == "deterministic"
-        result = checked_out(out, updates.shape[1:], updates)
+        result = validate_out(out, updates.shape[1:], updates)
         device = home = rows_ND.device
-        if exact and device != _CPU:  # on the CPU, whatever holds the rows
+        if exact and device != _CPU:  # deterministic mode always runs on the CPU
             rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
         d = rows_ND.shape[1]
-        out_D = room_for(result, (d,), device, rows_ND)
-        state, precise = self._checked(state, d, device), self.last.precise
-        return Work(rows_ND, f, self.stages, state, exact, want_info, out_D, precise, home), result
+        out_D = output_buffer(result, (d,), device, rows_ND)
+        state, precise = self._validate_state(state, d, device), self.last.precise
+        return AggregationCall(
+            rows_ND, f, self.stages, state, exact, want_info, out_D, precise, home
+        ), result
 
-    def _checked(self, state: RuleState | None, d: int, device: torch.device) -> RuleState:
+    def _validate_state(self, state: RuleState | None, d: int, device: torch.device) -> RuleState:
         if state is None:
             first = self.init(d, device)
             if self.last.inputs and first:
@@ -413,7 +496,7 @@ class Rule(Stage):
         for name in self._state_names:
             vector_D = state.get(name)
             if isinstance(vector_D, Tensor) and vector_D.shape == (d,):
-                vector_D = readable(name, vector_D)
+                vector_D = materialise(name, vector_D)
                 found[name] = vector_D if vector_D.device == device else vector_D.to(device)
         if not len(found) == len(state) == len(self._state_names):
             held = {
@@ -427,23 +510,23 @@ class Rule(Stage):
         return found
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
-        """Whether the plan depends on the rows at all."""
+        """Return whether ``plan`` needs the Gram matrix, given these pre-aggregations."""
         return True
 
     @abstractmethod
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """Decide from the Gram matrix of the rows and of the references."""
+        """Make a plan from the Gram matrix of the updates and the reference vectors."""
 
     @abstractmethod
-    def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
-        """Write the result to ``work.out_D``; say what was done if ``work.info``."""
+    def carry_out(self, work: AggregationCall, plan: Plan) -> AggregationInfo:
+        """Apply a plan, write the result to ``work.out_D``, and return the info if wanted."""
 
-    def in_one_pass(self, work: Work) -> bool:
-        """Write the result while the values are checked, if the rule can; say whether it did."""
+    def in_one_pass(self, work: AggregationCall) -> bool:
+        """Try to validate and aggregate in a single pass. Return whether that succeeded."""
         return False
 
-    def run(self, work: Work) -> AggregationInfo:
-        """Check the values, plan and carry out."""
+    def run(self, work: AggregationCall) -> AggregationInfo:
+        """Check the values of a call, make a plan and carry it out."""
         gram_TT = None
         if self.reads_gram(work.stages):
             pairwise = self.pairwise
@@ -465,18 +548,35 @@ class Rule(Stage):
         state: RuleState | None = None,
         mode: str = "deterministic",
     ) -> Float64s | None:
-        """Return the Gram matrix of a slice of all rows (and of the same slice of the history).
+        """Return the Gram matrix of a slice of the columns.
 
-        Matrices of slices add up to that of the whole, from which ``plan_for`` decides. None if the
-        rule decides without one.
+        This distributes a rule over machines: sum the matrices of all slices, pass the sum to
+        ``plan_for``, and call ``combine_slice`` on each slice.
+
+        Args:
+            slice_NB: The same columns of every update.
+            state: The same columns of the rule's state.
+            mode: ``"deterministic"`` or ``"fast"``.
+
+        Returns:
+            A float64 array, or None if the rule does not need a Gram matrix.
         """
         if not self.last.reads_gram(self.stages):
             return None
-        most = (slice_NB.shape[0] - 1) // 2  # f comes with the plan; liars must not set the centre
-        return self._work(slice_NB, most, state, mode, out=None, want_info=False)[0].gram()
+        max_f = (slice_NB.shape[0] - 1) // 2  # f is not known yet, so assume the worst
+        return self._prepare(slice_NB, max_f, state, mode, out=None, want_info=False)[0].gram()
 
     def plan_for(self, gram_TT: Float64s | None, *, n: int, f: int) -> Plan:
-        """Decide for n rows, f of them a liar's, from the sum of the slices' Gram matrices."""
+        """Make a plan for all slices.
+
+        Args:
+            gram_TT: The sum of the slices' ``partial_gram``, or None if that returned None.
+            n: The number of updates.
+            f: How many of them may be Byzantine.
+
+        Raises:
+            PreconditionError: The rule does not tolerate f of n.
+        """
         self.check(n=n, f=f)
         return self.last.plan(gram_TT, GramContext(n, f, self.stages, (ZERO, *self._state_names)))
 
@@ -488,20 +588,30 @@ class Rule(Stage):
         mode: str = "deterministic",
         out: Tensor | None = None,
     ) -> Tensor:
-        """Return the result of a slice (N, ...) by the plan for the whole.
+        """Aggregate a slice of the columns according to the plan for all slices.
 
-        A plan may come of a forged Gram matrix, so none makes this raise: where it stretches rows
-        until they overflow to both sides, the result is 0.
+        The plan may come from a forged Gram matrix, so no plan makes this raise. A coordinate that
+        overflows to both +Inf and −Inf becomes 0.
+
+        Args:
+            plan: The result of ``plan_for``.
+            slice_NB: The same columns of every update.
+            state: The same columns of the rule's state.
+            mode: ``"deterministic"`` or ``"fast"``.
+            out: Receives the result, if given.
         """
-        work, result = self._work(slice_NB, plan.f, state, mode, out=out, want_info=False)
+        work, result = self._prepare(slice_NB, plan.f, state, mode, out=out, want_info=False)
         work.check()
         self.last.carry_out(work, plan)
-        return delivered(work.out_D, result, self, strict=False)
+        return write_result(work.out_D, result, self, strict=False)
 
 
-def checked_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
-    """Return the updates, a list of them as rows. Raises MisuseError (their kind, mode, subnormal
-    numbers that are flushed where bits count)."""
+def validate_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
+    """Check the mode and the type of the updates, and convert a list of updates to rows.
+
+    Raises:
+        MisuseError: Either is invalid, or subnormals are flushed in deterministic mode.
+    """
     if mode not in MODES:
         raise MisuseError(f"mode must be one of {MODES}, got {mode!r}", code="invalid-option")
     if mode == "deterministic":
@@ -509,12 +619,12 @@ def checked_call(updates: Updates, mode: str, where: str) -> Tensor | RowSource:
     if isinstance(getattr(updates, "dtype", None), torch.dtype):
         return updates  # type: ignore[return-value]
     if isinstance(updates, Sequence):
-        return joined(updates)
-    raise no_tensor("updates", updates)
+        return stack_updates(updates)
+    raise make_not_dense_error("updates", updates)
 
 
-def checked_out(out: Tensor | None, shape: tuple[int, ...], updates: Tensor | RowSource) -> Tensor:
-    """Return what takes a result of this shape: ``out``, or a new tensor. Raises MisuseError."""
+def validate_out(out: Tensor | None, shape: tuple[int, ...], updates: Tensor | RowSource) -> Tensor:
+    """Return ``out`` after checking that it fits the result, or a new tensor if it is None."""
     if out is None:
         return torch.empty(shape, dtype=updates.dtype, device=updates.device)
     check_dense("out", out)
@@ -524,19 +634,21 @@ def checked_out(out: Tensor | None, shape: tuple[int, ...], updates: Tensor | Ro
             f" got {out.dtype} of shape {tuple(out.shape)}",
             code="invalid-out",
         )
-    increment_version(out)  # autograd sees neither NumPy nor the compiled loops write
+    increment_version(out)  # autograd does not see writes by NumPy or the C kernels
     return out
 
 
-def room_for(
+def output_buffer(
     result: Tensor, shape: tuple[int, ...], device: torch.device, rows_ND: RowSource
 ) -> Tensor:
-    """Return where a result is computed, contiguous and of the working dtype: in its place if that
-    fits, and lies apart from tensors of rows, which may be read again."""
+    """Return a contiguous buffer in the working dtype to compute the result in.
+
+    This is ``result`` itself if possible. It must not overlap the updates, which may be read twice.
+    """
     dtype = working_dtype(result.dtype)
     if is_lazy(result):
-        return real_memory(shape, dtype, device)
-    if type(rows_ND) is Listed:
+        return allocate(shape, dtype, device)
+    if type(rows_ND) is UncheckedRowList:
         shared = any(_overlap(row_D, result) for row_D in rows_ND.rows)
     else:
         shared = isinstance(rows_ND, Tensor) and _overlap(rows_ND, result)
@@ -546,18 +658,18 @@ def room_for(
 
 
 def _overlap(one: Tensor, other: Tensor) -> bool:
-    """Whether two storages share memory, as those of two slices of a NumPy array may."""
+    """Return whether two storages overlap, as those of two slices of a NumPy array can."""
     first, second = one.untyped_storage(), other.untyped_storage()
     return -second.nbytes() < second.data_ptr() - first.data_ptr() < first.nbytes()
 
 
-def delivered(out_D: Tensor, result: Tensor, by: Stage, *, strict: bool = True) -> Tensor:
-    """Copy the result to where it is wanted, unless it is there; see ``Stage.stretches``."""
+def write_result(out_D: Tensor, result: Tensor, by: Stage, *, strict: bool = True) -> Tensor:
+    """Copy the buffer to ``result`` unless they are the same, and clamp any overflow."""
     if out_D is not result and (out_D.data_ptr(), out_D.dtype) != (result.data_ptr(), result.dtype):
         result.copy_(out_D.view(result.shape))
     if by.stretches and not all_finite(result):
         lost = strict and bool(result.isnan().any())
-        out_D.nan_to_num_()  # a history is made of it
+        out_D.nan_to_num_()  # the next rule state is derived from it
         result.nan_to_num_()
         if lost:
             raise MisuseError(

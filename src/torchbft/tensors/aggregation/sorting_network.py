@@ -1,12 +1,14 @@
-"""Order statistics of rows by a network of elementwise minima and maxima.
+"""Compute order statistics of each column with a sorting network of elementwise min and max.
 
-Source: Parberry 1992, "The pairwise sorting network", and Batcher 1968, "Sorting networks and their
-applications", by whose merges the compiled loops go. Comparators on which no wanted output depends
-are left out. A comparator is one minimum and one maximum of two rows of a block that fits the
-cache: no sort, no topk, no quantile, so nothing depends on how a device orders NaN or breaks ties.
-On a CPU the rows are NumPy's, whose calls cost a third of torch's; elsewhere they are tensors.
+A comparator is one minimum and one maximum of two rows of a cache-sized block. Comparators that no
+requested rank depends on are pruned. Because ``sort``, ``topk`` and ``quantile`` are not used, the
+result does not depend on how a device orders NaN or breaks ties. On a CPU the rows are NumPy
+arrays, whose call overhead is a third of torch's; elsewhere they are tensors.
 
-Shapes: N rows, B columns of one block.
+The networks are from Parberry 1992, "The pairwise sorting network". The C kernels use the merges of
+Batcher 1968, "Sorting networks and their applications".
+
+Shape suffixes: N rows, B columns of one block.
 """
 
 from __future__ import annotations
@@ -20,31 +22,31 @@ import torch
 from torch import Tensor
 
 from torchbft.tensors.exact import workspace
-from torchbft.tensors.kernels import SORTED_ROWS, Pairs, Rows, active
+from torchbft.tensors.kernels import SORTED_ROWS, Int32s, RowPointers, active
 
 Block = Any
-"""Rows of one float dtype, or one of them: an array on a CPU, a tensor on another device."""
-_PADDINGS, _MOST_SEARCHED = (0, 1, 2, 4, 8, 16), 128
-"""Empty places before the rows that are tried in a network of a power of two, which saves some
-hundredths of the steps; and up to which size that is worth the search."""
+"""One or several rows of a float dtype: an array on a CPU, or a tensor on another device."""
+_PADDINGS, _MAX_SEARCHED = (0, 1, 2, 4, 8, 16), 128
+"""Offsets tried for the rows within a power-of-two network, which saves a few percent of the steps,
+and the largest network for which that search is worthwhile."""
 
 
 def as_block(rows_NB: Tensor) -> Block:
-    """Return float32 or float64 rows as the network takes them; shares memory."""
+    """Return float32 or float64 rows as a ``Block``, sharing memory."""
     return rows_NB.numpy() if rows_NB.device.type == "cpu" else rows_NB
 
 
-def functions_of(block_NB: Block) -> Any:
-    """Return the library, NumPy or torch, whose elementwise functions take the block."""
+def namespace_of(block_NB: Block) -> Any:
+    """Return the module, ``numpy`` or ``torch``, whose functions accept the block."""
     return np if isinstance(block_NB, np.ndarray) else torch
 
 
 Network = list[tuple[int, int]]
-"""The places that are compared, in order; the first of each pair takes the smaller value."""
+"""Pairs of wires to compare, in order. The first of each pair receives the smaller value."""
 
 
 def _merges(n: int) -> Iterator[tuple[int, int]]:
-    """Yield Batcher's odd-even merges of n rows, of which each SORTED_ROWS are sorted already."""
+    """Yield Batcher's odd-even merges for n rows that are already sorted in runs of SORTED_ROWS."""
     span = SORTED_ROWS
     while span < n:
         gap = span
@@ -57,35 +59,37 @@ def _merges(n: int) -> Iterator[tuple[int, int]]:
         span *= 2
 
 
-def _sorted_pairs(places: range) -> Network:
-    """Order pairs of neighbours, then sort the smaller ones and the larger ones by themselves."""
-    lows, highs = places[::2], places[1::2]
+def _sorted_pairs(wires: range) -> Network:
+    """Order adjacent pairs, then sort the smaller values and the larger values separately."""
+    lows, highs = wires[::2], wires[1::2]
     return [*zip(lows, highs, strict=False), *pairwise_sort(lows), *pairwise_sort(highs)]
 
 
-def pairwise_sort(places: range) -> Network:
-    """Return Parberry's network for a power of two of places.
+def pairwise_sort(wires: range) -> Network:
+    """Return Parberry's sorting network for a power-of-two number of wires.
 
-    It is as large as Batcher's, but fewer of its comparators bear on the middle ranks.
+    It is the same size as Batcher's, but the middle ranks depend on fewer of its comparators.
     """
-    if len(places) < 2:
+    if len(wires) < 2:
         return []
-    network, reach = _sorted_pairs(places), len(places) // 2
+    network, reach = _sorted_pairs(wires), len(wires) // 2
     while reach > 1:
-        network += zip(places[1::2], places[reach::2], strict=False)
+        network += zip(wires[1::2], wires[reach::2], strict=False)
         reach //= 2
     return network
 
 
 def _split(rank: int) -> Network:
-    """Part the ranks below this one from the rest, after ``_sorted_pairs``: the half of a bitonic
-    split that the order of the pairs leaves open."""
+    """Separate the ranks below ``rank`` from the rest, after ``_sorted_pairs``.
+
+    This is the half of a bitonic split that the ordering of the pairs does not already imply.
+    """
     return [(low, 2 * rank - 1 - low) for low in range(1, rank, 2)]
 
 
-def _in_any_order(network: Network, places: Iterable[int]) -> Network:
-    """Leave out the comparators that only order the values that end at these places."""
-    final, kept = set(places), []
+def _prune_ordering(network: Network, wires: Iterable[int]) -> Network:
+    """Remove the comparators that only reorder the final values on these wires."""
+    final, kept = set(wires), []
     for pair in reversed(network):
         if not final.issuperset(pair):
             kept.append(pair)
@@ -94,40 +98,42 @@ def _in_any_order(network: Network, places: Iterable[int]) -> Network:
 
 
 def _without_extremes(n: int, f: int) -> Network:
-    """Return a network that moves the f least and the f greatest of n rows to the ends.
+    """Return a network that moves the f smallest and the f largest of n rows to the ends.
 
-    The least of some rows is none of the rest if enough of them lie above it, so only as many are
-    looked at ("forgetful selection"). For few rows that takes a third less than a sort.
+    This is "forgetful selection": the minimum of a large enough subset cannot be one of the kept
+    ranks, so only such a subset is examined. For few rows it takes a third fewer steps than a sort.
     """
     network: Network = []
-    for gone in range(f):
-        some = [*range(gone, n - f), n - 1 - gone]
+    for dropped in range(f):
+        some = [*range(dropped, n - f), n - 1 - dropped]
         network += zip(some[::2], some[1::2], strict=False)
         lows, highs = some[::2], some[1::2] + some[len(some) // 2 * 2 :]
         network += [(lows[0], low) for low in lows[1:]] + [(high, highs[-1]) for high in highs[:-1]]
     return network
 
 
-def selections(n: int, first: int, last: int, *, ordered: bool) -> Iterator[Network]:
-    """Yield networks that bring the ranks first <= r < last of n rows to their places, or unless
-    ordered to each other's."""
+def candidate_networks(n: int, first: int, last: int, *, ordered: bool) -> Iterator[Network]:
+    """Yield networks that move the ranks first <= r < last of n rows to the wires in that range.
+
+    Unless ``ordered``, those ranks may end up in any order.
+    """
     size = 1 << (n - 1).bit_length()
     whole, halves = pairwise_sort(range(size)), _sorted_pairs(range(size))
     trims = not ordered and 0 < first == n - last
-    # Places before and behind the rows stand for infinities, which no comparator moves.
-    for before in (each for each in _PADDINGS if each == 0 or n + each <= size <= _MOST_SEARCHED):
+    # Unused wires before and after the rows act as infinities, which no comparator moves.
+    for before in (each for each in _PADDINGS if each == 0 or n + each <= size <= _MAX_SEARCHED):
         padded = [whole]
-        if trims and 2 * first <= last:  # or both splits would touch one place
+        if trims and 2 * first <= last:  # otherwise the two splits would overlap
             padded.append(halves + _split(before + first) + _split(before + last))
         for each in padded:
             yield [(a - before, b - before) for a, b in each if before <= a and b < before + n]
-    if trims and first <= size.bit_length():  # it grows as n·f
+    if trims and first <= size.bit_length():  # its size grows as n·f
         yield _without_extremes(n, first)
 
 
 @cache
-def pairs(n: int, first: int, last: int) -> Pairs:
-    """Return the comparators that a compiled network is told: it sorts SORTED_ROWS by itself."""
+def kernel_comparators(n: int, first: int, last: int) -> Int32s:
+    """Return the merge network for the C kernels, which sort runs of SORTED_ROWS themselves."""
     wanted, found = set(range(first, last)), []
     for low, high in reversed([*_merges(n)]):
         if which := (low in wanted) + 2 * (high in wanted):
@@ -148,7 +154,7 @@ class _Step(NamedTuple):
 def _steps(
     network: Network, n: int, ranks: range, *, extremes: bool
 ) -> tuple[list[_Step], list[int]]:
-    """Return the steps on which the results depend, each to a new slot, and the results' slots."""
+    """Return the steps that the results depend on, each with a new slot, and the result slots."""
     steps: list[_Step] = []
 
     def step(larger: bool, left: int, right: int) -> int:
@@ -156,7 +162,7 @@ def _steps(
         return steps[-1].out
 
     slots = list(range(n))
-    lows, highs = set(slots), set(slots)  # where the least and the greatest value may be
+    lows, highs = set(slots), set(slots)  # slots that may hold the minimum, the maximum
     for low, high in network:
         both = slots[low], slots[high]
         slots[low], slots[high] = step(False, *both), step(True, *both)
@@ -175,19 +181,22 @@ def _steps(
 
 
 @cache
-def program(
+def compile_network(
     n: int, first: int, last: int, *, ordered: bool, extremes: bool = False
 ) -> tuple[tuple[_Step, ...], int, tuple[int, ...]]:
-    """Return the fewest steps of any selection, how many slots they use, and the slots of the
-    wanted ranks; with ``extremes`` then those of the least and of the greatest value.
+    """Compile the candidate network with the fewest steps, and allocate its buffer slots.
 
-    Slots below n are the rows themselves, which are only read. The slot that was freed last is
-    filled next, while the cache holds it.
+    Slots below n are the input rows and are never written. The most recently freed slot is reused
+    first, while it is still in cache.
+
+    Returns:
+        The steps, the number of slots, and the slots of the requested ranks. With ``extremes``, the
+        slots of the minimum and the maximum follow.
     """
     ranks = range(first, last)
     found = (
-        _steps(network if ordered else _in_any_order(network, ranks), n, ranks, extremes=extremes)
-        for network in selections(n, first, last, ordered=ordered)
+        _steps(network if ordered else _prune_ordering(network, ranks), n, ranks, extremes=extremes)
+        for network in candidate_networks(n, first, last, ordered=ordered)
     )
     steps, results = min(found, key=lambda each: len(each[0]))
     last_reader = {slot: step for step in steps for slot in (step.left, step.right)}
@@ -205,17 +214,23 @@ def program(
 def order_statistics(
     block_NB: Block, first: int, last: int, *, ordered: bool = True, extremes: bool = False
 ) -> list[Block]:
-    """Return the rows that hold ranks first <= r < last of each column, smallest first if ordered.
+    """Return the rows that hold the ranks first <= r < last of each column.
 
-    Finite floats; the block is not changed. The result points into it, or into a workspace that the
-    next call overwrites. A zero may come out with either sign, since -0 and +0 compare equal (add
-    +0 to settle it). extremes: the least and the greatest value of each column follow, for a few
-    steps more. Values may then be any: a NaN or an infinity shows in these two.
+    The results alias either the block or a workspace that the next call overwrites. A zero may have
+    either sign, since −0 and +0 compare equal; add +0 to normalise it.
+
+    Args:
+        block_NB: Finite values. They are not modified.
+        first: The lowest rank, counting from 0.
+        last: One past the highest rank.
+        ordered: Return the ranks in ascending order.
+        extremes: Append the minimum and the maximum of each column, for a few extra steps. The
+            block may then contain NaN or Inf, which show up in these two rows.
     """
     n, width = block_NB.shape
-    steps, used, kept = program(n, first, last, ordered=ordered, extremes=extremes)
+    steps, used, kept = compile_network(n, first, last, ordered=ordered, extremes=extremes)
     on_cpu = isinstance(block_NB, np.ndarray)
-    minimum, maximum = functions_of(block_NB).minimum, functions_of(block_NB).maximum
+    minimum, maximum = namespace_of(block_NB).minimum, namespace_of(block_NB).maximum
     if on_cpu:
         slots = [*block_NB, *workspace("network", used - n, width, dtype=block_NB.dtype)]
     else:
@@ -234,58 +249,61 @@ def mean_of_ranks(
     exact: bool,
     out_B: Block | None = None,
 ) -> Block | None:
-    """Return ``mean_of`` the ranks first <= r < last, or None where no compiled network serves.
+    """Return the mean of the ranks first <= r < last using the C kernels, or None if unavailable.
 
-    nearest: of all ranks keep as many, those nearest to the median. Written to
-    ``out_B`` (float32), otherwise valid until the next call.
+    If ``nearest`` is positive, that many values nearest to the median are averaged instead. Unless
+    the float32 buffer ``out_B`` is given, the result is only valid until the next call.
     """
     kernels = active()
     if kernels is None or not isinstance(block_NB, np.ndarray):
         return None
-    rows = Rows.of(block_NB)
+    rows = RowPointers.of(block_NB)
     if rows is None:
         return None
     if out_B is None:
         out_B = workspace("ranked", block_NB.shape[1], dtype=np.float32)
-    found = pairs(block_NB.shape[0], first, last)
+    found = kernel_comparators(block_NB.shape[0], first, last)
     kernels.ranks(rows, found, (first, last), out_B, nearest=nearest, exact=exact)
     return out_B
 
 
 def median_of(block_NB: Block) -> Block:
-    """Return the true median of each column: the mean of both middle ranks when N is even.
+    """Return the median of each column.
 
-    The mean is taken in float64 and rounded once to the block's dtype.
+    For an even number of rows, the two middle values are averaged in float64 and rounded once.
     """
     n = block_NB.shape[0]
     return mean_of(order_statistics(block_NB, (n - 1) // 2, n // 2 + 1, ordered=False))
 
 
 def mean_of(rows: list[Block], *, exact: bool = True, out_B: Block | None = None) -> Block:
-    """Return the mean of equally long rows: added in float64 in the order given, divided once.
+    """Return the mean of rows of equal length.
 
-    Never -0. Not exact: added in their own dtype, in which a sum may overflow. ``out_B``, of that
-    dtype, takes the result.
+    Args:
+        rows: The rows, which are added in this order.
+        exact: Add in float64 and divide once; the result is never −0. Otherwise add in the rows'
+            own dtype, which may overflow.
+        out_B: Receives the result, if given. It has the rows' dtype.
     """
-    functions = functions_of(rows[0])
+    functions = namespace_of(rows[0])
     if len(rows) == 1:
         return functions.add(rows[0], 0, out=out_B)
     if not exact:
-        with np.errstate(over="ignore", invalid="ignore"):  # the caller looks for it
-            quick_B = functions.add(rows[0], rows[1], out=out_B)
+        with np.errstate(over="ignore", invalid="ignore"):  # the caller checks for overflow
+            sum_B = functions.add(rows[0], rows[1], out=out_B)
             for row_B in rows[2:]:
-                quick_B += row_B
-            quick_B *= 1.0 / len(rows)
-        return quick_B
+                sum_B += row_B
+            sum_B *= 1.0 / len(rows)
+        return sum_B
     if out_B is None:
         out_B = functions.empty_like(rows[0])
     if functions is np:
-        total_B = np.add(rows[0], 0.0, dtype=np.float64)  # settles the sign of zero
+        total_B = np.add(rows[0], 0.0, dtype=np.float64)  # turns −0 into +0
         for row_B in rows[1:]:
             np.add(total_B, row_B, out=total_B)
         return np.divide(total_B, len(rows), out=out_B)
     total = torch.zeros_like(rows[0], dtype=torch.float64)
     for row in rows:
         total.add_(row)
-    # a tensor, since a device may turn division by a Python number into a product with 1/n
+    # Divide by a tensor: a device may turn division by a scalar into multiplication by 1/n.
     return out_B.copy_(total.div_(total.new_tensor(len(rows))))

@@ -1,6 +1,6 @@
-"""Rules whose result is a weighted sum of the rows, with weights from their inner products.
+"""Span rules, whose result is a weighted sum of the updates, with weights from the Gram matrix.
 
-Shapes: N contributions, M mixed rows, R references, P = M + R points, T = N + R, D coordinates.
+Shape suffixes: N updates, M mixed rows, R reference vectors, P = M + R, T = N + R, D coordinates.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from torch import Tensor
 
 from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.aggregation.gram import kth_smallest, squared_distances
-from torchbft.tensors.aggregation.mixture import Mixture, shares
+from torchbft.tensors.aggregation.mixture import MixedUpdates, normalise_weights
 from torchbft.tensors.aggregation.rule import (
     MODES,
     NO_INFO,
+    AggregationCall,
     AggregationInfo,
     GramContext,
     Plan,
@@ -26,7 +27,6 @@ from torchbft.tensors.aggregation.rule import (
     Rule,
     RuleState,
     Updates,
-    Work,
 )
 from torchbft.tensors.exact import (
     Float64s,
@@ -37,96 +37,129 @@ from torchbft.tensors.exact import (
     sum_in_order,
     weighted_sum,
 )
-from torchbft.tensors.kernels import Rows, active, serving
+from torchbft.tensors.kernels import RowPointers, active, kernels_for
 
 WEISZFELD_STEPS = 100
-"""Weiszfeld converges linearly; published uses stop after 3 to 10 steps."""
+"""Base iteration limit. Weiszfeld's algorithm converges linearly; papers use 3 to 10 steps."""
 WEISZFELD_TOLERANCE = 2.0**-40
-"""Weights that all change by less than this moved the point by nothing float32 can show."""
+"""Stop once no weight changes by this much, which is below float32 resolution."""
 WEISZFELD_SMOOTHING = 2.0**-20
-"""ν relative to the (n−f)-th smallest distance to the mean: a row nearer than ν counts as hit."""
+"""ν relative to the (n−f)-th smallest distance to the mean. Smaller distances are clamped to ν."""
 
 
 class SpanRule(Rule):
-    """A rule that returns Σ_p w_p·x_p over rows and references."""
+    """Base class of rules that return a weighted sum of the updates and the reference vectors.
+
+    A subclass implements ``select``.
+
+    Example:
+        >>> class Medoid(SpanRule):
+        ...     name = "medoid"
+        ...
+        ...     def select(self, gram_PP, *, n, f, refs):
+        ...         squares = gram_PP.diagonal()[:n]
+        ...         distances = np.sqrt(abs(squares[:, None] + squares - 2 * gram_PP[:n, :n]))
+        ...         return np.eye(len(gram_PP))[distances.sum(1).argmin()]
+        >>> Medoid()(torch.tensor([[1.0], [2.0], [9.0]]), f=1)
+        tensor([2.])
+    """
 
     @abstractmethod
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return weights_P of sum 1.
+        """Compute the weights.
 
-        gram_PP: inner products, about a common centre, of n rows (f of them a liar's) and
-        of the references, which stand where ``refs`` says.
+        Args:
+            gram_PP: The inner products of the n rows and the reference vectors. They are centred,
+                so the diagonal does not hold the norms: a row's norm is its distance to the point
+                ``refs["zero"]``.
+            n: The number of rows, after any pre-aggregations.
+            f: How many of them may be Byzantine.
+            refs: The index of each reference vector in ``gram_PP``.
+
+        Returns:
+            An array (P,) of weights that sum to 1.
         """
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """See Rule."""
+        """Apply the pre-aggregations and ``select``, and fold both into one weight per update."""
         assert gram_TT is not None
-        mixture = Mixture(gram_TT, case)
+        mixture = MixedUpdates(gram_TT, case)
         gram_PP = mixture.gram_PP
         weights_P = self.select(gram_PP, n=mixture.m, f=mixture.f, refs=mixture.refs)
-        self.returned(weights_P, (len(gram_PP),), "a weight for each update and each reference")
+        self.check_result(weights_P, (len(gram_PP),), "a weight for each update and each reference")
         weights_T = mixture.compose(weights_P[None, :])
         return Plan(weights_T, mixture.f, mixture.refused, mixture.norms_N)
 
-    def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
-        """See Rule."""
-        assert plan.mixing_MT is not None
-        return combine_rows(work, plan.mixing_MT[0], plan)
+    def carry_out(self, work: AggregationCall, plan: Plan) -> AggregationInfo:
+        """Write the weighted sum to ``work.out_D``."""
+        return combine_rows(work, plan)
 
 
-def combine_rows(work: Work, weights_T: Float64s, plan: Plan) -> AggregationInfo:
-    """Write Σ w_t·x_t over rows and references to ``work.out_D``; report the weights if wanted."""
-    rows_ND, out_D, n = work.rows_ND, work.out_D, work.rows_ND.shape[0]
+def combine_rows(work: AggregationCall, plan: Plan) -> AggregationInfo:
+    """Write the plan's weighted sum of the updates and the rule state to ``work.out_D``."""
+    assert plan.mixing_MT is not None
+    rows_ND, out_D, n, weights_T = (
+        work.rows_ND,
+        work.out_D,
+        work.rows_ND.shape[0],
+        plan.mixing_MT[0],
+    )
     weighted_sum(weights_T[:n], rows_ND, out_D, exact=work.exact)
     for place, vector_D in enumerate(work.state.values(), n + 1):
         if weight := weights_T.item(place):
             _add_(out_D, weight, vector_D)
     if not work.info:
         return NO_INFO
-    return AggregationInfo(shares(weights_T[:n]), plan.refused, plan.norms_N or row_norms(rows_ND))
+    return AggregationInfo(
+        normalise_weights(weights_T[:n]), plan.refused, plan.norms_N or row_norms(rows_ND)
+    )
 
 
 def _add_(out_D: Tensor, weight: float, vector_D: Tensor) -> None:
-    """Add a multiple of a vector, rounded in float64; by compiled loops without copies of both."""
-    kernels = serving(vector_D) and serving(out_D)
+    """Add ``weight * vector_D`` to ``out_D`` in float64. The C kernel does it without copies."""
+    kernels = kernels_for(vector_D) and kernels_for(out_D)
     if kernels is None:
         out_D.copy_(out_D.double() + 0.0 + vector_D.double() * weight)
         return
-    rows = Rows.of_vectors([out_D, vector_D.float().contiguous()])
+    rows = RowPointers.of_vectors([out_D, vector_D.float().contiguous()])
     kernels.weighted(rows, np.array([1.0, weight]), out_D, slice(0, len(out_D)), exact=True)
 
 
 class Mean(SpanRule):
-    """Arithmetic mean (1/n)·Σ x_i. Tolerates no liar. Need f = 0. Cost O(nd)."""
+    """The arithmetic mean. It tolerates no Byzantine update.
+
+    * Requires: f = 0.
+    * Cost: O(nd).
+    """
 
     name = "mean"
     requirement = "f = 0"
     pairwise = False
 
     def fits(self, n: int, f: int) -> bool:
-        """f = 0."""
+        """Return whether f = 0."""
         return f == 0
 
     def kappa(self, n: int, f: int) -> float | None:
-        """0: it is the mean."""
+        """Return 0: without attackers, the result is the honest mean."""
         return 0.0
 
     def weights(self, n: int) -> Float64s:
-        """The weight of each row, of sum 1."""
+        """Return the weights of n updates, which sum to 1."""
         return equal_weights(range(n), n)
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return the weights, none for the references."""
+        """Give the updates their ``weights``, and the reference vectors none."""
         weights_P = np.zeros(len(gram_PP))
         weights_P[:n] = self.weights(n)
         return weights_P
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
-        """Without stages no distance is needed and no row is refused."""
+        """Return whether there are pre-aggregations. A plain mean drops no norm outliers."""
         return bool(stages)
 
-    def _at_once(self, updates: Updates, f: int, mode: str, out: Tensor | None) -> Tensor | None:
-        """On short rows the pipeline would take several times as long as the sum."""
+    def _fast_path(self, updates: Updates, f: int, mode: str, out: Tensor | None) -> Tensor | None:
+        """Call the C kernel directly. For short updates the pipeline would dominate the time."""
         usual = type(self) is Mean and type(f) is int and f == 0 and mode in MODES
         if usual and type(updates) is Tensor and (kernels := active()) is not None:
             if exact := mode == "deterministic":
@@ -134,9 +167,9 @@ class Mean(SpanRule):
             return kernels.mean(updates, out, exact=exact)
         return None
 
-    def in_one_pass(self, work: Work) -> bool:
-        """Where every row has a weight, a value that is no number shows in the sum."""
-        kernels, weights_N = serving(work.rows_ND), self.weights(work.rows_ND.shape[0])
+    def in_one_pass(self, work: AggregationCall) -> bool:
+        """Validate through the sum itself, in which NaN and Inf show up if no weight is zero."""
+        kernels, weights_N = kernels_for(work.rows_ND), self.weights(work.rows_ND.shape[0])
         if kernels is None or 0.0 in weights_N.tolist():
             return False
         return all(
@@ -145,13 +178,14 @@ class Mean(SpanRule):
         )
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """See Rule."""
+        """Return the weights, folded with any pre-aggregations."""
         if gram_TT is not None:
             return super().plan(gram_TT, case)
         return Plan(np.append(self.weights(case.n), np.zeros(len(case.names)))[None], case.f)
 
 
 def equal_weights(chosen: range | list[int], size: int) -> Float64s:
+    """Return ``size`` weights that sum to 1: equal at the chosen indices, and zero elsewhere."""
     weights, share = np.zeros(size), 1.0 / len(chosen)
     for row in chosen:
         weights[row] = share
@@ -159,14 +193,23 @@ def equal_weights(chosen: range | list[int], size: int) -> Float64s:
 
 
 class WeightedMean(Mean):
-    """Σ w_i·x_i / Σ w_i with weights that the caller fixed: Σ over rows in order of peer id.
+    """The weighted mean Σ w_i·x_i / Σ w_i with fixed weights. It tolerates no Byzantine update.
 
-    No weight may be more than ``most`` times the mean or the median of the others (and none 0,
-    negative or not finite): it is refused, never clamped, so that a few members cannot own the
-    average. Without weights it is the mean.
-    Tolerates no liar. Need f = 0, and as many weights as rows. Cost O(nd).
-    Source: after McMahan et al. 2017, "Communication-efficient learning of deep networks from
-    decentralized data", algorithm 1, by sample counts; the bound is ours (case: a count of 1e9).
+    A weight that is too large is rejected, not clamped, so that a few members cannot dominate the
+    average by claiming, for example, 10^9 samples.
+
+    * Requires: f = 0 and one weight per update.
+    * Cost: O(nd).
+    * Source: McMahan et al. 2017, "Communication-efficient learning of deep networks from
+      decentralized data", algorithm 1, which weights by sample count. The limit on the weights is
+      specific to torchbft.
+
+    Args:
+        weights: One positive, finite weight per update, in input order. None gives the plain mean.
+        most: No weight may exceed this many times the mean, or the median, of the other weights.
+
+    Raises:
+        PreconditionError: A weight is out of range.
     """
 
     name = "weighted_mean"
@@ -188,82 +231,103 @@ class WeightedMean(Mean):
                 )
 
     def fits(self, n: int, f: int) -> bool:
-        """f = 0, and each row has its weight."""
+        """Return whether f = 0 and there is one weight per update."""
         return f == 0 and (self.given is None or len(self.given) == n)
 
     def kappa(self, n: int, f: int) -> float | None:
-        """None with weights: it is then another mean than the plain one."""
+        """Return 0 without weights. With weights there is no bound relative to the plain mean."""
         return super().kappa(n, f) if self.given is None else None
 
     def weights(self, n: int) -> Float64s:
-        """The weight of each row, of sum 1."""
+        """Return the given weights, normalised to sum to 1."""
         if self.given is None:
             return super().weights(n)
         total = math.fsum(self.given)
         return np.array([weight / total for weight in self.given])
 
 
-_OTHERS = {"blanchard": 2, "allouah": 1}
-"""How many of the n − f rows nearest to a row, itself among them, a Krum score leaves out."""
+_KRUM_EXCLUDED = {"blanchard": 2, "allouah": 1}
+"""By variant: a Krum score sums over n − f minus this many neighbours."""
 
 
 def krum_scores(distances_NN: Float64s, count: int) -> list[float]:
-    """Return for each row the sum of its squared distances to the ``count`` nearest others."""
+    """Return each update's sum of squared distances to its ``count`` nearest neighbours."""
     scores: list[float] = sum_in_order(np.sort(distances_NN, axis=1)[:, 1 : count + 1]).tolist()
     return scores
 
 
 class MultiKrum(SpanRule):
-    """Mean of the m rows with the least Krum score.
+    """The mean of the m updates with the lowest Krum scores.
 
-    score_i = Σ of ‖x_i − x_j‖² over the nearest other rows j; ties go to the first row. Cost
-    O(n²d). Two counts of neighbours are published:
+    An update's score is the sum of its squared distances to its nearest neighbours. Ties go to the
+    lower index.
 
-    - ``variant="blanchard"``, the default: n − f − 2. Need n ≥ 2f + 3 and 1 ≤ m ≤ n − f − 2, which
-      is also the default m.
-    - ``variant="allouah"``: n − f − 1 (the n − f nearest, itself first). Need 2f < n and
-      1 ≤ m ≤ n − f, the default m.
+    * Requires: n ≥ 2f + 3 and 1 ≤ m ≤ n − f − 2; for ``variant="allouah"``, 2f < n and
+      1 ≤ m ≤ n − f.
+    * Cost: O(n²d).
+    * Source: Blanchard et al. 2017, "Machine learning with adversaries", section 6. The default m
+      follows Damaskinos et al. 2019 (AggregaThor), and the variant follows ByzFL (González et al.
+      2025).
 
-    Source: after Blanchard et al. 2017, "Machine learning with adversaries", section 6, and for m
-    after Damaskinos et al. 2019 (AggregaThor); the variant as in ByzFL (González et al. 2025).
+    Args:
+        m: The number of updates to average. Defaults to the largest allowed.
+        variant: The number of neighbours in a score: n − f − 2 for ``"blanchard"``, or n − f − 1
+            for ``"allouah"``.
+
+    Raises:
+        PreconditionError: ``variant`` is unknown.
     """
 
     name = "multi_krum"
 
     def __init__(self, *, m: int | None = None, variant: str = "blanchard") -> None:
-        if variant not in _OTHERS:
+        if variant not in _KRUM_EXCLUDED:
             raise PreconditionError(
-                f"{self.name} has no variant {variant[:40]!r}; use one of {', '.join(_OTHERS)}",
+                f"{self.name} has no variant {variant[:40]!r}; use one of"
+                f" {', '.join(_KRUM_EXCLUDED)}",
                 code="invalid-rule-parameter",
             )
         self.m, self.variant = m, variant
 
-    def _most(self, n: int, f: int) -> int:
+    def _max_m(self, n: int, f: int) -> int:
         return n - f - 2 if self.variant == "blanchard" else n - f
 
     def check(self, *, n: int, f: int) -> None:
-        """Raise PreconditionError unless n, f and m fit."""
+        """Raise ``PreconditionError`` unless n, f and m satisfy the variant's precondition."""
         if self.variant == "blanchard":
-            self.need(n >= 2 * f + 3, "n >= 2f + 3", n=n, f=f)
+            self.require(n >= 2 * f + 3, "n >= 2f + 3", n=n, f=f)
         super().check(n=n, f=f)
         if self.m is not None:
             most = "n - f - 2" if self.variant == "blanchard" else "n - f"
-            self.need(1 <= self.m <= self._most(n, f), f"1 <= m <= {most} (m={self.m})", n=n, f=f)
+            self.require(
+                1 <= self.m <= self._max_m(n, f), f"1 <= m <= {most} (m={self.m})", n=n, f=f
+            )
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return equal weights for the m rows of least score."""
-        count = n - f - _OTHERS[self.variant]
+        """Give equal weights to the m updates with the lowest scores."""
+        count = n - f - _KRUM_EXCLUDED[self.variant]
         scores = krum_scores(squared_distances(gram_PP[:n, :n]), count)
         best = sorted(range(n), key=scores.__getitem__)
-        return equal_weights(best[: self.m or self._most(n, f)], len(gram_PP))
+        return equal_weights(best[: self.m or self._max_m(n, f)], len(gram_PP))
 
 
 class Krum(MultiKrum):
-    """The row with the least Krum score (MultiKrum with m = 1; ``variant`` as there).
+    """The single update with the lowest Krum score, which is ``MultiKrum`` with m = 1.
 
-    Need n ≥ 2f + 3; for ``variant="allouah"`` 2f < n. Cost O(n²d).
-    Proven for ``variant="allouah"``: κ = 6(1 + f/(n − 2f)).
-    Source: after Blanchard et al. 2017, "Machine learning with adversaries", section 4.
+    * Requires: n ≥ 2f + 3; for ``variant="allouah"``, 2f < n.
+    * Cost: O(n²d).
+    * Guarantee: κ = 6(1 + f/(n − 2f)) for ``variant="allouah"``.
+    * Source: Blanchard et al. 2017, "Machine learning with adversaries", section 4.
+
+    Args:
+        variant: ``"blanchard"`` or ``"allouah"``, as for ``MultiKrum``.
+
+    Raises:
+        PreconditionError: ``variant`` is unknown.
+
+    Example:
+        >>> Krum()(torch.tensor([[0.0], [2.0], [3.0], [4.0], [99.0]]), f=1)
+        tensor([3.])
     """
 
     name = "krum"
@@ -272,35 +336,39 @@ class Krum(MultiKrum):
         super().__init__(m=1, variant=variant)
 
     def kappa(self, n: int, f: int) -> float | None:
-        """6(1 + f/(n − 2f)): Guerraoui, Gupta and Pinot 2024, table 5.1, for ``allouah``."""
+        """Return 6(1 + f/(n − 2f)) for ``allouah`` (Guerraoui, Gupta and Pinot 2024, table 5.1)."""
         return 6 * (1 + f / (n - 2 * f)) if self.variant == "allouah" else None
 
 
 class GeometricMedian(SpanRule):
-    """The point z with the least Σ ‖z − x_i‖, by smoothed Weiszfeld steps in weight space.
+    """The point z that minimises Σ ‖z − x_i‖, found by the smoothed Weiszfeld algorithm.
 
-    z ← Σ w_i·x_i / Σ w_i, w_i = 1/max(ν, ‖z − x_i‖), from the mean. ν is 2^-20 of the (n−f)-th
-    smallest distance to the mean, so that the rule scales with its input. It stops when no share
-    changes by 2^-40, or after 100·(1 + ⌊f/(n − 2f)⌋) steps. Need 2f < n. Cost O(n²d).
-    Proven: κ = 4(1 + f/(n − 2f))².
-    Source: after Pillutla, Kakade and Harchaoui 2022, "Robust aggregation for federated learning",
-    algorithm 2, with equal weights.
+    Starting from the mean, it iterates z ← Σ w_i·x_i / Σ w_i with w_i = 1/max(ν, ‖z − x_i‖), using
+    only the Gram matrix. ν is 2^-20 times the (n − f)-th smallest distance to the mean, which makes
+    the rule scale-equivariant. It stops when no normalised weight changes by 2^-40, or after 100·(1
+    + ⌊f/(n − 2f)⌋) steps.
+
+    * Requires: 2f < n.
+    * Cost: O(n²d).
+    * Guarantee: κ = 4(1 + f/(n − 2f))².
+    * Source: Pillutla, Kakade and Harchaoui 2022, "Robust aggregation for federated learning",
+      algorithm 2, with equal weights.
     """
 
     name = "geometric_median"
 
     def kappa(self, n: int, f: int) -> float:
-        """4(1 + f/(n − 2f))²: Guerraoui, Gupta and Pinot 2024, table 5.1."""
+        """Return 4(1 + f/(n − 2f))² (Guerraoui, Gupta and Pinot 2024, table 5.1)."""
         return 4 * (1 + f / (n - 2 * f)) ** 2
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return the last step's weights."""
+        """Run Weiszfeld's algorithm and return its final weights."""
         weights_P = equal_weights(range(n), len(gram_PP))
         distances_N = distances_to(gram_PP, weights_P)[:n]
         smoothing = WEISZFELD_SMOOTHING * kth_smallest(distances_N, n - f)
-        if smoothing == 0.0:  # n − f rows coincide with their mean: it is the median
+        if smoothing == 0.0:  # n − f updates equal the mean, so it is the median
             return weights_P
-        # With f near n/2 and the liars together where it starts, it leaves them slowly.
+        # Convergence is slow if f is near n/2 and the attackers cluster at the starting point.
         for _ in range(WEISZFELD_STEPS * (1 + f // (n - 2 * f))):
             before_P, weights_P = weights_P, np.zeros_like(weights_P)
             inverse_N = 1.0 / np.maximum(distances_N, smoothing)
@@ -319,20 +387,37 @@ def distances_to(gram_PP: Float64s, weights_P: Float64s) -> Float64s:
 
 
 class CentredClipping(SpanRule):
-    """Rows clipped around the previous aggregate: v ← v + (1/n)·Σ (x_i − v)·min(1, τ/‖x_i − v‖).
+    """Move a centre towards the updates, clipping each update's pull to a radius τ.
 
-    History: ``centre``, the previous aggregate; zero before the first round. With
-    ``history=False`` there is none, and the centre starts at the row whose (n−f)-th nearest row is
-    nearest (the first of such rows): robust from the first step, and it moves with its input.
-    ``threshold`` τ is absolute if given; otherwise, in each of the ``iterations``, the (n−f)-th
-    smallest distance to the centre, so that the rule scales with its input and equals the mean at
-    f = 0. Need 2f < n. Cost O(n²d).
-    Source: after Karimireddy, He and Jaggi 2021, "Learning from history for Byzantine robust
-    optimization", section 5; the adaptive τ and the start without history are variants.
+    Each iteration computes v ← v + (1/n)·Σ (x_i − v)·min(1, τ/‖x_i − v‖). By default v starts at
+    the previous round's result, which is the state ``"centre"``, and at zero in the first round.
+
+    * Requires: 2f < n.
+    * Cost: O(n²d).
+    * Source: Karimireddy, He and Jaggi 2021, "Learning from history for Byzantine robust
+      optimization", section 5. The adaptive τ and the stateless start are variants.
+
+    Args:
+        threshold: A fixed τ, greater than 0. By default each iteration uses the (n − f)-th smallest
+            distance to v. The rule is then scale-equivariant, and equals the mean if f = 0.
+        iterations: The number of iterations, at least 1.
+        history: If False, the rule is stateless. v then starts at the first update whose (n − f)-th
+            nearest neighbour is nearest, which is robust from the first round and
+            translation-equivariant.
+
+    Raises:
+        PreconditionError: ``threshold`` or ``iterations`` is out of range.
+
+    Example:
+        >>> rule, state = CentredClipping(threshold=1.0, iterations=1), None
+        >>> for _ in range(3):
+        ...     result, state, _ = rule.aggregate(torch.full((4, 1), 10.0), 1, state)
+        >>> result
+        tensor([3.])
     """
 
     name = "centred_clipping"
-    stretches = True  # by a rounding, where the centre is added to the rows' sum
+    stretches = True  # adding the centre to the weighted sum can round upwards
     _CENTRE = "centre"
 
     def __init__(
@@ -347,16 +432,16 @@ class CentredClipping(SpanRule):
         self.threshold, self.iterations, self.history = threshold, iterations, history
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:
-        """The centre starts at zero, in float32 (float64 once an aggregate was)."""
+        """Return a float32 zero centre, or no state if ``history`` is False."""
         centre_D = torch.zeros(d, dtype=torch.float32, device=device)
         return {self._CENTRE: centre_D} if self.history else {}
 
     def advance(self, state: RuleState, result_D: Tensor) -> RuleState:
-        """The centre of the next round is this round's result."""
+        """Keep this round's result as the next round's centre."""
         return {self._CENTRE: result_D} if self.history else {}
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return the coefficients of v over rows and centre."""
+        """Return the coefficients of v over the updates and the previous centre."""
         weights_P = np.zeros(len(gram_PP))
         if self.history:
             weights_P[refs[self._CENTRE]] = 1.0
@@ -375,5 +460,5 @@ class CentredClipping(SpanRule):
 
 
 def clip_factors(lengths_N: Float64s, bound: float) -> Float64s:
-    """Return min(1, bound / length), 1 where the length is 0."""
+    """Return min(1, bound / length) for each length, and 1 where the length is 0."""
     return np.divide(bound, lengths_N, out=np.ones_like(lengths_N), where=lengths_N > bound)

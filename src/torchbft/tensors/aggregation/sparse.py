@@ -1,9 +1,9 @@
-"""Rules on sparse updates: only columns in which somebody sent a value are ever read.
+"""Aggregate sparse updates, reading only the columns in which some update has a value.
 
-A column of zeros changes no distance, and every rule answers it with zero. The others are
-made dense block by block, so that memory holds the entries and one block.
+An all-zero column affects no distance, and every rule maps it to zero. The other columns are
+densified block by block, so memory holds only the sparse entries and one block.
 
-Shapes: N contributions, D coordinates, U columns that hold a value, E entries, B columns of one
+Shape suffixes: N updates, D coordinates, U non-empty columns, E sparse entries, B columns of one
 block.
 """
 
@@ -20,7 +20,7 @@ from torchbft.tensors.exact import MAX_MAGNITUDE
 
 
 class SparseRows:
-    """The U columns of a sparse matrix (N, D) that hold a value, as rows (N, U) read by blocks."""
+    """A ``RowSource`` (N, U) over the non-empty columns of a sparse matrix (N, D)."""
 
     def __init__(self, updates_ND: Tensor) -> None:
         coo = isinstance(updates_ND, Tensor) and updates_ND.layout == torch.sparse_coo
@@ -33,24 +33,26 @@ class SparseRows:
             )
         entries = updates_ND.detach().coalesce()
         rows_E, coordinates_E = entries.indices()
-        _refuse_bad(rows_E, coordinates_E, entries.values())
-        self.columns_U, places_E = torch.unique(coordinates_E, return_inverse=True)
-        self._places_E, order_E = torch.sort(places_E, stable=True)
+        _check_finite(rows_E, coordinates_E, entries.values())
+        self.columns_U, positions_E = torch.unique(coordinates_E, return_inverse=True)
+        self._positions_E, order_E = torch.sort(positions_E, stable=True)
         self._rows_E, self._values_E = rows_E[order_E], entries.values()[order_E]
         self.shape = torch.Size((updates_ND.shape[0], len(self.columns_U)))
         self.dtype, self.device = updates_ND.dtype, updates_ND.device
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
-        """Return rows and columns of unit step."""
+        """Return a dense block of consecutive columns."""
         first, last, _ = at[1].indices(self.shape[1])
-        edges = self._places_E.new_tensor([first, max(first, last)])
-        some = slice(*torch.searchsorted(self._places_E, edges).tolist())
+        edges = self._positions_E.new_tensor([first, max(first, last)])
+        entries_slice = slice(*torch.searchsorted(self._positions_E, edges).tolist())
         block_NB = self._values_E.new_zeros(self.shape[0], max(0, last - first))
-        block_NB[self._rows_E[some], self._places_E[some] - first] = self._values_E[some]
+        block_NB[self._rows_E[entries_slice], self._positions_E[entries_slice] - first] = (
+            self._values_E[entries_slice]
+        )
         return block_NB[at[0]]
 
 
-def _refuse_bad(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None:
+def _check_finite(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None:
     bad_E = ~torch.isfinite(values_E) | (values_E.abs().double() > MAX_MAGNITUDE)
     if bool(bad_E.any()):
         entry = int(bad_E.to(torch.uint8).argmax())
@@ -65,15 +67,30 @@ def _refuse_bad(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None
 def aggregate_sparse(
     rule: Rule | str, updates_ND: Tensor, f: int, *, mode: str = "deterministic"
 ) -> tuple[Tensor, AggregationInfo]:
-    """Aggregate a sparse matrix (N, D) in COO layout, one contribution a row, f of them a liar's.
+    """Aggregate sparse updates without densifying them.
 
-    Returns a sparse vector (D,), whose entries are where somebody sent one, and what was done. It
-    is the result for the dense matrix (up to the rounding of distances, whose blocks differ), on
-    the CPU for ``deterministic``. Rules without history and without ``inputs`` only.
+    The result equals that for the dense matrix, up to the rounding of distances. Note that no rule
+    is robust on top-k updates: honest ones barely overlap, so their distances say little and their
+    median is mostly 0. Runs with f > 0 allow them only with ``norm_clipping+mean``.
 
-    Beware: honest top-k messages hardly overlap, so distances between them say little and a median
-    is mostly 0. No rule is robust on them; runs with f > 0 refuse the combination.
-    Raises PreconditionError (n and f), MisuseError (layout, dtype, non-finite values, mode).
+    Args:
+        rule: A rule or its name. It must have neither state nor extra inputs.
+        updates_ND: A COO matrix with one update per row.
+        f: How many of the updates may be Byzantine.
+        mode: ``"deterministic"``, which computes on the CPU, or ``"fast"``.
+
+    Returns:
+        A sparse vector (D,) with an entry wherever any update has one, and how each update was
+        treated.
+
+    Raises:
+        PreconditionError: The rule does not tolerate f of N.
+        MisuseError: The rule is not supported, or the layout, dtype, values or mode are invalid.
+
+    Example:
+        >>> updates = torch.tensor([[1.0, 0.0, 0.0], [3.0, 0.0, 4.0]]).to_sparse()
+        >>> aggregate_sparse("mean", updates, f=0)[0].to_dense()
+        tensor([2., 0., 2.])
     """
     rule = get(rule)
     if rule.init(1) or rule.last.inputs:

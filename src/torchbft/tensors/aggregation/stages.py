@@ -1,6 +1,6 @@
-"""A pre-aggregation by itself: the mixed rows, for a rule that is not one of ours.
+"""Run a pre-aggregation on its own, for use with a rule from another library.
 
-Shapes: N contributions, M mixed rows, T contributions and zero, D coordinates.
+Shape suffixes: N updates, M mixed rows, T updates and the zero vector, D coordinates.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from torch import Tensor
 from torchbft.tensors.aggregation.compose import get_stage
 from torchbft.tensors.aggregation.gram import (
     PLAIN_COLUMNS,
-    beyond_norm_bound,
     centred_gram,
+    norm_outliers,
     plain_product,
 )
 from torchbft.tensors.aggregation.rule import (
     ZERO,
     PreAggregation,
     Updates,
-    checked_call,
-    checked_out,
-    delivered,
-    room_for,
+    output_buffer,
+    validate_call,
+    validate_out,
+    write_result,
 )
 from torchbft.tensors.aggregation.validation import as_rows, check_values
 from torchbft.tensors.exact import (
@@ -37,7 +37,7 @@ from torchbft.tensors.exact import (
     scale_rows_,
     spans,
 )
-from torchbft.tensors.kernels import is_lazy, serving
+from torchbft.tensors.kernels import is_lazy, kernels_for
 
 
 def pre_aggregate(
@@ -48,48 +48,65 @@ def pre_aggregate(
     mode: str = "deterministic",
     out: Tensor | None = None,
 ) -> Tensor:
-    """Return the rows (M, ...) that a stage makes of updates (N, ...), f of them a liar's.
+    """Apply one pre-aggregation and return the mixed updates.
 
-    M is N, but for bucketing. No row is refused by its norm, so that f stays what it was. dtypes,
-    ``mode``, ``out`` and errors are those of a rule's call. A composition is faster than this and
-    a rule behind it, since it never writes the mixed rows. With ``out=updates`` clipping and
-    scaling work in place: of contiguous float32 on the CPU only the rows that change are written,
-    so the others keep a −0 that a copy has as +0.
+    No update is dropped for its norm, so f is unchanged. A ``Compose`` is faster than this function
+    followed by a rule, because it never materialises the mixed updates.
+
+    Args:
+        stage: A pre-aggregation or its name.
+        updates_ND: N updates, in any form that ``Rule.__call__`` accepts.
+        f: How many of them may be Byzantine.
+        mode: ``"deterministic"`` or ``"fast"``.
+        out: Receives the result. Pass the updates themselves to clip or scale in place. For
+            contiguous float32 on the CPU, only the updates that change are then written, so the
+            others keep any −0 that a copy would turn into +0.
+
+    Returns:
+        A tensor (M, ...). M equals N, except for bucketing.
+
+    Raises:
+        PreconditionError: The name is unknown, or the stage does not tolerate f of N.
+        MisuseError: An update contains NaN or Inf, or an argument is invalid.
+
+    Example:
+        >>> pre_aggregate("norm_clipping", torch.tensor([[1.0], [2.0], [-8.0]]), f=1).flatten()
+        tensor([ 1.,  2., -2.])
     """
     stage = stage if isinstance(stage, PreAggregation) else get_stage(str(stage))
-    updates, exact = checked_call(updates_ND, mode, stage.name), mode == "deterministic"
+    updates, exact = validate_call(updates_ND, mode, stage.name), mode == "deterministic"
     rows_ND = as_rows(updates) if isinstance(updates, Tensor) else updates
     n, d = rows_ND.shape
     stage.check(n=n, f=f)
-    result = checked_out(out, (stage.rows_after(n, f), *updates.shape[1:]), updates)
-    by_loops = exact or serving(rows_ND) is not None
+    result = validate_out(out, (stage.rows_after(n, f), *updates.shape[1:]), updates)
+    use_exact_path = exact or kernels_for(rows_ND) is not None
     if (reads := stage.reads) == "nothing":
         check_values(rows_ND, ())
         gram_TT = np.zeros((n + 1, n + 1))
-    elif by_loops and reads == "lengths":
-        gram_TT = _lengths(rows_ND, exact=exact)
+    elif use_exact_path and reads == "lengths":
+        gram_TT = _norms_gram(rows_ND, exact=exact)
     else:
         gram_TT = centred_gram(rows_ND, [], f, exact=exact, border=not stage.pairwise)
     mixing_MN = stage.mixing(gram_TT, n=n, f=f, refs={ZERO: n})[:, :n]
     if result is updates and _scales_in_place(mixing_MN, result):
         assert isinstance(rows_ND, Tensor)
         scale_rows_(mixing_MN.diagonal(), rows_ND)
-        return delivered(result, result, stage)
+        return write_result(result, result, stage)
     device = torch.device("cpu") if exact else rows_ND.device
-    mixed_MD = room_for(result, (len(mixing_MN), d), device, rows_ND)
-    if by_loops:
-        # On one grid for all rows a huge one would leave the others no digit.
-        mix_rows(Mixer(mixing_MN, on_grid=not beyond_norm_bound(gram_TT, n, f)), rows_ND, mixed_MD)
+    mixed_MD = output_buffer(result, (len(mixing_MN), d), device, rows_ND)
+    if use_exact_path:
+        # On a grid shared by all rows, one huge update would round the others to zero.
+        mix_rows(Mixer(mixing_MN, on_grid=not norm_outliers(gram_TT, n, f)), rows_ND, mixed_MD)
     else:
         weights_MN = torch.from_numpy(mixing_MN).to(mixed_MD)
         for span in spans(d, PLAIN_COLUMNS):
             mixed_MD[:, span] = plain_product(weights_MN, rows_ND[:, span].to(mixed_MD.dtype))
-    return delivered(mixed_MD, result, stage)
+    return write_result(mixed_MD, result, stage)
 
 
-def _lengths(rows_ND: RowSource, *, exact: bool) -> Float64s:
-    """Return the border of the Gram matrix about zero (T, T). Raises MisuseError (values)."""
-    if rows_ND.dtype == torch.float64:  # of which not every number may enter
+def _norms_gram(rows_ND: RowSource, *, exact: bool) -> Float64s:
+    """Check the values, and return an uncentred Gram matrix with only its diagonal filled in."""
+    if rows_ND.dtype == torch.float64:  # finite float64 can still exceed MAX_MAGNITUDE
         check_values(rows_ND, ())
     squares_N = row_squares(rows_ND, exact=exact).tolist()
     if not math.isfinite(sum(squares_N)):
@@ -101,7 +118,7 @@ def _lengths(rows_ND: RowSource, *, exact: bool) -> Float64s:
 
 
 def _scales_in_place(mixing_NN: Float64s, updates: Tensor) -> bool:
-    """Whether the mixing only multiplies rows, and these can be multiplied where they lie."""
+    """Return whether the mixing is diagonal and the updates can be scaled in place."""
     plain = updates.dtype == torch.float32 and updates.is_cpu and updates.is_contiguous()
     diagonal = np.count_nonzero(mixing_NN) == np.count_nonzero(mixing_NN.diagonal())
     return bool(plain and diagonal and not is_lazy(updates))

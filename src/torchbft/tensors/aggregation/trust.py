@@ -1,6 +1,6 @@
-"""Rules that lean on something the aggregator knows by itself: data of its own.
+"""Rules that rely on the aggregator's own clean data instead of an honest majority.
 
-Shapes: N contributions, P rows and references, D coordinates.
+Shape suffixes: N updates, P updates and reference vectors, T updates and zero, D coordinates.
 """
 
 from __future__ import annotations
@@ -15,31 +15,34 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.rule import (
     ZERO,
+    AggregationCall,
     AggregationInfo,
     GramContext,
     Plan,
     PreAggregation,
     Rule,
     RuleState,
-    Work,
 )
 from torchbft.tensors.aggregation.selection import nearest
 from torchbft.tensors.aggregation.span import SpanRule, combine_rows, equal_weights
 from torchbft.tensors.exact import Float64s, row_squares, sqrt, sum_in_order
 
-SHORTEST, SHORTEST_OF_ROOT = 2.0**-110, 2.0**-60
-"""Rows that are shorter, absolutely or than g₀ times this, have no direction: their weight would
-not be finite in float32, or magnify what was rounded away."""
+MIN_NORM, MIN_RELATIVE_NORM = 2.0**-110, 2.0**-60
+"""An update with a smaller norm, absolutely or relative to g₀, is treated as zero. Its weight would
+overflow float32 or amplify rounding errors."""
 
 
 class FLTrust(SpanRule):
-    """Rows scaled to the length of a root gradient g₀, weighed by how far they agree with it.
+    """Scale the updates to the norm of a trusted gradient g₀, and weight them by agreement with it.
 
-    Σ t_i·(‖g₀‖/‖x_i‖)·x_i / Σ t_i with t_i = max(0, cos(x_i, g₀)); zero if no row agrees. g₀ comes
-    from clean data of the aggregator: ``rule(updates, f, state={"root": g0_D})``. Need f < n; its
-    guarantee rests on g₀, not on a majority. Cost O(nd).
-    Source: after Cao et al. 2021, "FLTrust: Byzantine-robust federated learning via trust
-    bootstrapping", equations 2 to 4.
+    Σ t_i·(‖g₀‖/‖x_i‖)·x_i / Σ t_i, with t_i = max(0, cos(x_i, g₀)). The result is zero if no update
+    agrees. Compute g₀ on clean data and pass it with each call: ``rule(updates, f, state={"root":
+    g0_D})``. The rule's robustness rests on g₀, not on an honest majority.
+
+    * Requires: f < n.
+    * Cost: O(nd).
+    * Source: Cao et al. 2021, "FLTrust: Byzantine-robust federated learning via trust
+      bootstrapping", equations 2 to 4.
     """
 
     name = "fltrust"
@@ -49,35 +52,44 @@ class FLTrust(SpanRule):
     stretches = True
 
     def fits(self, n: int, f: int) -> bool:
-        """Any honest row is enough."""
+        """Return whether at least one update is honest."""
         return f < n
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
-        """Return the scaled trust scores, the rest of the weight on the zero vector."""
+        """Give each update its scaled trust score, and the zero vector the remaining weight."""
         zero, root = refs[ZERO], refs["root"]
         about_zero_PP = gram_PP - (gram_PP[zero][:, None] + gram_PP[zero]) + gram_PP[zero, zero]
-        lengths_P = sqrt(np.maximum(about_zero_PP.diagonal(), 0.0))
-        least = max(SHORTEST, SHORTEST_OF_ROOT * float(lengths_P[root]))
-        divisors_N = np.where(lengths_P[:n] > least, lengths_P[:n], np.inf)
+        norms_P = sqrt(np.maximum(about_zero_PP.diagonal(), 0.0))
+        least = max(MIN_NORM, MIN_RELATIVE_NORM * float(norms_P[root]))
+        divisors_N = np.where(norms_P[:n] > least, norms_P[:n], np.inf)
         weights_P = np.zeros(len(gram_PP))
-        if lengths_P[root] > 0.0:
-            trust_N = np.maximum(about_zero_PP[root, :n] / divisors_N / lengths_P[root], 0.0)
+        if norms_P[root] > 0.0:
+            trust_N = np.maximum(about_zero_PP[root, :n] / divisors_N / norms_P[root], 0.0)
             total = float(sum_in_order(trust_N))
             if total > 0.0:
-                weights_P[:n] = trust_N / total * (lengths_P[root] / divisors_N)
+                weights_P[:n] = trust_N / total * (norms_P[root] / divisors_N)
         weights_P[zero] = 1.0 - float(sum_in_order(weights_P[:n]))
         return weights_P
 
 
 class Zeno(Rule):
-    """The mean of the n − f rows of the highest score: score(x) − ρ·‖x‖².
+    """The mean of the n − f updates with the highest value of score(x) − ρ·‖x‖².
 
-    ``score(x_D)`` says what an update is worth, for instance the loss on held-out data before it
-    less the loss after it; NaN counts as the worst. ``penalty`` is ρ. Ties go to the first row. It
-    stands alone: pre-aggregations mix rows, and a score judges one. Need f < n. Cost O(nd) and n
-    scores. A run cannot use it, since the score is not part of the run file.
-    Source: after Xie, Koyejo and Gupta 2019, "Zeno: distributed stochastic gradient descent with
-    suspicion-based fault-tolerance", definitions 2 and 3.
+    Ties go to the lower index. It cannot follow a pre-aggregation, because it scores the original
+    updates. A run cannot use it, because a run file cannot contain the scoring function.
+
+    * Requires: f < n.
+    * Cost: O(nd) plus n calls of ``score``.
+    * Source: Xie, Koyejo and Gupta 2019, "Zeno: distributed stochastic gradient descent with
+      suspicion-based fault-tolerance", definitions 2 and 3.
+
+    Args:
+        score: Rates an update, for example by how much it reduces the loss on held-out data. NaN
+            counts as the worst score.
+        penalty: ρ, at least 0.
+
+    Raises:
+        PreconditionError: ``score`` is not callable, or ``penalty`` is out of range.
     """
 
     name = "zeno"
@@ -94,29 +106,28 @@ class Zeno(Rule):
         self.score, self.penalty = score, penalty
 
     def fits(self, n: int, f: int) -> bool:
-        """Some row stays."""
+        """Return whether at least one update remains."""
         return f < n
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:
-        """No history: the score came with the rule."""
+        """Return an empty state: the only input, ``score``, is passed to the constructor."""
         return {}
 
     def reads_gram(self, stages: tuple[PreAggregation, ...]) -> bool:
-        """It does not."""
+        """Return False: Zeno uses no distances."""
         return False
 
     def plan(self, gram_TT: Float64s | None, case: GramContext) -> Plan:
-        """See Rule. A Gram matrix does not tell what an update is worth."""
+        """Raise ``MisuseError``: scores cannot be computed from a Gram matrix or from slices."""
         raise MisuseError("zeno scores whole updates, not slices", code="stateful-rule-unsupported")
 
-    def carry_out(self, work: Work, plan: Plan) -> AggregationInfo:
-        """See Rule."""
-        assert plan.mixing_MT is not None
-        return combine_rows(work, plan.mixing_MT[0], plan)
+    def carry_out(self, work: AggregationCall, plan: Plan) -> AggregationInfo:
+        """Write the weighted sum to ``work.out_D``."""
+        return combine_rows(work, plan)
 
     @torch.no_grad()
-    def run(self, work: Work) -> AggregationInfo:
-        """See Rule."""
+    def run(self, work: AggregationCall) -> AggregationInfo:
+        """Score every update and average the best n − f."""
         if work.stages:
             raise MisuseError("zeno cannot follow a pre-aggregation", code="invalid-composition")
         work.check()

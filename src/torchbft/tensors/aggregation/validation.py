@@ -1,6 +1,6 @@
-"""What enters a rule: which dtypes, which shapes, and the refusal of anything that is not finite.
+"""Validate the dtype, shape, storage and values of updates before a rule reads them.
 
-Shapes: N contributions, D coordinates.
+Shape suffixes: N updates, D coordinates, B columns of one block.
 """
 
 from __future__ import annotations
@@ -18,22 +18,31 @@ from torchbft.tensors.kernels import is_dense, is_lazy
 
 SUPPORTED_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 COPIED_COLUMNS = 1 << 14
-"""A list of vectors up to this length is copied: that is no more than a block."""
+"""A list of vectors up to this length is stacked, which costs no more than reading one block."""
 
 
 def check_updates(
     updates: Sequence[Tensor], d: int, dtype: torch.dtype | None = None
 ) -> list[str | None]:
-    """Say for each update why it may not enter a rule, or None if it may.
+    """Return, for each update, why it cannot be aggregated, or None if it can.
 
-    updates: one tensor per contribution; each must be of shape (d,), of a supported float dtype
-    (of ``dtype`` when that is given), finite, and at most MAX_MAGNITUDE in absolute value.
-    Judges each row for itself: one peer's row never decides about another's.
+    Each update is checked on its own, so one peer's update never affects the verdict on another's.
+    A valid update is a dense float tensor of shape (d,) whose values are finite and at most 2^480
+    in magnitude.
+
+    Args:
+        updates: One tensor per peer.
+        d: The required length.
+        dtype: The required dtype. By default any of float16, bfloat16, float32 and float64.
+
+    Example:
+        >>> check_updates([torch.ones(2), torch.tensor([1.0, torch.nan])], d=2)
+        [None, 'non-finite value at coordinate 1']
     """
-    return [_refusal(update, d, dtype) for update in updates]
+    return [_update_error(update, d, dtype) for update in updates]
 
 
-def _refusal(update: Tensor, d: int, dtype: torch.dtype | None) -> str | None:
+def _update_error(update: Tensor, d: int, dtype: torch.dtype | None) -> str | None:
     if not is_dense(update):
         return "not a dense tensor"
     if update.dtype not in SUPPORTED_DTYPES or dtype not in (None, update.dtype):
@@ -41,29 +50,30 @@ def _refusal(update: Tensor, d: int, dtype: torch.dtype | None) -> str | None:
         return f"wrong dtype: {update.dtype} instead of {wanted}"
     if tuple(update.shape) != (d,):
         return f"wrong shape: {tuple(update.shape)} instead of ({d},)"
-    return _not_finite(readable("update", update))
+    return _value_error(materialise("update", update))
 
 
-def _not_finite(values: Tensor, first: int = 0) -> str | None:
+def _value_error(values: Tensor, first: int = 0) -> str | None:
     if values.numel() == 0:
         return None
     if values.device.type == "cpu":
         block = values.to(working_dtype(values.dtype)).numpy()
-        least, most = float(block.min()), float(block.max())
+        smallest, largest = float(block.min()), float(block.max())
     else:
-        least, most = (float(bound) for bound in torch.aminmax(values))
-    if not (math.isfinite(least) and math.isfinite(most)):
-        place = int(torch.isfinite(values).logical_not().reshape(-1).to(torch.uint8).argmax())
-        return f"non-finite value at coordinate {first + place}"
-    if max(most, -least) > MAX_MAGNITUDE:
+        smallest, largest = (float(bound) for bound in torch.aminmax(values))
+    if not (math.isfinite(smallest) and math.isfinite(largest)):
+        index = int(torch.isfinite(values).logical_not().reshape(-1).to(torch.uint8).argmax())
+        return f"non-finite value at coordinate {first + index}"
+    if max(largest, -smallest) > MAX_MAGNITUDE:
         return f"out of range: a magnitude above {MAX_MAGNITUDE:.3g}"
     return None
 
 
-def odd_one(kinds: Sequence[Hashable]) -> tuple[int, int] | None:
-    """Return the first row that is not of the most frequent kind, and the first that is.
+def find_mismatch(kinds: Sequence[Hashable]) -> tuple[int, int] | None:
+    """Return the index of the first unusual item and of the first usual one, or None if all agree.
 
-    None if all are alike. The first row is no measure: it may be a liar's.
+    The most frequent value counts as usual. The first update cannot be the reference, because it
+    may be Byzantine.
     """
     counts = Counter(kinds)
     if len(counts) < 2:
@@ -72,7 +82,8 @@ def odd_one(kinds: Sequence[Hashable]) -> tuple[int, int] | None:
     return next(row for row, kind in enumerate(kinds) if kind != usual), kinds.index(usual)
 
 
-def no_tensor(what: str, found: object) -> MisuseError:
+def make_not_dense_error(what: str, found: object) -> MisuseError:
+    """Build the error for an argument that should have been a dense tensor."""
     kind: object = type(found).__name__
     if isinstance(found, Tensor):
         kind = "a nested tensor" if found.is_nested else found.layout
@@ -89,22 +100,21 @@ def no_tensor(what: str, found: object) -> MisuseError:
 
 
 def check_dense(what: str, found: object) -> None:
-    """Raise MisuseError unless it is a tensor whose values all lie in memory."""
+    """Raise ``MisuseError`` unless ``found`` is a dense tensor with intact storage."""
     if not is_dense(found):
-        raise no_tensor(what, found)
+        raise make_not_dense_error(what, found)
 
 
-class Listed(RowList):
-    """A caller's vectors on the CPU, of values not looked at."""
+class UncheckedRowList(RowList):
+    """A caller's CPU vectors, whose values still have to be checked for NaN and Inf."""
 
 
-def joined(updates: Sequence[Tensor]) -> Tensor | Listed:
-    """Return a list of contributions, all of one shape and dtype, as rows (N, ...): long vectors on
-    the CPU where they lie, anything else as a copy."""
+def stack_updates(updates: Sequence[Tensor]) -> Tensor | UncheckedRowList:
+    """Turn a list of updates into rows (N, ...). Long CPU vectors are not copied."""
     if not updates:
         raise MisuseError("there are no updates to aggregate", code="no-updates")
-    rows = [readable(f"update {row}", update) for row, update in enumerate(updates)]
-    if odd := odd_one([(update.shape, update.dtype) for update in updates]):
+    rows = [materialise(f"update {row}", update) for row, update in enumerate(updates)]
+    if odd := find_mismatch([(update.shape, update.dtype) for update in updates]):
         raise MisuseError(
             f"update {odd[0]} differs from update {odd[1]} in shape or dtype",
             code="update-mismatch",
@@ -112,22 +122,29 @@ def joined(updates: Sequence[Tensor]) -> Tensor | Listed:
         )
     like = rows[0]
     long = like.ndim == 1 and len(like) > COPIED_COLUMNS and like.dtype in SUPPORTED_DTYPES
-    return Listed(rows) if long and all(row_D.is_cpu for row_D in rows) else torch.stack(rows)
+    return (
+        UncheckedRowList(rows)
+        if long and all(row_D.is_cpu for row_D in rows)
+        else torch.stack(rows)
+    )
 
 
-def readable(what: str, values: Tensor) -> Tensor:
-    """Return values that NumPy and compiled loops can read: without gradient, and copied if they
-    are lazy. Raises MisuseError as ``check_dense`` does."""
+def materialise(what: str, values: Tensor) -> Tensor:
+    """Return a detached tensor that NumPy and the C kernels can read, copying it if it is lazy.
+
+    Raises:
+        MisuseError: As for ``check_dense``.
+    """
     check_dense(what, values)
     if values.requires_grad:
         values = values.detach()
     if is_lazy(values):
-        return real_memory(values.shape, values.dtype, values.device).copy_(values)
+        return allocate(values.shape, values.dtype, values.device).copy_(values)
     return values
 
 
-def real_memory(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return an empty tensor in the place of a lazy one. Raises MisuseError if all new ones are."""
+def allocate(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return an empty tensor with real storage, or raise ``MisuseError`` if there can be none."""
     found = torch.empty(shape, dtype=dtype, device=device)
     if found.numel() and is_lazy(found):
         hint = "call the rule outside torch.func.functionalize and FakeTensorMode"
@@ -136,9 +153,10 @@ def real_memory(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device
 
 
 def as_rows(updates: Tensor) -> Tensor:
-    """Return updates of shape (N, ...) as a detached (N, D) view or copy, or raise MisuseError.
+    """Return updates of shape (N, ...) as a detached matrix (N, D), without checking the values.
 
-    Its values are not looked at.
+    Raises:
+        MisuseError: The dtype, the shape or the storage is not supported.
     """
     if updates.dtype not in SUPPORTED_DTYPES:
         raise MisuseError(
@@ -146,35 +164,43 @@ def as_rows(updates: Tensor) -> Tensor:
             code="unsupported-dtype",
             hint="convert them to float32 first",
         )
-    rows_ND, shape = readable("updates", updates), updates.shape
+    rows_ND, shape = materialise("updates", updates), updates.shape
     if not shape or shape[0] == 0:
         raise MisuseError(f"updates must have shape (N > 0, ...), got {shape}", code="no-updates")
     if len(shape) != 2:
         rows_ND = rows_ND.reshape(shape[0], shape[1:].numel())
-    return rows_ND if rows_ND.stride()[1] else rows_ND.contiguous()  # kernels read along the row
+    return rows_ND if rows_ND.stride()[1] else rows_ND.contiguous()  # kernels cannot read stride 0
 
 
 def check_values(rows_ND: RowSource, history: Iterable[Tensor]) -> None:
-    """Raise MisuseError if a value is NaN or infinite. Rows read by blocks do it themselves."""
+    """Raise ``MisuseError`` if the updates or the rule state contain NaN or Inf.
+
+    Other kinds of ``RowSource`` are skipped, because they check each block as it is read.
+    """
     if isinstance(rows_ND, Tensor):
-        refuse_non_finite(rows_ND)
-    elif isinstance(rows_ND, Listed):
+        check_finite(rows_ND)
+    elif isinstance(rows_ND, UncheckedRowList):
         for row, values_D in enumerate(rows_ND.rows):
-            refuse_non_finite(values_D[None], first_row=row)
+            check_finite(values_D[None], first_row=row)
     if not all(map(all_finite, history)):
         raise MisuseError("the rule state contains NaN or Inf", code="non-finite-rule-state")
 
 
-def refuse_non_finite(rows_NB: Tensor, first: int = 0, first_row: int = 0) -> None:
-    """Raise MisuseError that names row and coordinate (counted from ``first``) of a bad value.
+def check_finite(rows_NB: Tensor, first: int = 0, first_row: int = 0) -> None:
+    """Raise ``MisuseError`` with the update and coordinate of the first invalid value, if any.
 
-    A sum of float32 is finite if no value is NaN or infinite, unless it overflows: then, and for
-    float64, whose magnitudes are bounded as well, the values are looked at one by one.
+    A finite float32 sum proves that every value is finite. Values are inspected individually only
+    if the sum is not finite, or for float64, whose magnitude is limited as well.
+
+    Args:
+        rows_NB: A block of the updates.
+        first: The coordinate of the block's first column.
+        first_row: The index of the block's first update.
     """
     if rows_NB.dtype != torch.float64 and math.isfinite(rows_NB.sum(dtype=torch.float32)):
         return
-    for row, values_B in enumerate(rows_NB if _not_finite(rows_NB, first) else (), first_row):
-        if (reason := _not_finite(values_B, first)) is not None:
+    for row, values_B in enumerate(rows_NB if _value_error(rows_NB, first) else (), first_row):
+        if (reason := _value_error(values_B, first)) is not None:
             raise MisuseError(
                 f"update {row}: {reason}",
                 code="non-finite-update",

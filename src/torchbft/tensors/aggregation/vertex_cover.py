@@ -1,68 +1,68 @@
-"""Which rows to leave out so that no two of the rest conflict: vertex cover, by bounded search.
+"""Vertex cover by bounded search: which updates to drop so that no two of the rest conflict.
 
-Sets of rows are the bits of an integer.
+A set of updates is an integer bitmask. ``conflicts[i]`` is the set that update i conflicts with.
 """
 
 from __future__ import annotations
 
 
-def cover_fits(conflicts: list[int], alive: int, budget: int) -> bool:
-    """Whether leaving out at most ``budget`` of the alive rows ends all conflicts among them.
+def has_cover(conflicts: list[int], remaining: int, budget: int) -> bool:
+    """Return whether dropping at most ``budget`` of the remaining updates removes all conflicts.
 
-    conflicts: for each row, the rows that it conflicts with. Branches on the row of most conflicts
-    (either it goes or all of these do), so that at most 1.47^budget cases are looked at (after
-    Downey and Fellows 1999, "Parameterized complexity").
+    The search branches on the update with the most conflicts: either it is dropped, or all of its
+    neighbours are. That visits at most 1.47^budget cases (Downey and Fellows 1999, "Parameterized
+    complexity").
     """
-    degrees = {row: (conflicts[row] & alive).bit_count() for row in members(alive)}
+    degrees = {row: (conflicts[row] & remaining).bit_count() for row in set_bits(remaining)}
     row, degree = max(degrees.items(), key=lambda item: item[1], default=(0, 0))
     if degree == 0:
         return True
     if sum(degrees.values()) > 2 * degree * budget:
         return False
     if degree <= 2:
-        return _paths_and_cycles(conflicts, alive) <= budget
-    without = alive & ~(1 << row)
-    if cover_fits(conflicts, without, budget - 1):
+        return _cover_of_paths_and_cycles(conflicts, remaining) <= budget
+    without = remaining & ~(1 << row)
+    if has_cover(conflicts, without, budget - 1):
         return True
-    return degree <= budget and cover_fits(conflicts, without & ~conflicts[row], budget - degree)
+    return degree <= budget and has_cover(conflicts, without & ~conflicts[row], budget - degree)
 
 
-def _paths_and_cycles(conflicts: list[int], alive: int) -> int:
-    """Return the least cover where no row has more than two conflicts: half of each path."""
+def _cover_of_paths_and_cycles(conflicts: list[int], remaining: int) -> int:
+    """Return the minimum cover of a graph of degree at most 2: half of each component's edges."""
     least = 0
-    while alive:
-        part, grown = 0, alive & -alive
-        while grown != part:
-            part = grown
-            for row in members(part):
-                grown |= conflicts[row] & alive
-        edges = sum((conflicts[row] & part).bit_count() for row in members(part)) // 2
+    while remaining:
+        component, grown = 0, remaining & -remaining
+        while grown != component:
+            component = grown
+            for row in set_bits(component):
+                grown |= conflicts[row] & remaining
+        edges = sum((conflicts[row] & component).bit_count() for row in set_bits(component)) // 2
         least += (edges + 1) // 2
-        alive &= ~part
+        remaining &= ~component
     return least
 
 
-def first_without_conflict(conflicts: list[int], budget: int) -> list[int]:
-    """Return the rows that stay when at most ``budget`` go: of all choices the one of lowest ids.
+def first_independent_set(conflicts: list[int], budget: int) -> list[int]:
+    """Return the conflict-free set with the lowest indices that drops at most ``budget`` updates.
 
-    ``cover_fits`` must hold for all rows.
+    ``has_cover`` must hold for all updates and this budget.
     """
-    alive, chosen = (1 << len(conflicts)) - 1, []
+    remaining, chosen = (1 << len(conflicts)) - 1, []
     for row, conflict in enumerate(conflicts):
-        if not alive >> row & 1:
+        if not remaining >> row & 1:
             continue
-        alive &= ~(1 << row)
-        left = budget - (conflict & alive).bit_count()
-        if left >= 0 and cover_fits(conflicts, alive & ~conflict, left):
+        remaining &= ~(1 << row)
+        left = budget - (conflict & remaining).bit_count()
+        if left >= 0 and has_cover(conflicts, remaining & ~conflict, left):
             chosen.append(row)
-            alive, budget = alive & ~conflict, left
+            remaining, budget = remaining & ~conflict, left
         else:
             budget -= 1
     return chosen
 
 
-def members(rows: int) -> list[int]:
-    """Return the rows of a set, lowest first."""
+def set_bits(rows: int) -> list[int]:
+    """Return the indices in a bitmask, in ascending order."""
     found = []
     while rows:
         lowest = rows & -rows

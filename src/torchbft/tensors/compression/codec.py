@@ -1,15 +1,16 @@
-"""A codec: one way of writing an update, named in the run file.
+"""The codecs that a run file can name.
 
-Shape suffixes: D parameter values, R rows, W values of a row.
+Only parameters are compressed. Encoding uses only elementwise arithmetic and integer selection, so
+equal inputs give equal bytes on every CPU and an audit can replay it.
 
-Only the parameter section is compressed. ``encode`` is the last operator that an audit replays, so
-it is elementwise arithmetic and integer selection only: equal inputs give equal bytes on every CPU.
+Shape suffixes: D parameter values, B values of one block.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain
 from pathlib import Path
 
@@ -18,40 +19,59 @@ from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
-from torchbft.tensors.compression.quantiser import QUANTISERS, Codes, Quantiser
-from torchbft.tensors.compression.reader import InFile, InMemory, PayloadReader
+from torchbft.tensors.compression.quantiser import QUANTISERS, Quantiser
+from torchbft.tensors.compression.reader import FileSource, MemorySource, PayloadReader
 from torchbft.tensors.compression.residual import PendingResidual, Residual
-from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK, padded
-from torchbft.tensors.compression.transform import Identity, Transform
+from torchbft.tensors.compression.section import SectionFormat
+from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK
 from torchbft.tensors.exact import spans
 from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
 from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.tensor_file import tensor_from_bytes
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import lazy_zeros
 
-BLOCK_VALUES = 1 << 17
-"""Values that are encoded or decoded at once: the temporaries fit a core's cache."""
 CODEC_NAMES = ("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]")
 SPARSE_SAFE_RULES = frozenset({"norm_clipping+mean"})
-"""Rules whose bound holds on raw sparse messages: called bounded, not robust (DESIGN §4)."""
+"""Rules that still bound an attacker's influence on sparse updates. They are not robust."""
 
 
 @dataclass(frozen=True)
 class Codec:
-    """Transform, selector (None: dense), quantiser. Build it with ``get_codec``."""
+    """Encodes updates as payloads and decodes them again. Create one with ``get_codec``.
+
+    Attributes:
+        name: The codec's name in a run file.
+        selector: Chooses the values to send. None sends all of them.
+        quantiser: Converts those values to integer codes.
+        transform: Unused; accepted for backward compatibility.
+    """
 
     name: str
     selector: ChunkTopK | None
     quantiser: Quantiser
-    transform: Transform
+    transform: None = None
+
+    @cached_property
+    def _section(self) -> SectionFormat:
+        return SectionFormat(self.selector, self.quantiser)
 
     @property
     def robust_compatible(self) -> bool:
-        """Whether decoded updates are dense estimates, which robust rules need."""
+        """Whether decoded updates are dense, as robust rules require."""
         return self.selector is None
 
     def check(self, rule_name: str, f: int) -> None:
-        """Raise PreconditionError when this codec's messages defeat the rule."""
+        """Check that the codec can be combined with a rule.
+
+        Args:
+            rule_name: The name of the aggregation rule.
+            f: The number of Byzantine updates to tolerate.
+
+        Raises:
+            PreconditionError: The codec is sparse, f > 0, and the rule is not in
+                ``SPARSE_SAFE_RULES``.
+        """
         if f > 0 and not self.robust_compatible and rule_name not in SPARSE_SAFE_RULES:
             raise PreconditionError(
                 f"codec {self.name} is not robust with rule {rule_name} and f={f}: honest top-k"
@@ -62,97 +82,96 @@ class Codec:
 
     @property
     def lossless(self) -> bool:
-        """Whether the parameter section holds the float32 values themselves."""
-        return self.selector is None and self.quantiser.name == "float32"
-
-    @property
-    def row_width(self) -> int:
-        """The number of consecutive values that are encoded together."""
-        return self.selector.chunk if self.selector else self.quantiser.row_width or 1
-
-    @property
-    def block_values(self) -> int:
-        """The number of values that are encoded or decoded at once: whole rows."""
-        return max(BLOCK_VALUES // self.row_width, 1) * self.row_width
+        """Whether the payload holds the plain float32 values."""
+        return self._section.lossless
 
     def payload_bytes(self, layout: StateLayout) -> int:
-        """Length of a payload of the tensors that ``layout`` stores; an upper bound if sparse."""
+        """Return the payload size for the tensors that ``layout`` stores; a bound if sparse."""
         buffers = 4 * layout.float_buffer_count + 8 * layout.int_buffer_count
-        return wire.head_bytes(layout) + self._section_bytes(layout.parameter_count) + buffers
+        return wire.head_bytes(layout) + self._section.max_bytes(layout.parameter_count) + buffers
 
     def max_bytes(self, layout: StateLayout) -> int:
-        """Length of the longest payload for this model, with every frozen tensor unfrozen; nothing
-        longer is read from a peer."""
+        """Return the size of the largest valid payload for the model of ``layout``.
+
+        This assumes that every frozen tensor is unfrozen. No larger payload is read from a peer.
+        """
         mask = wire.max_head_bytes(layout) - wire.HEADER.size
         return self.payload_bytes(layout.architecture) + mask
-
-    def _section_bytes(self, size: int) -> int:
-        rows, code = -(-size // self.row_width), self.quantiser.code_dtype.itemsize
-        scales = rows if self.quantiser.row_width else 0
-        if self.selector is None:
-            return scales + size * code
-        return scales + rows * (2 + self.selector.k * (2 + code))
 
     def encode(
         self, update: Update, residual: Residual | None = None
     ) -> tuple[bytes, PendingResidual]:
-        """Write ``update`` plus ``residual`` (default zero). Total: values that are not finite are
-        written too, so that receivers refuse them by name.
+        """Encode the sum of an update and the error-feedback residual.
 
-        Returns the payload and the residual that is pending until the block is final.
+        NaN and Inf are encoded as such, so that receivers can reject the payload with a clear
+        reason.
+
+        Args:
+            update: The update to send.
+            residual: What earlier payloads left out. Defaults to zero.
+
+        Returns:
+            The payload, and the pending residual to settle once the round is decided.
+
+        Raises:
+            MisuseError: The residual and the update differ in size.
         """
-        size = wire.head_bytes(update.layout) + self._section_bytes(len(update.parameters_D))
+        size = wire.head_bytes(update.layout) + self._section.max_bytes(len(update.parameters_D))
         size += update.float_buffers_B.nbytes + update.int_buffers_I.nbytes
         payload, pending = self.encode_into(memoryview(bytearray(size)), update, residual)
         return bytes(payload), pending
 
     def parameters_view(self, buffer: memoryview, layout: StateLayout) -> Tensor:
-        """Return the place of the parameters in a lossless payload of ``layout`` (float32 D).
+        """Return a float32 view (D,) of the parameters in a lossless payload buffer.
 
-        An update that is computed there is encoded in place by ``encode_into``.
+        ``encode_into`` encodes an update that was computed in this view in place.
         """
-        return self._values_at(buffer, wire.head_bytes(layout), layout.parameter_count)
-
-    @staticmethod
-    def _values_at(buffer: memoryview, start: int, size: int) -> Tensor:
-        return wire.read(buffer[start : start + 4 * size], torch.float32)
+        return _float32_view(buffer, wire.head_bytes(layout), layout.parameter_count)
 
     def encode_into(
         self, buffer: memoryview, update: Update, residual: Residual | None = None
     ) -> tuple[memoryview, PendingResidual]:
-        """As ``encode``, block by block, into a buffer of ``payload_bytes`` bytes."""
+        """Encode like ``encode``, block by block, into a buffer of ``payload_bytes`` bytes."""
         update_D, size = update.parameters_D, len(update.parameters_D)
         before_D = lazy_zeros(size) if residual is None else residual.values_D
         if before_D.shape != update_D.shape:
             raise MisuseError("the residual and the update differ in size", where="codec")
         start = wire.head_bytes(update.layout)
-        sent_D = self._values_at(buffer, start, size) if self.lossless else lazy_zeros(size)
-        # The codes of a dense section have a known place. All other columns wait until the end.
-        scales = -(-size // self.row_width) if self.quantiser.row_width else 0
-        end, columns = start + scales, []
-        for span in spans(size, self.block_values):
+        sent_D = _float32_view(buffer, start, size) if self.lossless else lazy_zeros(size)
+        # Dense codes go straight to their known offset. Other columns are written at the end.
+        end, columns = start + self._section.scale_bytes(size), []
+        for span in spans(size, self._section.block_values):
             total_B = update_D[span] if residual is None else update_D[span] + before_D[span]
-            parts, sent_B = self._write(self.transform.forward(total_B))
+            parts, sent_B = self._section.encode(total_B)
             if not self.lossless:
-                sent_D[span] = self.transform.inverse(sent_B)
+                sent_D[span] = sent_B
             if self.selector is None:
-                end, parts = _put(buffer, end, parts[-1:]), parts[:-1]
+                end, parts = _write_parts(buffer, end, parts[-1:]), parts[:-1]
             columns.append(parts)
-        end = max(end, _put(buffer, start, chain.from_iterable(zip(*columns, strict=True))))
-        _put(
-            buffer,
-            0,
-            [wire.head(wire.preamble(self.selector, self.quantiser), end - start, update)],
-        )
-        end = _put(buffer, end, map(tensor_view, (update.float_buffers_B, update.int_buffers_I)))
+        end = max(end, _write_parts(buffer, start, chain.from_iterable(zip(*columns, strict=True))))
+        head = wire.encode_head(self._section.header_fields, end - start, update)
+        _write_parts(buffer, 0, [head])
+        model_buffers = update.float_buffers_B, update.int_buffers_I
+        end = _write_parts(buffer, end, map(tensor_view, model_buffers))
         return buffer[:end], PendingResidual(before_D, update_D, sent_D)
 
     def decode(self, payload: bytes | bytearray | memoryview, layout: StateLayout) -> Update:
-        """Read foreign bytes: an update that passes ``check``, or DecodeError with the reason.
+        """Decode and validate an untrusted payload.
 
-        Canonical: no two byte strings give the same update. Memory is bounded by the layout.
+        The encoding is canonical: no two payloads decode to the same update. Memory use is bounded
+        by the layout, not by what the payload claims.
+
+        Args:
+            payload: The bytes received.
+            layout: The layout of the agreed state.
+
+        Returns:
+            An update that passes ``update_error``.
+
+        Raises:
+            DecodeError: The payload is malformed, not canonical, or contains invalid values.
         """
-        reader = PayloadReader(self, InMemory(payload), layout)
+        reader = self._reader(MemorySource(payload), layout)
         reader.validate()
         own = reader.layout
         parameters_D, float_buffers_B, int_buffers_I = (
@@ -161,52 +180,37 @@ class Codec:
         return Update(parameters_D, float_buffers_B, int_buffers_I, own)
 
     def open(self, path: Path, layout: StateLayout, *, validated: bool = False) -> PayloadReader:
-        """As ``decode``, for a payload that stays in its file. Raises StorageError as well.
+        """Validate a payload file like ``decode``, without loading it into memory.
 
         Args:
-            validated: The same file was opened without error before; skip the pass over it.
+            path: The payload file.
+            layout: The layout of the agreed state.
+            validated: The same file was opened successfully before, so skip checking its values.
+
+        Raises:
+            DecodeError: The payload is invalid.
+            StorageError: The file cannot be read.
         """
-        reader = PayloadReader(self, InFile(path), layout)
+        reader = self._reader(FileSource(path), layout)
         if not validated:
             reader.validate()
         return reader
 
-    def _write(self, values_D: Tensor) -> tuple[tuple[memoryview, ...], Tensor]:
-        """The columns of a parameter section, and the values that it stands for (float32 D)."""
-        size = len(values_D)
-        if self.selector is None:
-            codes = self.quantiser.codes(padded(values_D, self._width(size)))
-            return wire.write_dense(codes, size), self._dense(codes, size)
-        values_RW, indices_RW = self.selector.select(values_D)
-        codes = self.quantiser.codes(values_RW)
-        # A row that is not finite is NaN throughout, also where it is filled up with zeros.
-        said_RW = torch.where(values_RW == 0, 0.0, self.quantiser.values(codes))
-        columns = wire.write_sparse(codes, indices_RW, said_RW != 0)
-        return columns, self.selector.scatter(said_RW, indices_RW, size)
-
-    def read_section(self, section: memoryview, size: int, *, check: bool) -> Tensor:
-        """Decode a parameter section of ``size`` values; ``check`` rejects non-canonical codes."""
-        if self.selector is None:
-            codes = wire.read_dense(section, self.quantiser, size)
-            values_D = self._dense(codes, size)
-        else:
-            codes, indices_RW = wire.read_sparse(section, self.selector, self.quantiser, size)
-            values_D = self.selector.scatter(self.quantiser.values(codes), indices_RW, size)
-        if check and (fault := self.quantiser.fault(codes)) is not None:
-            raise DecodeError(f"payload is not canonical: {fault}", code="payload-not-canonical")
-        return self.transform.inverse(values_D)
-
-    def _dense(self, codes: Codes, size: int) -> Tensor:
-        """The values of codes that nobody else holds; a copy only where a row was filled up."""
-        flat = self.quantiser.values(codes).reshape(-1)
-        return flat if len(flat) == size else flat[:size].clone()
-
-    def _width(self, size: int) -> int:
-        return self.quantiser.row_width or max(size, 1)
+    def _reader(self, source: MemorySource | FileSource, layout: StateLayout) -> PayloadReader:
+        if source.size > (limit := self.max_bytes(layout)):
+            raise DecodeError(
+                f"payload of {source.size} bytes exceeds the limit of {limit}",
+                code="payload-too-large",
+            )
+        return PayloadReader(self._section, source, layout)
 
 
-def _put(buffer: memoryview, offset: int, parts: Iterable[bytes | memoryview]) -> int:
-    """Write parts one after the other; return where they end."""
+def _float32_view(buffer: memoryview, offset: int, size: int) -> Tensor:
+    return tensor_from_bytes(buffer[offset : offset + 4 * size], torch.float32)
+
+
+def _write_parts(buffer: memoryview, offset: int, parts: Iterable[bytes | memoryview]) -> int:
+    """Write ``parts`` consecutively from ``offset``, and return the end offset."""
     for part in parts:
         buffer[offset : offset + len(part)] = part
         offset += len(part)
@@ -214,11 +218,32 @@ def _put(buffer: memoryview, offset: int, parts: Iterable[bytes | memoryview]) -
 
 
 def get_codec(name: str) -> Codec:
-    """The codec of a run file: ``float32``, ``bfloat16``, ``int8``, ``topk:4096:64`` (values in
-    bfloat16) or ``topk:4096:64:int8``. Raises PreconditionError for any other name."""
+    """Return the codec with this name.
+
+    Args:
+        name: ``"float32"``, ``"bfloat16"``, ``"int8"``, or ``"topk:CHUNK:K"`` to send the K largest
+            magnitudes of every CHUNK values. Top-k sends bfloat16 values unless another format is
+            appended, as in ``"topk:4096:64:int8"``.
+
+    Raises:
+        PreconditionError: The name is unknown, or CHUNK or K is out of range.
+
+    Example:
+        >>> from torchbft.tensors.state import AgreedState
+        >>> state = AgreedState.initial(torch.nn.Linear(4, 1, bias=False))
+        >>> values = torch.tensor([0.5, -3.0, 0.25, 2.0])
+        >>> codec = get_codec("topk:4:2")
+        >>> payload, pending = codec.encode(
+        ...     Update(values, state.float_buffers_B, state.int_buffers_I)
+        ... )
+        >>> codec.decode(payload, state.layout).parameters_D.tolist()
+        [0.0, -3.0, 0.0, 2.0]
+        >>> pending.settled(accepted=True).values_D.tolist()
+        [0.5, 0.0, 0.25, 0.0]
+    """
     parts = name.split(":")
     if len(parts) == 1 and name in QUANTISERS:
-        return Codec(name, None, QUANTISERS[name], Identity())
+        return Codec(name, None, QUANTISERS[name])
     sparse = len(parts) in (3, 4) and parts[0] == "topk" and all(map(_is_count, parts[1:3]))
     quantiser = QUANTISERS.get(parts[3] if len(parts) == 4 else "bfloat16")
     if not sparse or quantiser is None:
@@ -233,7 +258,7 @@ def get_codec(name: str) -> Codec:
             f"codec {name} requires 1 <= k <= chunk <= {MAX_CHUNK} and k < {MAX_CHUNK}",
             code="invalid-codec-parameter",
         )
-    return Codec(name, ChunkTopK(chunk, k), quantiser, Identity())
+    return Codec(name, ChunkTopK(chunk, k), quantiser)
 
 
 def _is_count(text: str) -> bool:
@@ -241,5 +266,5 @@ def _is_count(text: str) -> bool:
 
 
 def max_payload_bytes(layout: StateLayout, codec: Codec) -> int:
-    """Length of the longest payload of a round; the bound for network and storage."""
+    """Return ``codec.max_bytes(layout)``, the size limit for the network and for storage."""
     return codec.max_bytes(layout)

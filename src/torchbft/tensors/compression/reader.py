@@ -1,4 +1,4 @@
-"""Reads a payload block by block, so that aggregation never holds a whole update in memory.
+"""Read a payload block by block, so that aggregation never holds a whole update in memory.
 
 Shape suffixes: B values of one block, R rows (chunks) of a sparse payload.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import weakref
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -16,28 +15,27 @@ from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.tensors.compression import wire
+from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, buffers_error
 
-if TYPE_CHECKING:
-    from torchbft.tensors.compression.codec import Codec
 
-
-class InMemory:
-    """A payload's bytes in memory."""
+class MemorySource:
+    """A payload in memory."""
 
     def __init__(self, data: bytes | bytearray | memoryview) -> None:
         self._view = memoryview(data).cast("B")
         self.size = self._view.nbytes
 
     def fill(self, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes from ``offset`` on."""
         into[:] = self._view[offset : offset + into.nbytes]
 
 
-class InFile:
-    """A payload's bytes in a file, which may be renamed or removed while it is read."""
+class FileSource:
+    """A payload in a file. The file may be renamed or unlinked while it is being read."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -49,6 +47,7 @@ class InFile:
         self.size = os.fstat(self._descriptor).st_size
 
     def fill(self, offset: int, into: memoryview) -> None:
+        """Fill ``into`` with the bytes from ``offset`` on, or raise ``StorageError``."""
         while into.nbytes:
             try:
                 count = os.preadv(self._descriptor, [into], offset)
@@ -68,38 +67,41 @@ class InFile:
 
 
 class PayloadReader:
-    """An update that stays in its payload. ``advance`` accepts it in place of an ``Update``.
+    """An update that is decoded on demand. ``advance`` accepts it in place of an ``Update``.
 
-    The constructor checks the header and the sizes, and ``validate`` the values; both raise
-    DecodeError. ``layout`` has the tensors that the payload contains.
+    The constructor checks the header and the section sizes, and ``validate`` checks the values.
+    Both raise ``DecodeError``.
+
+    Attributes:
+        layout: The tensors that the payload contains.
     """
 
-    def __init__(self, codec: Codec, source: InMemory | InFile, layout: StateLayout) -> None:
-        if source.size > (limit := codec.max_bytes(layout)):
-            raise DecodeError(
-                f"payload of {source.size} bytes exceeds {limit}", code="payload-too-large"
-            )
-        self._codec, self._source = codec, source
+    def __init__(
+        self, form: SectionFormat, source: MemorySource | FileSource, layout: StateLayout
+    ) -> None:
+        self._format, self._source = form, source
         head = self._bytes(0, min(source.size, wire.max_head_bytes(layout)))
-        expected = wire.preamble(codec.selector, codec.quantiser)
-        self.layout, self._sections = wire.split(head, source.size, expected, layout)
+        self.layout, self._sections = wire.decode_head(
+            head, source.size, form.header_fields, layout
+        )
         section, size = self._sections["parameter"], self.layout.parameter_count
-        rows = -(-size // codec.row_width)
-        scales = rows if codec.quantiser.row_width else 0
-        self._firsts_R = np.zeros(0, np.int64)
-        """Of a sparse payload: the number of values before each row, and in all of them."""
-        if codec.selector is None:
-            widths = [scales, size * codec.quantiser.code_dtype.itemsize]
+        rows, scales = form.rows(size), form.scale_bytes(size)
+        code = form.quantiser.code_dtype.itemsize
+        if form.selector is None:
+            widths = [scales, size * code]
         else:
-            self._firsts_R = self._count_values(section, rows, codec.selector.k)
-            total = int(self._firsts_R[-1])
-            widths = [2 * rows, scales, 2 * total, total * codec.quantiser.code_dtype.itemsize]
+            self._offsets_R = self._row_offsets(section, rows, form.selector.k)
+            total = int(self._offsets_R[-1])
+            widths = [2 * rows, scales, 2 * total, total * code]
         if sum(widths) != len(section):
-            problem = "short" if sum(widths) > len(section) else "long"
-            raise DecodeError(f"the parameter section is too {problem}", code="payload-wrong-size")
+            raise DecodeError(
+                f"the parameter section has {len(section)} bytes, expected {sum(widths)}",
+                code="payload-wrong-size",
+            )
         self._columns = [section.start + sum(widths[:i]) for i in range(len(widths))]
 
-    def _count_values(self, section: range, rows: int, k: int) -> np.ndarray:
+    def _row_offsets(self, section: range, rows: int, k: int) -> np.ndarray:
+        """Return how many values a sparse section stores before each row, then the total."""
         if 2 * rows > len(section):
             raise DecodeError("the parameter section is too short", code="payload-wrong-size")
         counts_R = np.frombuffer(self._bytes(section.start, 2 * rows), "<u2")
@@ -108,8 +110,8 @@ class PayloadReader:
         return np.concatenate([[0], np.cumsum(counts_R, dtype=np.int64)])
 
     def validate(self) -> None:
-        """Raise DecodeError unless every value is canonical and passes ``update.check``."""
-        for span in spans(self.layout.parameter_count, self._codec.block_values):
+        """Raise ``DecodeError`` unless every value is canonical and passes ``update_error``."""
+        for span in spans(self.layout.parameter_count, self._format.block_values):
             if not all_finite(self._decode(span.start, span.stop, check=True)):
                 raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
         reason = buffers_error(self.layout, self.read)
@@ -123,33 +125,31 @@ class PayloadReader:
             into_B = torch.empty(span.stop - span.start, dtype=dtype, device="cpu")
         if not len(into_B):
             return into_B
-        if kind != "parameter" or self._codec.lossless:
+        if kind != "parameter" or self._format.lossless:
             offset = self._sections[kind].start + span.start * dtype.itemsize
             self._source.fill(offset, tensor_view(into_B))
             return into_B
-        width = self._codec.row_width
+        width = self._format.row_width
         start = span.start - span.start % width
         stop = min(span.stop + -span.stop % width, self.layout.parameter_count)
         return into_B.copy_(self._decode(start, stop)[span.start - start : span.stop - start])
 
     def _decode(self, start: int, stop: int, *, check: bool = False) -> Tensor:
-        """Decode whole rows, by cutting out the section that they would have alone."""
-        codec, code = self._codec, self._codec.quantiser.code_dtype.itemsize
-        first, last = start // codec.row_width, -(-stop // codec.row_width)
-        scales = (first, last) if codec.quantiser.row_width else (0, 0)
-        if codec.selector is None:
+        """Decode the values from ``start`` to ``stop``, which must lie on row boundaries."""
+        form, code = self._format, self._format.quantiser.code_dtype.itemsize
+        first, last = start // form.row_width, form.rows(stop)
+        scales = (first, last) if form.quantiser.row_width else (0, 0)
+        if form.selector is None:
             ranges = [scales, (start * code, stop * code)]
         else:
-            low, high = int(self._firsts_R[first]), int(self._firsts_R[last])
+            low, high = int(self._offsets_R[first]), int(self._offsets_R[last])
             ranges = [(2 * first, 2 * last), scales, (2 * low, 2 * high), (low * code, high * code)]
-        section = np.empty(sum(end - begin for begin, end in ranges), np.uint8).data
-        rest = section
-        for column, (begin, end) in zip(self._columns, ranges, strict=True):
-            self._source.fill(column + begin, rest[: end - begin])
-            rest = rest[end - begin :]
-        return codec.read_section(section, stop - start, check=check)
+        columns = [
+            self._bytes(at + a, b - a) for at, (a, b) in zip(self._columns, ranges, strict=True)
+        ]
+        return form.decode(columns, stop - start, check=check)
 
     def _bytes(self, offset: int, size: int) -> memoryview:
-        data = memoryview(bytearray(size))
+        data = np.empty(size, np.uint8).data
         self._source.fill(offset, data)
         return data

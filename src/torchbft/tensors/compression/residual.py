@@ -1,5 +1,7 @@
-"""Error feedback in two phases: what a codec left behind joins the next update, once it is known
-whether the block took this one (Karimireddy et al. 2019, EF-SGD; DESIGN §3).
+"""Error feedback: add what compression dropped to the next update (Karimireddy et al. 2019).
+
+The new residual depends on whether the round accepts the update, so it is computed in two steps.
+Encoding returns a ``PendingResidual``, which is settled once the round is decided.
 
 Shape suffix: D parameter values.
 """
@@ -18,30 +20,46 @@ from torchbft.tensors.workspace import lazy_zeros
 
 @dataclass(frozen=True, eq=False)
 class Residual:
-    """What earlier messages did not say (float32 D). Stays with the peer."""
+    """The part of earlier updates that has not been sent yet. It never leaves the peer.
+
+    Attributes:
+        values_D: The residual, float32.
+    """
 
     values_D: Tensor
 
     @staticmethod
     def zero(layout: StateLayout) -> Residual:
+        """Return the initial residual for the parameters that ``layout`` stores."""
         return Residual(lazy_zeros(layout.parameter_count))
 
 
 @dataclass(frozen=True, eq=False)
 class PendingResidual:
-    """The residual while nobody knows yet whether the payload counts (float32 D each)."""
+    """The inputs of the next residual, kept until the round is decided.
+
+    Attributes:
+        before_D: The previous residual.
+        update_D: The update before compression.
+        sent_D: The values that the payload decodes to.
+    """
 
     before_D: Tensor
     update_D: Tensor
     sent_D: Tensor
 
     def settled(self, accepted: bool, *, again: bool = False) -> Residual:
-        """The residual for the next update, once the block is final.
+        """Return the residual for the next update.
 
-        Accepted: residual + update − sent. Refused: residual + update, clipped to the larger norm
-        of the two, so that refusals in a row never let a message grow; the residual alone where the
-        work is done ``again``, since it would count twice. Values that are not finite (a diverged
-        peer) are dropped whole: kept, they would spoil every later message.
+        If the update was accepted, this is residual + update − sent. Otherwise it is
+        residual + update, clipped to the larger of their two norms so that repeated rejections
+        cannot make it grow. A result with NaN or Inf is reset to zero, since it would corrupt every
+        later update.
+
+        Args:
+            accepted: The round aggregated the update.
+            again: The work of a rejected update will be redone. Keep the previous residual, so that
+                the work does not count twice.
         """
         total_D = self.before_D + self.update_D
         if accepted:

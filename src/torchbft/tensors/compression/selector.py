@@ -1,6 +1,7 @@
-"""Which values travel: all of them, or the k largest of each chunk.
+"""Top-k sparsification within fixed-size chunks.
 
-Shape suffixes: D parameter values, R rows (chunks), W values of a row that may travel.
+Shape suffixes: D parameter values, R rows (chunks), C values per chunk, W selected values per
+chunk.
 """
 
 from __future__ import annotations
@@ -11,25 +12,21 @@ import torch
 from torch import Tensor
 
 MAX_CHUNK = 1 << 16
-"""An index within a chunk travels as 16 bits."""
+"""Largest chunk, because an index within a chunk is sent as 16 bits."""
 
 
 @dataclass(frozen=True)
 class ChunkTopK:
-    """The k largest magnitudes of each chunk of ``chunk`` values (DeMo; SparseLoCo 2025).
+    """Selects the k largest magnitudes of every ``chunk`` values (DeMo; SparseLoCo 2025).
 
-    Of equal magnitudes the one with the lower index travels, so that an audit that encodes again
-    gets the same bytes.
+    Ties go to the lower index, so that an audit that re-encodes the update gets the same bytes.
     """
 
     chunk: int
     k: int
 
-    def rows(self, size: int) -> int:
-        return -(-size // self.chunk)
-
     def select(self, values_D: Tensor) -> tuple[Tensor, Tensor]:
-        """Values (float32 R, k) and their ascending indices within the chunk (int64 R, k)."""
+        """Return the selected values (R, k) and their ascending int64 indices within each chunk."""
         chunks_RC = padded(values_D, self.chunk)
         magnitude_RC = chunks_RC.view(torch.int32) & 0x7FFFFFFF
         order_C = torch.arange(self.chunk - 1, -1, -1)
@@ -38,16 +35,16 @@ class ChunkTopK:
         return chunks_RC.gather(1, indices_RW), indices_RW
 
     def scatter(self, values_RW: Tensor, indices_RW: Tensor, size: int) -> Tensor:
-        """The dense float32 D with the non-zero ``values_RW`` at their places, zero elsewhere."""
-        dense_D = torch.zeros(self.rows(size) * self.chunk)
-        places_RW = indices_RW + self.chunk * torch.arange(len(indices_RW))[:, None]
-        travelling_RW = values_RW != 0
-        dense_D[places_RW[travelling_RW]] = values_RW[travelling_RW]
+        """Return a dense float32 vector with the non-zero values at their indices."""
+        dense_D = torch.zeros(len(indices_RW) * self.chunk)
+        positions_RW = indices_RW + self.chunk * torch.arange(len(indices_RW))[:, None]
+        stored_RW = values_RW != 0
+        dense_D[positions_RW[stored_RW]] = values_RW[stored_RW]
         return dense_D[:size].clone()
 
 
 def padded(values_D: Tensor, width: int) -> Tensor:
-    """Rows of ``width`` values, the last one filled up with zeros."""
+    """Reshape a vector to rows of ``width`` values, padding the last row with zeros."""
     rows = -(-len(values_D) // width)
     if rows * width == len(values_D):
         return values_D.contiguous().view(rows, width)

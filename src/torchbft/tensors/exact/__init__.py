@@ -1,4 +1,4 @@
-"""Arithmetic whose result has one value, whatever the thread count, vector width or BLAS."""
+"""Arithmetic that is bitwise identical for any thread count, SIMD width and BLAS library."""
 
 from torchbft.tensors.exact.blocks import (
     COMPILED_COLUMNS,

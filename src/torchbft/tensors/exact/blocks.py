@@ -1,6 +1,6 @@
-"""Rows of any float dtype, read block by block in the dtype in which rules compute.
+"""Read a matrix of any float dtype block by block, in the dtype that rules compute in.
 
-Shapes: N rows, D columns, B columns of one block.
+Shape suffixes: N rows, D columns, B columns of one block.
 """
 
 from __future__ import annotations
@@ -12,41 +12,44 @@ import torch
 from torch import Tensor
 
 from torchbft.tensors.exact.scaling import Array
-from torchbft.tensors.kernels import Rows
+from torchbft.tensors.kernels import RowPointers
 
 COMPILED_COLUMNS = 1 << 16
-"""Columns handed to compiled loops at once: a share for each of some threads."""
+"""Columns passed to a C kernel at a time: enough to split among several threads."""
 READ_VALUES = 1 << 21
-"""Of many rows fewer columns are read: 8 MiB of float32."""
+"""Limit on the values read at a time (8 MiB of float32). It applies if there are many rows."""
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype of a rule's blocks: float64 for float64, float32 for everything else."""
+    """Return the dtype that rules compute in: float64 for float64, otherwise float32."""
     return torch.float64 if dtype == torch.float64 else torch.float32
 
 
 class RowSource(Protocol):
-    """N float rows of D values that are read by blocks: a tensor (N, D), or pieces, or files."""
+    """A float matrix (N, D) that is read in blocks: a tensor, a list of vectors, or files."""
 
     @property
     def shape(self) -> torch.Size:
-        """(N, D)."""
+        """The shape (N, D)."""
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of the rows that are read."""
+        """The dtype of the blocks."""
 
     @property
     def device(self) -> torch.device:
-        """Where the blocks are."""
+        """The device of the blocks."""
 
     def __getitem__(self, at: tuple[slice, slice], /) -> Tensor:
-        """The rows and columns asked for, perhaps valid until the next call only."""
+        """Return a block. It may be overwritten by the next call."""
 
 
 class RowList:
-    """Rows (D,) that lie apart, read as a matrix (N, D) block by block: one that held them all
-    would cost a pass over memory. A block is valid until the next one is read."""
+    """A ``RowSource`` over separate vectors, which saves the pass over memory to stack them.
+
+    Args:
+        rows: Vectors (D,) with the same length, dtype and device.
+    """
 
     def __init__(self, rows: Sequence[Tensor]) -> None:
         self.rows, self._block = rows, rows[0].new_empty(0)
@@ -54,7 +57,7 @@ class RowList:
         self.dtype, self.device = rows[0].dtype, rows[0].device
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
-        """See RowSource."""
+        """Return a block, which is valid until the next one is read."""
         rows, span = at
         pieces = [row[span] for row in self.rows[rows]]
         size = len(pieces) * len(pieces[0])
@@ -63,33 +66,45 @@ class RowList:
         return torch.stack(pieces, out=self._block[:size].view(len(pieces), len(pieces[0])))
 
 
-def float32_blocks(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, Rows]]:
-    """Give rows on the CPU by blocks, and where these are, as compiled loops take them: float32 of
-    unit step. Rows that are so come at once; other blocks are multiples of ``width``."""
+def float32_blocks(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, RowPointers]]:
+    """Convert CPU rows to the input of the C kernels: float32 with unit stride.
+
+    Args:
+        rows_ND: The rows. If they need no conversion, they are returned as a single block.
+        width: Converted blocks are a multiple of this many columns wide.
+
+    Returns:
+        The column slice and the row pointers of each block.
+    """
     d = rows_ND.shape[1]
     if rows_ND.dtype == torch.float32:
         if isinstance(rows_ND, Tensor) and rows_ND.stride()[1] == 1:
-            return [(slice(0, d), Rows.of_matrix(rows_ND))]
+            return [(slice(0, d), RowPointers.of_matrix(rows_ND))]
         if isinstance(rows_ND, RowList) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
-            return [(slice(0, d), Rows.of_vectors(rows_ND.rows))]
+            return [(slice(0, d), RowPointers.of_vectors(rows_ND.rows))]
     return (
-        (span, Rows.of_matrix(rows_ND[:, span].float().contiguous()))
+        (span, RowPointers.of_matrix(rows_ND[:, span].float().contiguous()))
         for span in wide_spans(rows_ND, width)
     )
 
 
 def wide_spans(rows_ND: RowSource, width: int) -> Iterable[slice]:
-    """Give the columns to read at once, multiples of ``width``: a read costs a call for each row
-    that lies apart."""
+    """Return wide column slices for reading ``rows_ND``, each a multiple of ``width``.
+
+    Wide slices matter because each read of separately stored rows costs one call per row.
+    """
     n, d = rows_ND.shape
     step = max(1, min(COMPILED_COLUMNS, READ_VALUES // max(1, n)) // width) * width
     return (slice(start, min(start + step, d)) for start in range(0, d, step))
 
 
 class Blocks:
-    """``Blocks(rows_ND)[span]`` is an array (N, B), float64 for float64 rows and float32 otherwise.
+    """NumPy access to column blocks: ``Blocks(rows_ND)[span]`` is an array (N, B).
 
-    It shares memory with the rows where it can: do not write to it.
+    The array has the ``working_dtype``. It may share memory with the rows, so do not write to it.
+
+    Args:
+        rows_ND: The rows to read.
     """
 
     def __init__(self, rows_ND: RowSource) -> None:

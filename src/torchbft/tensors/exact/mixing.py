@@ -1,6 +1,7 @@
-"""Weighted sums of rows with one value everywhere.
+"""Bitwise reproducible weighted sums of rows.
 
-Shapes: N input rows, U of them used, M output rows, D columns, B columns of one block.
+Shape suffixes: N input rows, U input rows with non-zero weight, M output rows, D columns, B columns
+of one block.
 """
 
 from __future__ import annotations
@@ -12,30 +13,34 @@ from torch import Tensor
 from torchbft.tensors.exact.blocks import Blocks, RowSource, float32_blocks, working_dtype
 from torchbft.tensors.exact.scaling import Array, Float64s, all_finite, magnitude, rounder, to_grid_
 from torchbft.tensors.exact.sums import spans
-from torchbft.tensors.kernels import Mixture, Rows, active, serving
+from torchbft.tensors.kernels import MixingSpec, RowPointers, active, kernels_for
 from torchbft.tensors.workspace import workspace
 
 WORK_COLUMNS = 1 << 14
 """Columns of a block of ``weighted_sum``: a float64 row is 128 KiB."""
 _EXACT_BITS = 52
-"""Sums of whole numbers up to 2^52 are exact in float64 with a bit to spare."""
+"""Sums of integers up to 2^52 are exact in float64, with one bit to spare."""
 _TILE_COLUMNS = 2048
-"""Of a few terms, added by compiled loops: some rows of it fit the first-level cache."""
+"""Block width for term-by-term sums in the C kernels: a few rows fit in the L1 cache."""
 _DENSE = 4
-"""Terms per input row from which the exact product is cheaper: it passes over the rows about four
-times more."""
+"""Terms per input row above which the exact matrix product is cheaper. It makes about four more
+passes over the rows."""
 
 
 class Mixer:
-    """Applies one mixing matrix (M x N) to blocks of rows.
+    """Multiplies blocks of rows by a fixed mixing matrix, reproducibly.
 
-    A matrix of many terms whose columns each hold one value and zeros, as after nearest-neighbour
-    mixing and clipping, is applied as follows. The rows are scaled by their values, rounded to one
-    grid for the block (at most 2^(52 − ⌈log2 N⌉) steps; an error of at most that fraction of the
-    block's largest) and added by an exact product with a 0/1 matrix. Any other matrix is applied
-    term by term, rows in order, each product and each sum rounded in float64. One last rounding
-    gives the result. Rows of weight 0 take no part. Without ``on_grid`` every matrix is applied
-    term by term.
+    In general the matrix is applied term by term in row order, rounding each product and each sum
+    in float64. The result is rounded once more to the output dtype. Rows of weight 0 are ignored.
+
+    A dense matrix with a single distinct non-zero value per column, as nearest-neighbour mixing and
+    clipping produce, takes a faster path. Each row is scaled by its value, the block is rounded to
+    one grid of at most 2^(52 − ⌈log2 N⌉) steps, and the rows are added by an exact product with a
+    0/1 matrix. The error is at most one step, relative to the largest magnitude in the block.
+
+    Args:
+        mixing_MN: The weight of each input row in each output row.
+        on_grid: Allow the faster path.
     """
 
     def __init__(self, mixing_MN: Float64s, *, on_grid: bool = True) -> None:
@@ -49,22 +54,22 @@ class Mixer:
         self._bits = _EXACT_BITS - (len(column_N) - 1).bit_length()
 
     def __call__(self, block_NB: Array, out_MB: Array) -> None:
-        """Write the mixture of finite rows to ``out_MB``; both float32 or float64."""
+        """Write the mixed rows to ``out_MB``. The input must be finite float32 or float64."""
         if self.by_product:
             self._multiply(block_NB, out_MB)
             return
         for out_B, weights_N in zip(out_MB, self._mixing_MN.tolist(), strict=True):
             np.copyto(out_B, _weighted(weights_N, block_NB), casting="same_kind")
 
-    def compiled(self, width: int) -> Mixture:
-        """Return the same for compiled loops, by blocks of ``width`` columns."""
+    def compiled(self, width: int) -> MixingSpec:
+        """Return this mixing as an argument for the C kernels, in blocks of ``width``."""
         m, n = self._mixing_MN.shape
         if not self.by_product:
-            return Mixture(self._mixing_MN, None, m, _TILE_COLUMNS, 0)
-        listed = np.empty((m, n + 1), np.int32)
-        listed[:, 0] = n - self._chosen_MN.sum(1)
-        listed[:, 1:] = self._chosen_MN.argsort(kind="stable")
-        return Mixture(self._weight_N, listed, m, width, self._bits)
+            return MixingSpec(self._mixing_MN, None, m, _TILE_COLUMNS, 0)
+        excluded = np.empty((m, n + 1), np.int32)
+        excluded[:, 0] = n - self._chosen_MN.sum(1)
+        excluded[:, 1:] = self._chosen_MN.argsort(kind="stable")
+        return MixingSpec(self._weight_N, excluded, m, width, self._bits)
 
     def _multiply(self, block_NB: Array, out_MB: Array) -> None:
         used = slice(None) if self._weight_N.all() else np.flatnonzero(self._weight_N)
@@ -96,15 +101,19 @@ def _weighted(weights_N: list[float], block_NB: Array) -> Float64s:
 def weighted_sum(
     weights_N: Float64s, rows_ND: RowSource, out_D: Tensor | None = None, *, exact: bool = True
 ) -> Tensor:
-    """Return Σ_n w_n·x_n: float32 (D,), or float64 when the rows are float64.
+    """Return Σ_n w_n·x_n in the ``working_dtype``.
 
-    Each product and each sum is rounded in float64, rows in order; one last rounding gives the
-    result, on the CPU. Not exact: by products of the result's dtype, where the rows are, unless
-    those overflow. Rows of weight 0 are not read. It is written to ``out_D`` if that is given.
+    Args:
+        weights_N: The weight of each row. Rows of weight 0 are not read.
+        rows_ND: The rows.
+        out_D: Receives the result, if given.
+        exact: Add the rows in order on the CPU, rounding each product and each sum in float64.
+            Otherwise use ordinary products in the result's dtype on the rows' device, and fall back
+            to the exact sum on overflow.
     """
     if out_D is None:
         out_D = torch.empty(rows_ND.shape[1], dtype=working_dtype(rows_ND.dtype))
-    if (kernels := serving(rows_ND)) is not None:
+    if (kernels := kernels_for(rows_ND)) is not None:
         for span, rows in float32_blocks(rows_ND):
             if exact or not kernels.weighted(
                 rows, weights_N, out_D, span, exact=False, guarded=True
@@ -115,16 +124,22 @@ def weighted_sum(
         for span in spans(len(out_D), WORK_COLUMNS):
             np.copyto(filled_D[span], _weighted(weights, blocks[span]), casting="same_kind")
     else:
-        _add_plainly(weights_N, rows_ND, out_D)
+        _weighted_sum_inexact(weights_N, rows_ND, out_D)
         if not all_finite(out_D):
             out_D.copy_(weighted_sum(weights_N, rows_ND))
     return out_D
 
 
 def mix_rows(mixer: Mixer, rows_ND: RowSource, out_MD: Tensor, width: int = _TILE_COLUMNS) -> None:
-    """Write the mixture of finite rows, by blocks of ``width`` columns, to a contiguous matrix of
-    the working dtype on the CPU."""
-    if (kernels := serving(rows_ND)) is not None:
+    """Apply a ``Mixer`` to whole rows.
+
+    Args:
+        mixer: The mixing to apply.
+        rows_ND: Finite rows.
+        out_MD: Receives the result. It must be contiguous, on the CPU and in the ``working_dtype``.
+        width: Columns per block.
+    """
+    if (kernels := kernels_for(rows_ND)) is not None:
         mixture = mixer.compiled(width)
         for span, rows in float32_blocks(rows_ND, width):
             kernels.mixed(rows, mixture, out_MD, span)
@@ -135,20 +150,24 @@ def mix_rows(mixer: Mixer, rows_ND: RowSource, out_MD: Tensor, width: int = _TIL
 
 
 def scale_rows_(factors_N: Float64s, rows_ND: Tensor) -> None:
-    """Multiply the rows of a contiguous float32 matrix on the CPU, each as an exact
-    ``weighted_sum`` of it alone. Those of factor 1 are not touched."""
-    kernels, rows, d = active(), Rows.of_matrix(rows_ND), rows_ND.shape[1]
+    """Multiply each row by its factor in place, rounding like an exact ``weighted_sum``.
+
+    Args:
+        factors_N: One factor per row. Rows with factor 1 are not written.
+        rows_ND: A contiguous float32 matrix on the CPU.
+    """
+    kernels, rows, d = active(), RowPointers.of_matrix(rows_ND), rows_ND.shape[1]
     for row, factor in enumerate(factors_N.tolist()):
         if factor == 1.0:
             continue
-        alone, place = slice(row, row + 1), slice(row * d, (row + 1) * d)
+        one_row, place = slice(row, row + 1), slice(row * d, (row + 1) * d)
         if kernels is None:
-            weighted_sum(factors_N[alone], rows_ND[alone], rows_ND[row])
+            weighted_sum(factors_N[one_row], rows_ND[one_row], rows_ND[row])
         else:
-            kernels.weighted(rows.picked([row]), factors_N[alone], rows_ND, place, exact=True)
+            kernels.weighted(rows.picked([row]), factors_N[one_row], rows_ND, place, exact=True)
 
 
-def _add_plainly(weights_N: Float64s, rows_ND: RowSource, out_D: Tensor) -> None:
+def _weighted_sum_inexact(weights_N: Float64s, rows_ND: RowSource, out_D: Tensor) -> None:
     (used,) = np.nonzero(weights_N)
     chosen = slice(int(used[0]), int(used[0]) + 1) if len(used) == 1 else slice(None)
     by_N = torch.from_numpy(weights_N[chosen]).to(out_D)

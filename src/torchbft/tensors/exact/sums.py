@@ -1,13 +1,15 @@
-"""Sums with one value: exact on integers, or one rounding after another in a fixed order.
+"""Reproducible sums: either exact on a grid, or rounded step by step in a fixed order.
 
-No mm, dot, sum, norm, addcmul or add(alpha=) touches an inexact value here: those change bits with
-the thread count or the vector width. Elementwise add, mul and div are correctly rounded
-(IEEE 754) in every kernel, torch's and NumPy's. torch.sqrt is not: on a CPU it may be MKL's, which
-is off in the last bit for 0.7 % to 19 % of its inputs, and differently for different MKL_CBWR; use
-``sqrt`` from here. Everything runs on the CPU, through NumPy where operands are small.
+``mm``, ``dot``, ``sum``, ``norm``, ``addcmul`` and ``add(alpha=)`` are never applied to inexact
+values here, because their results depend on the thread count or SIMD width. Elementwise add,
+multiply and divide are correctly rounded (IEEE 754) in both torch and NumPy. ``torch.sqrt`` is not:
+on a CPU it may call MKL, whose last bit is wrong for 0.7 % to 19 % of inputs depending on
+``MKL_CBWR``. Use this module's ``sqrt`` instead.
 
-Shapes: N input rows, M output rows, D columns, B columns of one block, K a contracted axis or the
-blocks of a span, T points of a Gram matrix.
+Everything runs on the CPU, through NumPy if the operands are small.
+
+Shape suffixes: N input rows, M output rows, D columns, B columns of one block, K a contracted axis
+or a number of blocks, T points of a Gram matrix.
 """
 
 from __future__ import annotations
@@ -21,27 +23,27 @@ from torch import Tensor
 
 from torchbft.tensors.exact.blocks import RowSource, float32_blocks
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS, Array, Float64s, magnitude, quantise_
-from torchbft.tensors.kernels import active, serving
+from torchbft.tensors.kernels import active, kernels_for
 from torchbft.tensors.workspace import workspace
 
 WORK_VALUES = 1 << 17
-"""Values of a work block: 1 MiB of float64, half of a core's second-level cache."""
+"""Values in a work block: 1 MiB of float64, half of a core's L2 cache."""
 _ALIGNED = 8
-"""Float64 values of a vector register or cache line."""
+"""Float64 values in a SIMD register or cache line."""
 _PRODUCT_VALUES = 1 << 16
-"""Products or partial sums that are held at once: 512 KiB."""
+"""Products or partial sums held in memory at a time: 512 KiB."""
 
 
 def spans(columns: int, width: int) -> Iterator[slice]:
-    """Yield the consecutive slices of at most ``width`` columns."""
+    """Yield consecutive slices of at most ``width`` that together cover ``columns`` columns."""
     for start in range(0, columns, width):
         yield slice(start, min(start + width, columns))
 
 
 def sum_in_order(x: Array, axis: int = -1) -> Array:
-    """Sum over ``axis`` by elementwise additions, first index first. Same dtype as x, never -0."""
-    if 0 < x.size <= _PRODUCT_VALUES:  # one call; a loop takes one for each addition
-        # accumulate, unlike sum, is defined as one addition after the other
+    """Sum ``x`` over ``axis`` strictly left to right, in its own dtype. The result is never −0."""
+    if 0 < x.size <= _PRODUCT_VALUES:  # one call instead of one per addition
+        # Unlike sum, accumulate guarantees sequential order.
         running: Array = np.add.accumulate(x, axis, dtype=x.dtype)
         return np.asarray(running.take(-1, axis) + x.dtype.type(0.0))
     parts = np.moveaxis(x, axis, 0)
@@ -69,7 +71,7 @@ def sqrt(x: Tensor | Array) -> Tensor | Array:
 
 
 def matmul_in_order(left_MK: Float64s, right_KN: Float64s) -> Float64s:
-    """Matrix product of small matrices: rounded products, added in the order of K."""
+    """Multiply small float64 matrices, adding the rounded products strictly in the order of K."""
     if (kernels := active()) is not None and left_MK.shape[1] == len(right_KN):
         return kernels.product(left_MK, right_KN)
     out_MN = np.zeros((len(left_MK), right_KN.shape[1]))
@@ -81,17 +83,21 @@ def matmul_in_order(left_MK: Float64s, right_KN: Float64s) -> Float64s:
 
 
 def block_columns(d: int) -> int:
-    """Columns of a block, at most 4096, such that few blocks of one width cover d columns."""
+    """Return a block width of at most 4096 that covers ``d`` columns with little padding."""
     blocks = max(1, -(-d // BLOCK_COLUMNS))
     return max(1, -(-d // (blocks * _ALIGNED))) * _ALIGNED
 
 
 def add_gram_(points_TKB: Array, largest_TK: Array, total_TT: Float64s) -> None:
-    """Add the inner products of quantised rows to a total, one block of B <= 4096 after another.
+    """Quantise rows and add their inner products to a running total, block by block.
 
-    points_TKB, largest_TK: as ``quantise_`` takes them; the points are overwritten by what is
-    multiplied. The product of a block is exact and rounded once as it is added. Columns of zeros
-    add nothing.
+    Each block's product is exact, and is rounded once when it is added. Columns of zeros have no
+    effect.
+
+    Args:
+        points_TKB: T rows in K blocks of at most 4096 columns. They are quantised in place.
+        largest_TK: The largest magnitude of each row in each block.
+        total_TT: The running total, updated in place.
     """
     size, _, width = points_TKB.shape
     for block_TB in quantise_(points_TKB, largest_TK).unbind(1):
@@ -102,10 +108,13 @@ def add_gram_(points_TKB: Array, largest_TK: Array, total_TT: Float64s) -> None:
 
 
 def gram(rows_ND: Tensor) -> Float64s:
-    """Return the float64 Gram matrix of finite float rows, |x| <= MAX_MAGNITUDE.
+    """Return the float64 Gram matrix of the rows, reproducibly.
 
-    It is the exact Gram matrix of rows quantised by blocks of 4096 columns (relative error about
-    1e-8 on generic rows), blocks added in order.
+    The rows are quantised in blocks of 4096 columns, and the exact products of the blocks are added
+    in order. The relative error is about 1e-8 for typical rows.
+
+    Args:
+        rows_ND: Finite rows, with magnitudes of at most ``MAX_MAGNITUDE``.
     """
     n, d = rows_ND.shape
     total_NN = np.zeros((n, n))
@@ -116,17 +125,21 @@ def gram(rows_ND: Tensor) -> Float64s:
 
 
 def row_norms(rows_ND: RowSource) -> list[float]:
-    """Return the Euclidean norm of each row: the roots of ``row_squares``."""
+    """Return the Euclidean norm of each row, the square root of ``row_squares``."""
     norms: list[float] = np.sqrt(row_squares(rows_ND)).tolist()
     return norms
 
 
 def row_squares(rows_ND: RowSource, *, exact: bool = True) -> Float64s:
-    """Return the squared norm of each row (N), from exact sums of squares of quantised values;
-    not finite for a row that is not. Not exact: compiled loops add the squares as they are, in
-    float64."""
+    """Return the squared norm of each row. It is non-finite if the row is.
+
+    Args:
+        rows_ND: The rows.
+        exact: Sum the squares of quantised values exactly. Otherwise the C kernels, if available,
+            sum the unquantised squares in float64.
+    """
     total_N = np.zeros(rows_ND.shape[0])
-    if (kernels := serving(rows_ND)) is not None:
+    if (kernels := kernels_for(rows_ND)) is not None:
         for span, rows in float32_blocks(rows_ND, BLOCK_COLUMNS):
             kernels.add_squares_(rows, span.stop - span.start, total_N, exact=exact)
         return total_N

@@ -1,15 +1,15 @@
-"""Compiled loops of the aggregation rules, if they were built; otherwise the reference serves.
+"""Optional C kernels for the aggregation rules, loaded with ctypes.
 
-``kernels.c`` is a plain shared library: it needs a C compiler and no header of Python, and is
-loaded with ctypes, which lets other threads run meanwhile. What it computes has the bits of the
-reference, on every vector width; only ``gram_fast``, and sums of squares that are not
-``exact``, promise digits instead of bits.
+``kernels.c`` builds as a plain shared library and needs no Python headers. ctypes releases the GIL
+during each call. If the library was not built, the NumPy and torch reference implementation runs
+instead. The kernels are bitwise identical to the reference at every SIMD width, except
+``gram_fast`` and inexact sums of squares, which are only accurate to rounding.
 
-``TORCHBFT_KERNELS`` in the environment names the vectors to use (``off``, ``baseline``, ``avx2``,
-``avx512``), for tests and for comparisons; without it the widest that the processor has.
+The environment variable ``TORCHBFT_KERNELS`` selects ``off``, ``baseline``, ``avx2`` or ``avx512``.
+The default is the widest that the CPU supports.
 
-Shapes: N contributions, T points (contributions, then references), D coordinates, B columns, K
-blocks of columns.
+Shape suffixes: N updates, T points (updates, then reference vectors), M mixed rows, D coordinates,
+K blocks of columns or a contracted axis, S matrices.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from __future__ import annotations
 import ctypes
 import os
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,175 +33,185 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.workspace import scratch
 
 VERSION = 11
-"""Of the interface of ``kernels.c``: a library of another version, left by an older checkout, is
-not used."""
+"""The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
-"""Vector widths, narrowest first: those of x86-64 itself (or of the compiler's target), of AVX2
-with FMA, of AVX-512 (F, BW, DQ, VL)."""
+"""SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,
+VL)."""
 OFF = "off"
 SWITCH = "TORCHBFT_KERNELS"
 
-Singles = NDArray[Any]
-"""float32, contiguous."""
+Float32s = NDArray[Any]
+"""A contiguous float32 array."""
 Float64s = NDArray[np.float64]
-Pairs = NDArray[np.int32]
-"""Comparators (C, 3): low, high, and 1 for the lower + 2 for the higher wanted."""
+Int32s = NDArray[np.int32]
+"""An int32 array. A comparator network has shape (C, 3): the low wire, the high wire, and a mask of
+the outputs that are needed (1 for the minimum, 2 for the maximum)."""
 
 SORTED_ROWS = 32
-"""SORTED_ROWS of kernels.c: so many rows it sorts without being told how."""
+"""As in kernels.c: the number of rows that it sorts with a built-in network."""
 BORDER_REFERENCES = 2
-"""References, the zero vector among them, that the border of a Gram matrix may have."""
+"""The most reference vectors, including zero, that the border of a Gram matrix can have."""
 _COLUMNS = 64
-"""COLUMNS of kernels.c."""
+"""As ``COLUMNS`` in kernels.c."""
 _ALIGNMENT = 64
-"""Bytes that a function may skip to reach a cache line."""
-_LEAST_SHARE = 1 << 14
-"""Columns from which a second thread pays for being woken (some 20 µs)."""
-_LEAST_VALUES = 1 << 18
-"""The same in values, where threads share out the rows."""
-_HELD_PRODUCTS = 1 << 18
-"""Entries of the blocks' Gram matrices that threads make before they are added in order: 2 MiB."""
-_CPU, _SINGLE = torch.device("cpu"), torch.float32
+"""Extra scratch bytes that let a kernel align its buffer to a cache line."""
+_MIN_THREAD_COLUMNS = 1 << 14
+"""Columns per thread needed to pay for waking it (about 20 µs)."""
+_MIN_THREAD_VALUES = 1 << 18
+"""The same threshold in values, for kernels that split the rows among threads."""
+_BUFFERED_PRODUCTS = 1 << 18
+"""Entries of per-block Gram matrices that are buffered before being added in order: 2 MiB."""
+_CPU, _FLOAT32 = torch.device("cpu"), torch.float32
 _BYTES = 4
-"""Of a float32."""
+"""The size of a float32."""
 _P, _I, _L, _D = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_double
 
 
 @cache
 def _pool(threads: int) -> ThreadPoolExecutor:
-    """Its threads keep subnormal numbers, whatever the one that starts them does."""
+    """Return a pool whose threads do not flush subnormals, even if the calling thread does."""
     return ThreadPoolExecutor(threads, "kernels", torch.set_flush_denormal, (False,))
 
 
-os.register_at_fork(after_in_child=_pool.cache_clear)  # a child has the pool but not its threads
+os.register_at_fork(after_in_child=_pool.cache_clear)  # a forked child inherits no threads
 
 
-def _threads_for(count: int, least: int = _LEAST_SHARE) -> int:
-    """Return how many of torch's threads have a share of ``least`` or more; one at least."""
+def _threads_for(count: int, least: int = _MIN_THREAD_COLUMNS) -> int:
+    """Return how many threads get at least ``least`` items each, from 1 to torch's thread count."""
     return 1 if count < 2 * least else min(torch.get_num_threads(), count // least)
 
 
 def _in_threads(count: int, least: int, call: Callable[[int, int], Any]) -> list[Any]:
-    """Return call(start, stop) for consecutive shares of ``count``, one a thread of torch's."""
+    """Split ``range(count)`` among threads, and return each thread's ``call(start, stop)``."""
     if (threads := _threads_for(count, least)) == 1:
         return [call(0, count)]
     edges = [count * share // threads for share in range(threads + 1)]
     return list(_pool(threads).map(call, edges[:-1], edges[1:]))
 
 
-class Rows:
-    """Addresses of float32 rows that lie in memory; 0 stands for the zero vector."""
+class RowPointers:
+    """The addresses of float32 rows, with their owner kept alive. Address 0 is the zero vector."""
 
     def __init__(self, addresses: Sequence[int], keep: object) -> None:
         self._addresses, self._keep, self.count = addresses, keep, len(addresses)
 
     @staticmethod
-    def of(rows_ND: NDArray[Any]) -> Rows | None:
-        """Return the rows of an array, or None unless they are float32 of unit step."""
+    def of(rows_ND: NDArray[Any]) -> RowPointers | None:
+        """Point to the rows of an array. Return None unless it is float32 with unit stride."""
         (n, d), (step, along) = rows_ND.shape, rows_ND.strides
         if rows_ND.dtype != np.float32 or (along != _BYTES and d > 1):
             return None
         first = rows_ND.__array_interface__["data"][0]
-        return Rows([first + step * row for row in range(n)], rows_ND)
+        return RowPointers([first + step * row for row in range(n)], rows_ND)
 
     @staticmethod
-    def of_matrix(rows_ND: Tensor) -> Rows:
-        """Return the rows of a matrix that is float32 of unit step on the CPU."""
+    def of_matrix(rows_ND: Tensor) -> RowPointers:
+        """Point to the rows of a float32 CPU matrix with unit stride."""
         first, step, n = rows_ND.data_ptr(), _BYTES * rows_ND.stride()[0], rows_ND.shape[0]
-        return Rows(range(first, first + n * step, step) if step else [first] * n, rows_ND)
+        return RowPointers(range(first, first + n * step, step) if step else [first] * n, rows_ND)
 
     @staticmethod
-    def of_vectors(rows: Sequence[Tensor]) -> Rows:
-        """Return vectors that are float32 of unit step on the CPU."""
-        return Rows([row_D.data_ptr() for row_D in rows], rows)
+    def of_vectors(rows: Sequence[Tensor]) -> RowPointers:
+        """Point to float32 CPU vectors with unit stride."""
+        return RowPointers([row_D.data_ptr() for row_D in rows], rows)
 
-    def picked(self, chosen: Sequence[int]) -> Rows:
-        """Return some of the rows."""
-        return Rows([self._addresses[row] for row in chosen], self)
+    def picked(self, chosen: Sequence[int]) -> RowPointers:
+        """Return the rows with these indices."""
+        return RowPointers([self._addresses[row] for row in chosen], self)
 
-    def with_references(self, references: Sequence[Tensor], span: slice) -> Rows:
-        """Return these rows, the zero vector, and a span of each of some vectors on the CPU."""
+    def with_references(self, references: Sequence[Tensor], span: slice) -> RowPointers:
+        """Append the zero vector and a slice of each reference vector, which must be on the CPU."""
         addresses, kept = [*self._addresses, 0], [self._keep]
         for vector_D in references:
             held, start = vector_D, span.start
-            if held.dtype is not _SINGLE or not held.is_contiguous():
+            if held.dtype is not _FLOAT32 or not held.is_contiguous():
                 held, start = vector_D[span].float().contiguous(), 0
             addresses.append(held.data_ptr() + _BYTES * start)
             kept.append(held)
-        return Rows(addresses, kept)
+        return RowPointers(addresses, kept)
 
     def at(self, column: int) -> bytes:
-        """Return the addresses of a column, as an array of C."""
-        places = self._addresses
+        """Return a C array of pointers to this column of each row."""
+        addresses = self._addresses
         if column:
-            places = [place and place + _BYTES * column for place in places]
-        return struct.pack("P" * self.count, *places)
+            addresses = [address and address + _BYTES * column for address in addresses]
+        return struct.pack("P" * self.count, *addresses)
 
 
-class Mixture(NamedTuple):
-    """Sums of rows, as ``tb_mixed`` in kernels.c takes them."""
+class MixingSpec(NamedTuple):
+    """Weighted sums of rows, as the arguments of ``tb_mixed`` in kernels.c."""
 
     weights: Float64s
-    absent: Pairs | None
+    excluded: Int32s | None
     sums: int
     width: int
     bits: int
 
 
 class Kernels:
-    """The functions of a library, at one vector width."""
+    """The functions of a loaded library, at one SIMD level."""
 
     def __init__(self, library: ctypes.CDLL, level: int) -> None:
         self.level = level
 
-        def bound(name: str, returns: Any, *takes: Any) -> Any:
+        def bind(name: str, returns: Any, *takes: Any) -> Any:
             return ctypes.CFUNCTYPE(returns, *takes)((f"tb_{name}", library))
 
-        self._ranks = bound("ranks", _I, _I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _I, _P, _P)
-        self._weighted = bound("weighted", _I, _I, _P, _P, _I, _L, _I, _I, _P)
-        self._mean = bound("mean", _I, _I, _P, _L, _L, _I, _P)
-        self._squares = bound("squares", None, _I, _P, _I, _L, _I, _P)
+        self._ranks = bind("ranks", _I, _I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _I, _P, _P)
+        self._weighted = bind("weighted", _I, _I, _P, _P, _I, _L, _I, _I, _P)
+        self._mean = bind("mean", _I, _I, _P, _L, _L, _I, _P)
+        self._squares = bind("squares", None, _I, _P, _I, _L, _I, _P)
         mixing = (_I, _P, _I, _L, _P, _P, _I, _L, _I)
-        self._mixed = bound("mixed", None, *mixing, _L, _P, _P)
-        self._mixed_ranks = bound("mixed_ranks", None, *mixing, _P, _I, _I, _I, _I, _P, _P)
-        self._mixed_scratch = cache(bound("mixed_scratch", _L, _I, _I, _L))
-        self._fast = bound("gram_fast", None, _I, _P, _I, _I, _L, _I, _P, _P)
-        self._exact = bound("gram_exact", _I, _I, _P, _I, _I, _L, _L, _P, _I, _I, _I, _P, _P)
-        self._gram_scratch = cache(bound("gram_scratch", _L, _I))
-        self._near = bound("near_centre", _I, _P, _I, _I, _I, _D, _D)
-        self._apart = bound("neighbours_apart", _I, _P, _I, _I, _I, _D, _D)
-        self._product = bound("product", None, _I, _P, _P, _I, _I, _I, _P)
-        self._eigenpairs = bound("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
+        self._mixed = bind("mixed", None, *mixing, _L, _P, _P)
+        self._mixed_ranks = bind("mixed_ranks", None, *mixing, _P, _I, _I, _I, _I, _P, _P)
+        self._mixed_scratch = cache(bind("mixed_scratch", _L, _I, _I, _L))
+        self._fast = bind("gram_fast", None, _I, _P, _I, _I, _L, _I, _P, _P)
+        self._exact = bind("gram_exact", _I, _I, _P, _I, _I, _L, _L, _P, _I, _I, _I, _P, _P)
+        self._gram_scratch = cache(bind("gram_scratch", _L, _I))
+        self._near = bind("near_centre", _I, _P, _I, _I, _I, _D, _D)
+        self._apart = bind("neighbours_apart", _I, _P, _I, _I, _I, _D, _D)
+        self._product = bind("product", None, _I, _P, _P, _I, _I, _I, _P)
+        self._eigenpairs = bind("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
 
     def ranks(
         self,
-        rows: Rows,
-        pairs: Pairs,
+        rows: RowPointers,
+        pairs: Int32s,
         kept: tuple[int, int],
-        out_D: Singles,
+        out_D: Float32s,
         *,
         nearest: int = 0,
         exact: bool,
         guarded: bool = False,
     ) -> bool:
-        """Write the mean of the kept ranks of each column, or of the ``nearest`` to the median.
+        """Write the mean of a range of order statistics of each column.
 
-        guarded: stop, and return False, where a value may be NaN or infinite.
+        Args:
+            rows: The input rows.
+            pairs: The comparators from ``kernel_comparators``.
+            kept: The first rank to average, and the one after the last.
+            out_D: Receives the result.
+            nearest: If positive, average this many values nearest to the median instead.
+            exact: Sum in float64 instead of float32.
+            guarded: Stop before writing a column that may contain NaN or Inf.
+
+        Returns:
+            False if ``guarded`` stopped the kernel.
         """
 
-        def some(start: int, stop: int) -> Any:
-            room = scratch(_COLUMNS * _BYTES * (rows.count + 2) + _ALIGNMENT)
+        def run_share(start: int, stop: int) -> Any:
+            buffer = scratch(_COLUMNS * _BYTES * (rows.count + 2) + _ALIGNMENT)
             sizes = (len(pairs), *kept, nearest, exact, guarded)
             return self._ranks(
                 *(self.level, rows.at(start), rows.count, stop - start, pairs.tobytes()),
-                *(*sizes, room, _of(out_D) + _BYTES * start),
+                *(*sizes, buffer, _address(out_D) + _BYTES * start),
             )
 
-        return all(_in_threads(len(out_D), _LEAST_SHARE, some))
+        return all(_in_threads(len(out_D), _MIN_THREAD_COLUMNS, run_share))
 
     def weighted(
         self,
-        rows: Rows,
+        rows: RowPointers,
         weights_N: Float64s,
         out_D: Tensor,
         span: slice,
@@ -210,179 +219,202 @@ class Kernels:
         exact: bool,
         guarded: bool = False,
     ) -> bool:
-        """Write Σ w_n·x_n to a span: in float64, rounded once, rows in order, or in float32.
+        """Write Σ w_n·x_n to ``out_D[span]``, adding the rows in order.
 
-        guarded: as in ``ranks``, of the rows that have a weight.
+        ``exact``, ``guarded`` and the result are as in ``ranks``. Rows of weight 0 are not read.
         """
-        weights, first = _doubles(weights_N), out_D.data_ptr() + _BYTES * span.start
+        weights, first = _float64_bytes(weights_N), out_D.data_ptr() + _BYTES * span.start
 
-        def some(start: int, stop: int) -> Any:
+        def run_share(start: int, stop: int) -> Any:
             at, to = rows.at(start), first + _BYTES * start
             return self._weighted(
                 self.level, at, weights, rows.count, stop - start, exact, guarded, to
             )
 
-        return all(_in_threads(span.stop - span.start, _LEAST_SHARE, some))
+        return all(_in_threads(span.stop - span.start, _MIN_THREAD_COLUMNS, run_share))
 
     def mean(self, rows_ND: Tensor, out_D: Tensor | None, *, exact: bool) -> Tensor | None:
-        """Return the bits of ``weighted`` with equal weights, by one call in this thread.
+        """Compute ``weighted`` with equal weights in a single call on this thread.
 
-        Takes any tensors. None unless they are float32 as C has it and fit each other, if threads
-        would pay, and where a value may be NaN or infinite.
+        Returns:
+            The mean, or None if this fast path does not apply: the tensors are not contiguous
+            float32 of matching shapes, more threads would be faster, or a value may be NaN or Inf.
         """
-        if rows_ND.ndim != 2 or not (first := _as_in_c(rows_ND)):
+        if rows_ND.ndim != 2 or not (first := _float32_address(rows_ND)):
             return None
         n, d = rows_ND.shape
         if _threads_for(d) > 1:
             return None
         if out_D is None:
             out_D = rows_ND.new_empty(d)
-        if not (to := _as_in_c(out_D)) or out_D.shape != (d,) or out_D.requires_grad:
+        if not (to := _float32_address(out_D)) or out_D.shape != (d,) or out_D.requires_grad:
             return None
         increment_version(out_D)
         return out_D if self._mean(self.level, first, n, d, exact, to) else None
 
-    def add_squares_(self, rows: Rows, d: int, total_N: Float64s, *, exact: bool) -> None:
-        """Add what ``row_squares`` says of d columns."""
+    def add_squares_(self, rows: RowPointers, d: int, total_N: Float64s, *, exact: bool) -> None:
+        """Add each row's sum of squares over ``d`` columns to ``total_N``."""
 
-        def some(start: int, stop: int) -> None:
-            places = rows.at(0)[start * ctypes.sizeof(_P) :]
-            self._squares(self.level, places, stop - start, d, exact, _of(total_N[start:]))
+        def run_share(start: int, stop: int) -> None:
+            addresses = rows.at(0)[start * ctypes.sizeof(_P) :]
+            self._squares(self.level, addresses, stop - start, d, exact, _address(total_N[start:]))
 
-        _in_threads(rows.count, 1 + _LEAST_VALUES // (d + 1), some)
+        _in_threads(rows.count, 1 + _MIN_THREAD_VALUES // (d + 1), run_share)
 
     def mixed_ranks(
         self,
-        rows: Rows,
-        mixture: Mixture,
-        pairs: Pairs,
+        rows: RowPointers,
+        mixture: MixingSpec,
+        pairs: Int32s,
         kept: tuple[int, int],
-        out_D: Singles,
+        out_D: Float32s,
         *,
         nearest: int = 0,
     ) -> None:
-        """Write what ``ranks`` says of sums of rows, exact."""
+        """Mix the rows, then apply ``ranks`` to the mixed rows with exact sums."""
         ranking = (pairs.tobytes(), len(pairs), *kept, nearest)
-        self._mix(self._mixed_ranks, rows, mixture, ranking, _of(out_D), len(out_D))
+        self._mix(self._mixed_ranks, rows, mixture, ranking, _address(out_D), len(out_D))
 
-    def mixed(self, rows: Rows, mixture: Mixture, out_MD: Tensor, span: slice) -> None:
-        """Write sums of rows, exact, to a span of float32 rows of unit step."""
+    def mixed(self, rows: RowPointers, mixture: MixingSpec, out_MD: Tensor, span: slice) -> None:
+        """Write the exact mixed rows to ``out_MD[:, span]``, which is float32 with unit stride."""
         first = out_MD.data_ptr() + _BYTES * span.start
         self._mix(self._mixed, rows, mixture, out_MD.stride()[:1], first, span.stop - span.start)
 
     def _mix(
-        self, call: Any, rows: Rows, mixture: Mixture, more: tuple[Any, ...], out: int, d: int
+        self,
+        call: Any,
+        rows: RowPointers,
+        mixture: MixingSpec,
+        more: tuple[Any, ...],
+        out: int,
+        d: int,
     ) -> None:
         n, m, width = rows.count, mixture.sums, mixture.width
-        weights, absent = _doubles(mixture.weights), mixture.absent
-        listed = None if absent is None else absent.tobytes()
+        weights, excluded = _float64_bytes(mixture.weights), mixture.excluded
+        listed = None if excluded is None else excluded.tobytes()
 
-        def some(start: int, stop: int) -> None:
+        def run_share(start: int, stop: int) -> None:
             at, end = start * width, min(d, stop * width)
             call(
                 *(self.level, rows.at(at), n, end - at, weights, listed, m, width, mixture.bits),
                 *(*more, scratch(self._mixed_scratch(n, m, width)), out + _BYTES * at),
             )
 
-        _in_threads(-(-d // width), max(1, _LEAST_SHARE // width), some)
+        _in_threads(-(-d // width), max(1, _MIN_THREAD_COLUMNS // width), run_share)
 
-    def gram_fast(self, rows: Rows, n: int, d: int, *, border: bool = False) -> Float64s:
-        """Return the inner products (T, T) about the middle of three rows, in float32.
+    def gram_fast(self, rows: RowPointers, n: int, d: int, *, border: bool = False) -> Float64s:
+        """Return the Gram matrix (T, T) from float32 products, centred on the median of three rows.
 
-        border: zeros for two contributions that are no neighbours.
+        With ``border``, the products of non-adjacent updates are left as zero.
         """
         size = rows.count
 
-        def some(start: int, stop: int) -> Float64s:
-            total, room = _matrix(size)(), scratch(self._gram_scratch(size))
-            self._fast(self.level, rows.at(start), size, n, stop - start, border, room, total)
+        def run_share(start: int, stop: int) -> Float64s:
+            total, buffer = _matrix_type(size)(), scratch(self._gram_scratch(size))
+            self._fast(self.level, rows.at(start), size, n, stop - start, border, buffer, total)
             return np.ndarray((size, size), buffer=total)
 
         first_TT: Float64s
-        first_TT, *more = _in_threads(d, _LEAST_SHARE, some)
+        first_TT, *more = _in_threads(d, _MIN_THREAD_COLUMNS, run_share)
         for part_TT in more:
             first_TT += part_TT
         return first_TT
 
     def product(self, left_MK: Float64s, right_KN: Float64s) -> Float64s:
-        """Return what ``matmul_in_order`` says, of matrices that fit each other."""
+        """Compute ``matmul_in_order`` for matrices of matching shapes."""
         m, (k, n) = len(left_MK), right_KN.shape
         out_MN = np.empty((m, n))
-        self._product(self.level, _doubles(left_MK), _doubles(right_KN), m, k, n, _of(out_MN))
+        self._product(
+            self.level, _float64_bytes(left_MK), _float64_bytes(right_KN), m, k, n, _address(out_MN)
+        )
         return out_MN
 
     def top_eigenpairs(
         self, matrices_SNN: Float64s, squarings: int, refinements: int
     ) -> tuple[Float64s, Float64s]:
-        """Return what ``spectrum.top_eigenpairs`` says."""
+        """Compute ``spectrum.top_eigenpairs``."""
         count, n, _ = matrices_SNN.shape
         found = np.empty((count, 1 + n))
-        room = scratch(3 * n * n * found.itemsize + _ALIGNMENT)
+        buffer = scratch(3 * n * n * found.itemsize + _ALIGNMENT)
         self._eigenpairs(
-            self.level, _doubles(matrices_SNN), count, n, squarings, refinements, room, _of(found)
+            self.level,
+            _float64_bytes(matrices_SNN),
+            count,
+            n,
+            squarings,
+            refinements,
+            buffer,
+            _address(found),
         )
         return found[:, 0], found[:, 1:]
 
-    def near_centre(
+    def is_centre_near(
         self, gram_TT: Float64s, n: int, honest: int, *, least: float, far: float
     ) -> bool:
-        """Say what ``geometry.near_centre`` says."""
+        """Compute ``gram.is_centre_near``."""
         return bool(self._near(gram_TT.tobytes(), len(gram_TT), n, honest, least, far))
 
-    def neighbours_apart(
+    def are_neighbours_apart(
         self, gram_TT: Float64s, n: int, f: int, *, least: float, far: float
     ) -> bool:
-        """Whether a border of ``gram_fast`` is enough to show that its centre is near."""
+        """Return whether a border from ``gram_fast`` proves that its centre is near."""
         return bool(self._apart(gram_TT.tobytes(), len(gram_TT), n, f, least, far))
 
     def add_gram_(
         self,
-        rows: Rows,
+        rows: RowPointers,
         n: int,
         d: int,
         width: int,
-        pairs: Pairs,
+        pairs: Int32s,
         total_TT: Float64s,
         *,
         border: bool = False,
     ) -> bool:
-        """Add the exact products of blocks of ``width`` columns about their median, in order.
+        """Add the exact median-centred products of blocks of ``width`` columns, in order.
 
-        border: none of two contributions. Returns False, and leaves the total spoiled, if a value
-        is too large for float32 or is none.
+        With ``border``, the products of two different updates are skipped.
+
+        Returns:
+            False if a value is NaN or too large to quantise in float32. ``total_TT`` is then
+            invalid.
         """
         size, threads = rows.count, torch.get_num_threads()
 
         def add(start: int, stop: int, to: Float64s) -> bool:
-            room, apart = scratch(self._gram_scratch(size)), to is not total_TT
+            buffer, per_block = scratch(self._gram_scratch(size)), to is not total_TT
             sizes = (size, n, min(d, stop) - start, width, pairs.tobytes(), len(pairs))
             return bool(
-                self._exact(self.level, rows.at(start), *sizes, border, apart, room, _of(to))
+                self._exact(
+                    self.level, rows.at(start), *sizes, border, per_block, buffer, _address(to)
+                )
             )
 
         if _threads_for(d) == 1:
             return add(0, d, total_TT)
-        least = max(1, _LEAST_SHARE // width)
-        held = max(threads * least, _HELD_PRODUCTS // (size * size))
+        least = max(1, _MIN_THREAD_COLUMNS // width)
+        held = max(threads * least, _BUFFERED_PRODUCTS // (size * size))
 
-        def add_held(at: int) -> bool:
+        def add_batch(at: int) -> bool:
             blocks_KTT = np.zeros((min(held, -(-(d - at) // width)), size, size))
 
-            def some(start: int, stop: int) -> bool:
+            def run_share(start: int, stop: int) -> bool:
                 return add(at + start * width, at + stop * width, blocks_KTT[start:])
 
-            if not all(_in_threads(len(blocks_KTT), least, some)):
+            if not all(_in_threads(len(blocks_KTT), least, run_share)):
                 return False
             for block_TT in blocks_KTT:
                 np.add(total_TT, block_TT, out=total_TT)
             return True
 
-        return all(map(add_held, range(0, d, held * width)))
+        return all(map(add_batch, range(0, d, held * width)))
 
 
 def is_dense(found: object) -> bool:
-    """Whether it is a tensor whose values all lie in memory. FSDP's lose their storage; a read
-    would end the process."""
+    """Return whether ``found`` is a strided tensor whose storage holds all of its values.
+
+    FSDP frees the storage of its tensors, and reading one would crash the process.
+    """
     if not isinstance(found, Tensor) or found.layout is not torch.strided:
         return False
     if found.is_meta or found.is_nested:
@@ -398,19 +430,23 @@ def is_dense(found: object) -> bool:
 
 
 def is_lazy(values: Tensor) -> bool:
-    """Whether a dense tensor on the CPU has not its values at its address: a wrapper, autograd's
-    zeros, a sign that is yet to be applied."""
-    nowhere = values.data_ptr() <= values.storage_offset() * values.itemsize
-    return bool(nowhere or values.is_neg()) and values.is_cpu
+    """Return whether the values of a dense CPU tensor cannot be read from ``data_ptr()``.
+
+    That is the case for wrapper subclasses, autograd's zero tensors and lazily negated views.
+    """
+    no_storage = values.data_ptr() <= values.storage_offset() * values.itemsize
+    return bool(no_storage or values.is_neg()) and values.is_cpu
 
 
-def _as_in_c(values: Tensor) -> int:
-    """Return the address of contiguous float32 on the CPU, dense and not lazy; of all else 0.
+def _float32_address(values: Tensor) -> int:
+    """Return the address of a plain, contiguous float32 CPU tensor, or 0 for anything else.
 
-    It asks torch each thing once: the questions are a tenth of a mean of short rows."""
+    This inlines ``is_dense`` and ``is_lazy`` to query each property once: the queries take a tenth
+    of the time of a mean of short rows.
+    """
     if type(values) is not Tensor or values.layout is not torch.strided:
         return 0
-    if values.dtype is not _SINGLE or not values.is_cpu or not values.is_contiguous():
+    if values.dtype is not _FLOAT32 or not values.is_cpu or not values.is_contiguous():
         return 0
     address, before = values.data_ptr(), _BYTES * values.storage_offset()
     whole = before < address and before + values.nbytes <= values.untyped_storage().nbytes()
@@ -418,78 +454,58 @@ def _as_in_c(values: Tensor) -> int:
 
 
 @cache
-def _matrix(size: int) -> Any:
-    """Return the type of a square matrix of C, which begins as zeros."""
+def _matrix_type(size: int) -> Any:
+    """Return the ctypes type of a square float64 matrix. Instances start as zeros."""
     return _D * (size * size)
 
 
-def _doubles(values: NDArray[Any]) -> bytes:
-    """Return an array of C, also of what a user's rule made in another dtype."""
+def _float64_bytes(values: NDArray[Any]) -> bytes:
+    """Return the values as a C array of doubles. A user's rule may have used another dtype."""
     return np.asarray(values, np.float64).tobytes()
 
 
-def _of(array: NDArray[Any]) -> int:
-    """Return the address of contiguous memory that may be written; NumPy takes four times as long
-    to say it."""
+def _address(array: NDArray[Any]) -> int:
+    """Return the address of a contiguous, writable array, four times faster than NumPy does."""
     return ctypes.addressof(ctypes.c_char.from_buffer(array.data)) if array.size else 0
 
 
 def load(path: Path) -> tuple[Kernels, ...]:
-    """Return the kernels of a library by vector width, narrowest first; none if it does not fit."""
+    """Load a library's kernels, one per SIMD level, narrowest first. Empty if it is unusable."""
     try:
         library = ctypes.CDLL(str(path))
         if library.tb_version() != VERSION:
             return ()
         return tuple(Kernels(library, level) for level in range(library.tb_level() + 1))
-    except (OSError, AttributeError):  # built for another machine, or no library of ours
+    except (OSError, AttributeError):  # built for another machine, or not this library
         return ()
 
 
 @cache
 def built() -> tuple[Kernels, ...]:
-    """Return the kernels of the library that was built with this package, if it was."""
+    """Return the kernels of the library that was built with this package, if there is one."""
     for path in sorted(Path(__file__).parent.glob("_kernels*")):
         if path.suffix in (".so", ".dylib") and (found := load(path)):
             return found
     return ()
 
 
-class _Chosen:
-    def __init__(self) -> None:
-        self.kernels: Kernels | None = None
-        self.known = False
-
-
-_chosen = _Chosen()
-
-
+@cache
 def active() -> Kernels | None:
-    """Return the kernels that serve now, None where the reference does."""
-    if not _chosen.known:
-        wanted = os.environ.get(SWITCH, LEVELS[-1])
-        if wanted not in (OFF, *LEVELS):
-            raise MisuseError(
-                f"{SWITCH} must be one of {(OFF, *LEVELS)}, got {wanted!r}",
-                code="unknown-kernel-level",
-            )
-        found = built() if wanted != OFF else ()
-        _chosen.kernels = found[: LEVELS.index(wanted) + 1][-1] if found else None
-        _chosen.known = True
-    return _chosen.kernels
+    """Return the kernels that ``TORCHBFT_KERNELS`` selects, or None to use the reference.
+
+    Raises:
+        MisuseError: The variable has an unknown value.
+    """
+    wanted, choices = os.environ.get(SWITCH, LEVELS[-1]), (OFF, *LEVELS)
+    if wanted not in choices:
+        raise MisuseError(
+            f"{SWITCH} must be one of {choices}, got {wanted!r}", code="unknown-kernel-level"
+        )
+    found = built() if wanted != OFF else ()
+    return found[: LEVELS.index(wanted) + 1][-1] if found else None
 
 
-def serving(rows_ND: Any) -> Kernels | None:
-    """Return the kernels if they take these rows: on the CPU, and of float32 or less."""
+def kernels_for(rows_ND: Any) -> Kernels | None:
+    """Return the active kernels if the rows are on the CPU and not float64, otherwise None."""
     on_cpu = rows_ND.is_cpu if isinstance(rows_ND, Tensor) else rows_ND.device == _CPU
     return active() if on_cpu and rows_ND.dtype != torch.float64 else None
-
-
-@contextmanager
-def using(kernels: Kernels | None) -> Iterator[None]:
-    """Let these kernels serve in the meantime, or with None the reference (in all threads)."""
-    before = active()
-    _chosen.kernels = kernels
-    try:
-        yield
-    finally:
-        _chosen.kernels = before

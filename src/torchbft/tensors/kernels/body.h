@@ -1,5 +1,5 @@
-/* The loops for one vector width. Included by kernels.c with NAME, TARGET, VECTOR_BYTES, SIDE,
- * MINIMUM, MAXIMUM and WIDENED, which end here. */
+/* The kernels for one SIMD level. kernels.c defines NAME, TARGET, VECTOR_BYTES, SIDE, MINIMUM,
+ * MAXIMUM and WIDENED before each inclusion, and this file undefines them. */
 
 #define VF NAME(floats)
 #define VD NAME(doubles)
@@ -16,8 +16,8 @@ typedef float VH __attribute__((vector_size(VECTOR_BYTES / 2), aligned(4), may_a
 typedef double VW __attribute__((vector_size(VECTOR_BYTES), aligned(8), may_alias));
 typedef int32_t VI __attribute__((vector_size(VECTOR_BYTES), may_alias));
 
-/* Return count values of a row with zeros behind them, up to a multiple of COLUMNS: where they lie,
- * or in spare. NULL is the zero vector. */
+/* Return count values of a row, zero-padded to a multiple of COLUMNS. They are copied to spare only
+ * if padding is needed. A NULL row is the zero vector. */
 TARGET static inline const float *NAME(padded)(const float *row, int64_t at, int64_t count,
                                                float *restrict spare) {
     if (row == NULL || count % COLUMNS == 0)
@@ -35,7 +35,7 @@ TARGET static inline int32_t NAME(any)(VI bits) {
     return all != 0;
 }
 
-/* Whether count <= COLUMNS columns of m rows add up to numbers, so that each value is one. */
+/* Whether the sums of count <= COLUMNS columns of m rows are finite, and hence every value is. */
 TARGET static int32_t NAME(finite)(const float *const *rows, int32_t m, int64_t at, int32_t count) {
     float spare[COLUMNS];
     VF total = {0};
@@ -72,14 +72,14 @@ TARGET static void NAME(merge)(float *tile, const int32_t *pairs, int32_t compar
 
 #include "network.h"
 
-/* Of sorted ranks 0 to m keep the count that lie nearest to the median, in the first places. */
+/* Move the count values nearest to the median of m sorted ranks to the first count rows. */
 TARGET static void NAME(keep_nearest)(float *tile, int32_t m, int32_t count, float *middle) {
     int32_t both = m % 2 == 0;
     for (int32_t j = 0; j < COLUMNS; j++) {
         middle[j] = tile[(m - 1) / 2 * COLUMNS + j];
         middle[COLUMNS + j] = tile[m / 2 * COLUMNS + j];
     }
-    for (int32_t low = m - count - 1; low >= 0; low--) { /* or none would rise by two counts */
+    for (int32_t low = m - count - 1; low >= 0; low--) { /* downwards, so swaps can cascade */
         float *restrict below = tile + low * COLUMNS;
         const float *restrict above = tile + (low + count) * COLUMNS;
         for (int32_t j = 0; j < COLUMNS; j++) {
@@ -92,18 +92,18 @@ TARGET static void NAME(keep_nearest)(float *tile, int32_t m, int32_t count, flo
     }
 }
 
-/* out = mean of count rows of the tile, added in order: in float64 and rounded once if exact. */
+/* out = mean of count rows of the tile, added in order. If exact, sum in float64 and round once. */
 TARGET static void NAME(mean)(const float *tile, int32_t count, int32_t exact, float *out) {
     if (count == 1) {
         for (int32_t j = 0; j < COLUMNS; j++)
-            out[j] = tile[j] + 0.0f; /* settles the sign of zero */
+            out[j] = tile[j] + 0.0f; /* turns -0 into +0 */
     } else if (exact) {
         for (int32_t j = 0; j < COLUMNS; j += 4 * DOUBLES) {
             VD total[4] = {{0.0}};
             for (int32_t row = 0; row < count; row++)
                 for (int32_t k = 0; k < 4; k++)
                     total[k] += WIDENED(((const VH *)(tile + row * COLUMNS + j))[k]);
-            for (int32_t k = 0; k < 4; k++) /* halving is exact, and quicker than a division */
+            for (int32_t k = 0; k < 4; k++) /* halving is exact and faster than dividing */
                 ((VH *)(out + j))[k] = __builtin_convertvector(
                     count == 2 ? total[k] * 0.5 : total[k] / (double)count, VH);
         }
@@ -142,8 +142,9 @@ TARGET static int32_t NAME(ranks)(const float *const *rows, int32_t m, int64_t d
     return 1;
 }
 
-/* out = sum of w_i * x_i, first row first: some rows at a time, as many as the processor reads
- * ahead, into a tile that stays in the cache; with the last ones straight to out. */
+/* out = sum of w_i * x_i in row order. Rows are read STREAMS at a time, as many as the CPU can
+ * prefetch, and accumulated in a tile that stays in cache. The last group writes directly to
+ * out. */
 #define WEIGHTED(name, real, vector, narrow, widened)                                              \
     TARGET static int32_t NAME(name)(const float *const *rows, const double *weights, int32_t u,   \
                                      int64_t d, int32_t guarded, float *out) {                     \
@@ -172,7 +173,7 @@ TARGET static int32_t NAME(ranks)(const float *const *rows, int32_t m, int64_t d
                     for (int32_t i = 0; i < some; i++) {                                           \
                         const narrow *x = from[i] + j;                                             \
                         UNROLLED for (int32_t line = 0; line < WIDE * LANES; line += LINE)         \
-                            if (sizeof(real) > sizeof(float)) /* float32 has no load to spare */   \
+                            if (sizeof(real) > sizeof(float)) /* float32 is already load-bound */  \
                                 READ_AHEAD(x, 2 * WIDE * LANES + line);                            \
                         UNROLLED for (int32_t k = 0; k < WIDE; k++)                                \
                             sum[k] += widened(x[k]) * by[i];                                       \
@@ -207,7 +208,8 @@ TARGET static int32_t NAME(ranks)(const float *const *rows, int32_t m, int64_t d
 WEIGHTED(weighted_f, float, VF, VU, )
 WEIGHTED(weighted_d, double, VD, VH, WIDENED)
 
-/* One grid for the products of a block: 1.5 * 2^52 steps, of which the largest has 2^bits at most. */
+/* The rounding constant (1.5 * 2^52 steps) of a grid on which the block's largest product is at
+ * most 2^bits steps. */
 TARGET static double NAME(grid)(const float *const *rows, const double *weights, int32_t u,
                                 int64_t d, int32_t bits) {
     union {
@@ -221,14 +223,14 @@ TARGET static double NAME(grid)(const float *const *rows, const double *weights,
         VF peak = {0};
         for (int64_t at = 0; at < d; at += COLUMNS) {
             const VU *from = (const VU *)NAME(padded)(rows[row], at, AT_MOST(d - at, COLUMNS), spare);
-            VF most = {0}; /* of its own, so that the next columns need not wait for these */
+            VF most = {0}; /* a separate accumulator shortens the dependency chain */
             for (int32_t j = 0; j < COLUMNS / SINGLES; j++)
                 most = MAXIMUM((VF)((VI)from[j] & INT32_MAX), most);
             peak = MAXIMUM(most, peak);
         }
         for (int32_t lane = 0; lane < SINGLES; lane++)
             highest = highest > peak[lane] ? highest : peak[lane];
-        double product = (double)highest * weights[row]; /* rounding keeps the order */
+        double product = (double)highest * weights[row]; /* rounding is monotonic */
         largest.real = largest.real > product ? largest.real : product;
     }
     uint64_t field = largest.bits >> 52;
@@ -236,7 +238,7 @@ TARGET static double NAME(grid)(const float *const *rows, const double *weights,
     return largest.real * 1.5;
 }
 
-/* The sum of the squares of one block of a row in float64: of quantised values if exact. */
+/* The float64 sum of squares of one block of a row. If exact, the values are quantised first. */
 TARGET CONTRACTED static double NAME(square)(const float *row, int64_t d, int32_t exact) {
     CONTRACT
     double one = 1.0, total = 0.0;
@@ -265,8 +267,8 @@ TARGET CONTRACTED static double NAME(square)(const float *row, int64_t d, int32_
     return total;
 }
 
-/* out (m x d, stride apart) = sums of w_i * x_i, each product rounded to one grid. Sums are exact
- * there, so each is that of all rows less the few that it leaves out. */
+/* out (m x d, rows stride apart) = sums of w_i * x_i, with every product rounded to one grid. Sums
+ * on the grid are exact, so each is computed as the total minus its few excluded rows. */
 TARGET static void NAME(on_grid)(const float *const *rows, const double *weights, int32_t u,
                                  const int32_t *absent, int32_t m, int64_t d, int32_t bits,
                                  void *scratch, int64_t stride, float *out) {
@@ -304,7 +306,8 @@ TARGET static void NAME(on_grid)(const float *const *rows, const double *weights
     }
 }
 
-/* Sums of the columns from start to stop, by blocks of width columns; out is where start goes. */
+/* Mix the columns from start to stop in blocks of width columns. out corresponds to column
+ * start. */
 TARGET static void NAME(mixed)(const float *const *rows, int32_t n, int64_t start, int64_t stop,
                                const double *weights, const int32_t *absent, int32_t m,
                                int64_t width, int32_t bits, void *scratch, int64_t stride,
@@ -321,7 +324,7 @@ TARGET static void NAME(mixed)(const float *const *rows, int32_t n, int64_t star
     }
 }
 
-/* The ranks of sums of rows, which are made and ranked by blocks of width columns. */
+/* Mix and then rank each block of width columns while it is in cache. */
 TARGET static void NAME(mixed_ranks)(const float *const *rows, int32_t n, int64_t d,
                                      const double *weights, const int32_t *absent, int32_t m,
                                      int64_t width, int32_t bits, const int32_t *pairs,

@@ -1,11 +1,12 @@
-/* Inner products of centred points. Included by body.h, once per vector width.
+/* Gram matrices of centred points. Included by body.h once per SIMD level.
  *
- * A whole matrix is made of squares of SIDE x SIDE points, from a tile in which the vectors of SIDE
- * points take turns. Its border (see tb_gram_fast) is made from the rows where they lie. Partial
- * sums stay in lanes: SIDE x SIDE vectors for a square, or PARTNERS for a point of the border. */
+ * A full matrix is computed in blocks of SIDE x SIDE points, from a tile that interleaves the
+ * vectors of SIDE points. A border (see tb_gram_fast) is computed directly from the rows. Partial
+ * sums stay in SIMD lanes: SIDE x SIDE vectors per block, or PARTNERS vectors per point of a
+ * border. */
 
 #define GRAM(kind, real, vector)                                                                   \
-    /* Add the products of a tile of so many vectors a point to the squares (a, b), b <= a. */     \
+    /* Add the products of a tile, with `vectors` per point, to the blocks (a, b), b <= a. */      \
     TARGET CONTRACTED static void NAME(squares_##kind)(const vector *tile, int32_t sides,          \
                                                        int64_t vectors, vector *sums) {            \
         CONTRACT                                                                                   \
@@ -22,7 +23,7 @@
                     sums[i] = s[i / SIDE][i % SIDE];                                               \
             }                                                                                      \
     }                                                                                              \
-    /* Add the lanes to entry (i, j) of the lower triangle and to its mirror; clear them. */       \
+    /* Add the lanes to entry (i, j) of the lower triangle and its mirror, then clear them. */     \
     TARGET static inline void NAME(enter_##kind)(vector *lanes, int64_t i, int64_t j,              \
                                                  int32_t points, double *total) {                  \
         double sum = 0.0;                                                                          \
@@ -47,21 +48,21 @@
                         NAME(enter_##kind)(sums++, i, j, points, total);                           \
     }
 
-/* Vectors of SIDE points of a tile, and where the first one of a point is. */
+/* The number of vectors in a panel of SIDE points, and the index of a point's first vector. */
 #define PANEL ((int64_t)SIDE * TILE_BYTES / VECTOR_BYTES)
 #define PLACE(point) ((point) / SIDE * PANEL + (point) % SIDE)
 GRAM(f, float, VF)
 GRAM(d, double, VD)
 
-/* Clear the points that fill up a tile's last side, and the sums behind it; return their end. */
+/* Zero the tile's last panel, which has padding, and the sums that follow. Return their end. */
 TARGET static void *NAME(cleared)(void *tile, int64_t sides, int32_t border) {
     int64_t sums = border ? sides * SIDE * PARTNERS : sides * (sides + 1) / 2 * SIDE * SIDE;
     __builtin_memset((VF *)tile + (sides - 1) * PANEL, 0, (PANEL + sums) * sizeof(VF));
     return (VF *)tile + sides * PANEL + sums;
 }
 
-/* Add the products of a point with its partners. The tile holds both references and the point
- * before; this one takes one of their places. */
+/* Add a point's products with its PARTNERS. The tile holds both references and the previous point,
+ * and this point then replaces the one at index place. */
 TARGET CONTRACTED static void NAME(border_f)(const VU *row, const VF *centre, int64_t vectors,
                                              VF *tile, int32_t place, VF *sums) {
     CONTRACT
@@ -101,7 +102,7 @@ TARGET static void NAME(gram_fast)(const float *const *rows, int32_t points, int
         }
         if (!border)
             NAME(squares_f)(tile, sides, vectors, sums);
-        for (int32_t turn = 0; border && turn < points; turn++) { /* second, first, rows */
+        for (int32_t turn = 0; border && turn < points; turn++) { /* references first */
             int32_t point = turn < points - n ? points - 1 - turn : turn - (points - n);
             NAME(border_f)((const VU *)NAME(padded)(rows[point], at, count, spare), centre, vectors,
                            tile, point < n ? BEFORE : point - n, sums + point * PARTNERS);
@@ -111,8 +112,8 @@ TARGET static void NAME(gram_fast)(const float *const *rows, int32_t points, int
     }
 }
 
-/* Write the coordinate-wise median of one block; peaks: largest |x - median| of each point, by
- * lanes. What NaN makes of them is open: it shows in the point's square. */
+/* Write the coordinate-wise median of one block, and each point's largest |x - median| per lane to
+ * peaks. NaN leaves a peak undefined, but is detected later in the point's squared norm. */
 TARGET static void NAME(median)(const float *const *rows, int32_t points, int32_t n, int64_t at,
                                 int64_t filled, const int32_t *pairs, int32_t comparators,
                                 float *tile, VF *peaks, float *centre) {
@@ -134,8 +135,8 @@ TARGET static void NAME(median)(const float *const *rows, int32_t points, int32_
     }
 }
 
-/* Return 1.5 * 2^23 steps of the grid on which the largest of the peaks is 2^20 steps at most, or 0
- * if it is too large for float32. */
+/* Return the rounding constant (1.5 * 2^23 steps) of a grid on which the largest peak is at most
+ * 2^20 steps, or 0 if it is too large for float32. */
 TARGET static float NAME(rounder)(VF peaks) {
     union {
         float real;
@@ -150,7 +151,7 @@ TARGET static float NAME(rounder)(VF peaks) {
     return value.real * 1.5f;
 }
 
-/* Round to the grid; write both halves in float64. */
+/* Round to the grid, and widen both halves to float64. */
 TARGET static inline __attribute__((always_inline)) void NAME(quantised)(VF x, float grid, VD *low,
                                                                          VD *high) {
     union {
@@ -160,7 +161,7 @@ TARGET static inline __attribute__((always_inline)) void NAME(quantised)(VF x, f
     *low = WIDENED(rounded.halves[0]), *high = WIDENED(rounded.halves[1]);
 }
 
-/* Add the products of a quantised point with itself and with the one or two references of a tile. */
+/* Add a quantised point's products with itself and with the one or two references in the tile. */
 TARGET CONTRACTED static void NAME(border_d)(const VU *row, const VF *centre, float grid,
                                              int64_t vectors, const VD *tile, int32_t two,
                                              VD *sums) {

@@ -1,64 +1,63 @@
-/* Loops of the aggregation rules on float32 rows, for the CPU.
+/* CPU kernels for the aggregation rules, on float32 rows.
  *
- * What each function computes is defined by the reference in tensors/exact and
- * tensors/aggregation; where it says so the bits are the same. Nothing here knows of Python: the
- * library is loaded with ctypes (see __init__.py) and keeps no state. Memory is the caller's.
+ * The reference implementation in tensors/exact and tensors/aggregation defines what each function
+ * computes; "bitwise identical" below means identical to it. The library uses no Python API and is
+ * loaded with ctypes (see __init__.py). It is stateless, and the caller allocates all memory.
  *
- * The loops in body.h are compiled once per vector width, and the caller names the one to run, at
- * most tb_level(). Compile with -ffp-contract=off and without -ffast-math: a product and a sum are
- * two roundings unless they are exact.
- */
+ * body.h is compiled once per SIMD level, and the caller selects a level up to tb_level(). Compile
+ * with -ffp-contract=off and without -ffast-math: a product and a sum must be rounded separately
+ * unless they are exact. */
 #include <stddef.h>
 #include <stdint.h>
-#if defined(__x86_64__) && !defined(TB_PORTABLE) /* which tests define */
+#if defined(__x86_64__) && !defined(TB_PORTABLE) /* tests define TB_PORTABLE */
 #define TB_X86
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 11 /* of this interface and of its arithmetic; kernels.VERSION must be equal */
+#define TB_VERSION 11 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
-#error "vector types of GCC or Clang are needed; without them the reference serves"
+#error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
 #endif
 
-/* Rows of a block are worked on by so many columns at once: 64 rows are a third of a first-level
- * cache. A multiple of every vector. */
+/* Columns processed at a time: 64 such rows take a third of the L1 cache. A multiple of every SIMD
+ * width. */
 #define COLUMNS 64
-/* Rows that registers sort; more are sorted by as many and then merged. */
+/* Rows sorted in registers. More rows are sorted in runs of this length, then merged. */
 #define SORTED_ROWS 32
-/* Columns of a tile of inner products: eight rows of it fit the first-level cache. */
+/* Bytes per row of a Gram tile: eight rows fit in the L1 cache. */
 #define TILE_BYTES 4096
-/* Columns whose products are added in float32 lanes before they go to float64. */
+/* Columns accumulated in float32 lanes before the sum is flushed to float64. */
 #define SPAN 16384
-/* Float32 values from here on are quantised in float64 (LARGEST_SINGLE, 2^100). */
+/* Values this large must be quantised in float64 (LARGEST_SINGLE in exact/scaling.py). */
 #define LARGEST_SINGLE 0x1p100f
-/* |q| <= 2^20 steps of a row's grid (QUANTISED_BITS), of a float32 with 23 bits behind the point */
+/* A quantised value is at most 2^20 steps of its row's grid; float32 has 23 mantissa bits. */
 #define QUANTISED_BITS 20
 #define MANTISSA_BITS 23
-/* Exponent of the smallest magnitude that a grid of float64 is made for (_LAYOUTS, 2^-400). */
+/* Smallest exponent field used for a float64 grid: 2^-400 (_FLOAT_BITS in exact/scaling.py). */
 #define LEAST_FIELD (1023 - 400)
-/* As in exact/scaling.py. */
+/* MIN_EXPONENT and BLOCK_COLUMNS in exact/scaling.py. */
 #define LEAST_EXPONENT (-900)
 #define BLOCK_COLUMNS 4096
-/* Rows that a weighted sum reads side by side. */
+/* Rows that a weighted sum reads concurrently. */
 #define STREAMS 11
-/* Columns of a cache line. */
+/* Float32 values per cache line. */
 #define LINE 16
-/* Rows of tb_mean, whose addresses and weights lie on the stack. */
+/* Maximum rows for tb_mean, which keeps their pointers and weights on the stack. */
 #define MEAN_ROWS 256
 
-/* What a point of a Gram matrix's border is multiplied with: two references, and two points. */
+/* The products that each point needs for a border: both references, the previous point, itself. */
 enum { FIRST, SECOND, BEFORE, ITSELF, PARTNERS };
 
-/* As much of the zero vector as is read at once. */
+/* The longest part of the zero vector that is read at a time. */
 static const float ZEROS[BLOCK_COLUMNS] __attribute__((aligned(64)));
 
 #define AT_MOST(value, most) ((value) < (most) ? (value) : (most))
 #define UNROLLED _Pragma("GCC unroll 16")
-/* A processor follows few rows by itself. Beyond a row's end this does no harm. */
+/* Hardware prefetchers track only a few rows. Prefetching past the end of a row is harmless. */
 #define READ_AHEAD(place, columns) __builtin_prefetch((void *)((uintptr_t)(place) + 4 * (columns)))
 
-/* What a comparator writes. */
+/* Which outputs of a comparator are needed. */
 enum { LOW = 1, HIGH = 2, BOTH = 3 };
 
 #if defined(__clang__)
@@ -69,7 +68,7 @@ enum { LOW = 1, HIGH = 2, BOTH = 3 };
 #define CONTRACT
 #endif
 
-/* Where a mask of whole numbers is set the left vector, else the right one. */
+/* Select a where the integer mask is set, and b elsewhere. */
 #define CHOSEN(mask, a, b)                                                                         \
     ((__typeof__(a))((((mask) & (__typeof__((a) < (b)))(a))) | (~(mask) & (__typeof__((a) < (b)))(b))))
 
@@ -80,7 +79,7 @@ static inline char *aligned(void *memory) {
 #define NAME(name) name##_baseline
 #define TARGET
 #define VECTOR_BYTES 16
-#define SIDE 3 /* rows of a square of inner products that registers hold */
+#define SIDE 3 /* side of the block of inner products kept in registers */
 #if defined(TB_X86)
 #define MINIMUM _mm_min_ps
 #define MAXIMUM _mm_max_ps
@@ -99,7 +98,7 @@ static inline char *aligned(void *memory) {
 #define SIDE 3
 #define MINIMUM _mm256_min_ps
 #define MAXIMUM _mm256_max_ps
-#define WIDENED _mm256_cvtps_pd /* of which GCC would make two conversions */
+#define WIDENED _mm256_cvtps_pd /* GCC would compile the generic form to two conversions */
 #include "body.h"
 
 #if defined(__clang__)
@@ -128,7 +127,7 @@ static inline char *aligned(void *memory) {
 
 EXPORT int32_t tb_version(void) { return TB_VERSION; }
 
-/* The widest vectors that this processor and its system have: 0 baseline, 1 AVX2, 2 AVX-512. */
+/* The highest SIMD level that the CPU and the OS support: 0 baseline, 1 AVX2, 2 AVX-512. */
 EXPORT int32_t tb_level(void) {
 #if defined(TB_X86)
     __builtin_cpu_init();
@@ -143,14 +142,14 @@ EXPORT int32_t tb_level(void) {
 #endif
 }
 
-/* Mean of the ranks first <= r < last of each column of m rows; same bits as mean_of.
+/* Write the mean of the ranks first <= r < last of each column of m rows. Bitwise identical to
+ * mean_of.
  *
- * pairs: comparators (low, high, what is wanted) that merge sorted runs of SORTED_ROWS as far as
- * needed. nearest: 0, or how many values nearest to the median are kept of ranks 0 to m
- * (ClosestToMedian). exact: sums in float64, rounded once; otherwise in float32. scratch:
- * COLUMNS * (m + 2) floats and 64 bytes.
- *
- * guarded: stop and return 0 before columns are written that may hold NaN or infinity. */
+ * pairs: comparators (low, high, needed outputs) that merge the sorted runs of SORTED_ROWS.
+ * nearest: if positive, average this many of all m values, those nearest to the median.
+ * exact: sum in float64 and round once, instead of summing in float32.
+ * guarded: return 0 before writing columns that may contain NaN or Inf.
+ * scratch: COLUMNS * (m + 2) floats plus 64 bytes. */
 EXPORT int32_t tb_ranks(int32_t level, const float *const *rows, int32_t m, int64_t d,
                         const int32_t *pairs, int32_t comparators, int32_t first, int32_t last,
                         int32_t nearest, int32_t exact, int32_t guarded, void *scratch, float *out) {
@@ -158,17 +157,20 @@ EXPORT int32_t tb_ranks(int32_t level, const float *const *rows, int32_t m, int6
                scratch, out);
 }
 
-/* out = sum of w_i * x_i over u rows, those of weight 0 not read. exact: product and sum rounded in
- * float64, rows in order, then once to float32; same bits as weighted_sum. Otherwise in float32.
- * guarded: as in tb_ranks. out may be one of the rows. */
+/* out = sum of w_i * x_i over u rows. Rows of weight 0 are not read, and out may be one of the
+ * rows.
+ *
+ * exact: add the rows in order in float64, then round once to float32, bitwise identical to
+ *   weighted_sum. Otherwise compute in float32.
+ * guarded: as in tb_ranks. */
 EXPORT int32_t tb_weighted(int32_t level, const float *const *rows, const double *weights,
                            int32_t u, int64_t d, int32_t exact, int32_t guarded, float *out) {
     return exact ? RUN(level, weighted_d, rows, weights, u, d, guarded, out)
                  : RUN(level, weighted_f, rows, weights, u, d, guarded, out);
 }
 
-/* A guarded tb_weighted of the n rows of a contiguous matrix, each of weight 1/n. Returns 0 as well
- * for no value, more rows than MEAN_ROWS, and an out that overlaps them. */
+/* A guarded tb_weighted over the rows of a contiguous matrix, with weights 1/n. Also returns 0 if
+ * the matrix is empty, has more than MEAN_ROWS rows, or overlaps out. */
 EXPORT int32_t tb_mean(int32_t level, const float *matrix, int64_t n, int64_t d, int32_t exact,
                        float *out) {
     const float *rows[MEAN_ROWS];
@@ -181,7 +183,7 @@ EXPORT int32_t tb_mean(int32_t level, const float *matrix, int64_t n, int64_t d,
     return tb_weighted(level, rows, weights, (int32_t)n, d, exact, 1, out);
 }
 
-/* Add the squared length of each of n rows to its total; if exact, same bits as row_squares. */
+/* Add each row's squared norm to its total. If exact, bitwise identical to row_squares. */
 EXPORT void tb_squares(int32_t level, const float *const *rows, int32_t n, int64_t d,
                        int32_t exact, double *total) {
     for (int32_t row = 0; row < n; row++)
@@ -189,19 +191,22 @@ EXPORT void tb_squares(int32_t level, const float *const *rows, int32_t n, int64
             total[row] += RUN(level, square, rows[row] + at, AT_MOST(d - at, BLOCK_COLUMNS), exact);
 }
 
-/* Write m sums of n rows, stride values apart, made by blocks of width columns; same bits as Mixer's.
+/* Write m weighted sums of n rows, stride values apart, in blocks of width columns. Bitwise
+ * identical to Mixer.
  *
- * Without absent: weights (m x n), each sum as tb_weighted's. Otherwise absent (m x n + 1) says how
- * many rows each sum leaves out, and which; weights (n), none below 0: products in float64, rounded
- * to one grid for the block on which the largest has at most 2^bits steps, so that their sums are
- * exact; then rounded to float32. scratch: tb_mixed_scratch bytes. */
+ * If absent is NULL, weights is m x n and each sum is computed as in tb_weighted. Otherwise weights
+ * holds n non-negative values, and each row of absent (m x (n + 1)) holds the number of rows that a
+ * sum excludes, then their indices. The float64 products are then rounded to one grid per block, of
+ * at most 2^bits steps, summed exactly, and rounded to float32.
+ *
+ * scratch: tb_mixed_scratch bytes. */
 EXPORT void tb_mixed(int32_t level, const float *const *rows, int32_t n, int64_t d,
                      const double *weights, const int32_t *absent, int32_t m, int64_t width,
                      int32_t bits, int64_t stride, void *scratch, float *out) {
     RUN(level, mixed, rows, n, 0, d, weights, absent, m, width, bits, scratch, stride, out);
 }
 
-/* The exact mean of tb_ranks for the sums of tb_mixed. */
+/* tb_mixed fused with an exact tb_ranks of its output. */
 EXPORT void tb_mixed_ranks(int32_t level, const float *const *rows, int32_t n, int64_t d,
                            const double *weights, const int32_t *absent, int32_t m, int64_t width,
                            int32_t bits, const int32_t *pairs, int32_t comparators, int32_t first,
@@ -210,45 +215,45 @@ EXPORT void tb_mixed_ranks(int32_t level, const float *const *rows, int32_t n, i
         last, nearest, scratch, out);
 }
 
-/* Bytes that tb_mixed and tb_mixed_ranks need. */
+/* Scratch bytes for tb_mixed and tb_mixed_ranks. */
 EXPORT int64_t tb_mixed_scratch(int32_t n, int32_t m, int64_t width) {
     return 64 * 4 + (n + m) * 8 + m * width * 4 + (int64_t)(n + m + 2) * COLUMNS * 8;
 }
 
-/* Bytes that tb_gram_fast and tb_gram_exact need for that many points, at any vector width: for
- * each a row of the tile, of the ranks and of the sums; centre and spare rows. */
+/* Scratch bytes for tb_gram_fast and tb_gram_exact at any SIMD level: a row of the tile, of the
+ * ranks and of the sums for each point, plus the centre and spare rows. */
 EXPORT int64_t tb_gram_scratch(int32_t points) {
     int64_t padded = points + 4;
     return padded * (TILE_BYTES + COLUMNS * 4 + (padded / 2 + PARTNERS + 4) * 64) +
            BLOCK_COLUMNS * 4 + 4 * TILE_BYTES + 64;
 }
 
-/* Add the inner products of the points about the middle of three rows to total (points x points):
- * products of float32, sums of SPAN columns in float32 lanes, then in float64.
+/* Add the Gram matrix, centred on the median of three rows, to total (points x points). Products
+ * are float32, and are summed in float32 lanes for SPAN columns at a time, then in float64.
  *
- * rows: the first n are contributions; NULL is the zero vector. border: one or two references
- * follow them, and only these entries are wanted: the diagonal, the references' rows and columns,
- * and those of each contribution with the one before it. */
+ * rows: the first n are the updates. NULL is the zero vector.
+ * border: one or two references follow the updates, and only some entries are needed: the diagonal,
+ *   the references' rows and columns, and each update's product with the previous one. */
 EXPORT void tb_gram_fast(int32_t level, const float *const *rows, int32_t points, int32_t n,
                          int64_t d, int32_t border, void *scratch, double *total) {
     RUN(level, gram_fast, rows, points, n, d, border, scratch, total);
 }
 
-/* out (m x n) = left (m x k) * right (k x n); same bits as matmul_in_order. */
+/* out (m x n) = left (m x k) * right (k x n). Bitwise identical to matmul_in_order. */
 EXPORT void tb_product(int32_t level, const double *left, const double *right, int32_t m, int32_t k,
                        int32_t n, double *out) {
     RUN(level, product, left, right, m, k, n, out);
 }
 
-/* Write for each matrix (n x n) the largest eigenvalue, then its vector; same bits as
- * spectrum.top_eigenpairs. scratch: three matrices and 64 bytes. */
+/* For each n x n matrix, write its top eigenvalue and then the eigenvector. Bitwise identical to
+ * spectrum.top_eigenpairs. scratch holds three matrices plus 64 bytes. */
 EXPORT void tb_top_eigenpairs(int32_t level, const double *matrices, int32_t count, int32_t n,
                               int32_t squarings, int32_t refinements, void *scratch, double *out) {
     for (; count > 0; count--, matrices += (int64_t)n * n, out += n + 1)
         *out = RUN(level, top_eigenpair, matrices, n, squarings, refinements, scratch, out + 1);
 }
 
-/* The honest-th smallest of the first n squares of a Gram matrix. */
+/* The honest-th smallest of the first n diagonal entries of a Gram matrix. */
 static double reach_of(const double *gram, int32_t points, int32_t n, int32_t honest) {
     double reach = 0.0;
     for (int32_t i = 0; i < n; i++) {
@@ -263,10 +268,10 @@ static double reach_of(const double *gram, int32_t points, int32_t n, int32_t ho
     return reach;
 }
 
-/* Whether the products of each row with the next one are enough to show a centre near.
+/* Whether the distances between consecutive rows prove that the centre is near.
  *
- * f rows are part of 2f such pairs at most. If more pairs lie about as far apart as the rows from
- * the centre, any n - f rows hold one of them. */
+ * f rows appear in at most 2f consecutive pairs. If more pairs than that are about as far apart as
+ * the rows are from the centre, then any n - f rows include one such pair. */
 EXPORT int32_t tb_neighbours_apart(const double *gram, int32_t points, int32_t n, int32_t f,
                                    double least, double far) {
     double reach = reach_of(gram, points, n, n - f), total = 0.0;
@@ -279,7 +284,7 @@ EXPORT int32_t tb_neighbours_apart(const double *gram, int32_t points, int32_t n
     return total < LARGEST_SINGLE && reach > least && apart > 2 * f;
 }
 
-/* Whether a Gram matrix is finite and its centre near enough: same as geometry.near_centre. */
+/* Whether a Gram matrix is finite and its centre is near enough, as in gram.is_centre_near. */
 EXPORT int32_t tb_near_centre(const double *gram, int32_t points, int32_t n, int32_t honest,
                               double least, double far) {
     double reach = reach_of(gram, points, n, honest);
@@ -296,11 +301,13 @@ EXPORT int32_t tb_near_centre(const double *gram, int32_t points, int32_t n, int
     return reach > least && close < (enough > 1 ? enough : 1);
 }
 
-/* Add the exact inner products of quantised points to total (points x points), one block of width
- * columns (at most 4096, a multiple of 8) after another; same bits as add_gram_ about median_of.
- * apart: each block has a total of its own. border: as in tb_gram_fast, without the neighbours.
+/* Add the exact Gram matrix of the quantised points to total (points x points), in blocks of width
+ * columns (a multiple of 8, at most 4096). Bitwise identical to add_gram_ centred on median_of.
  *
- * Returns 0, and leaves total spoiled, at a value that is none or from LARGEST_SINGLE on. */
+ * apart: write each block to its own total.
+ * border: as in tb_gram_fast, but without the products of consecutive updates.
+ *
+ * Returns 0, leaving total invalid, if a value is NaN or at least LARGEST_SINGLE. */
 EXPORT int32_t tb_gram_exact(int32_t level, const float *const *rows, int32_t points, int32_t n,
                              int64_t d, int64_t width, const int32_t *pairs, int32_t comparators,
                              int32_t border, int32_t apart, void *scratch, double *total) {

@@ -1,9 +1,9 @@
-/* Small matrices of float64, on which NumPy spends its time in calls. Included by body.h, once per
- * vector width. Every sum is taken first term first, as sum_in_order takes it. */
+/* Kernels for small float64 matrices, where NumPy's call overhead would dominate. Included by
+ * body.h once per SIMD level. Every sum runs left to right, as in sum_in_order. */
 
-/* out (m x n) = left (m x k) * right (k x n), by four rows and two vectors. At an edge they overlap
- * those before them, and write the same values again. upper: what lies below the diagonal may be
- * left out. */
+/* out (m x n) = left (m x k) * right (k x n), in blocks of four rows by two vectors. A block at an
+ * edge overlaps the previous one and rewrites the same values. If upper is set, entries below the
+ * diagonal may be skipped. */
 TARGET static void NAME(multiply)(const double *left, const double *right, int64_t m, int64_t k,
                                   int64_t n, int32_t upper, double *restrict out) {
     for (int64_t i = 0; n < DOUBLES && i < m; i++)
@@ -36,7 +36,7 @@ TARGET static void NAME(product)(const double *left, const double *right, int64_
     NAME(multiply)(left, right, m, k, n, 0, out);
 }
 
-/* The power of two that scaling.units finds for so many values. */
+/* The grid step that scaling.units returns for these values. */
 TARGET static double NAME(unit)(const double *values, int64_t size, int32_t bits) {
     union {
         double real;
@@ -69,7 +69,7 @@ TARGET static double NAME(top_eigenpair)(const double *matrix, int64_t n, int32_
     double *image = whole, value;
     for (int64_t i = 0; i < n * n; i++)
         power[i] = scaled[i] = matrix[i] * inverse;
-    int32_t symmetric = 1; /* then each square is, bit for bit, and half of it is enough */
+    int32_t symmetric = 1; /* if so, every square is too: compute only half */
     for (int64_t i = 1; i < n; i++)
         for (int64_t j = 0; j < i; j++)
             symmetric &= matrix[i * n + j] == matrix[j * n + i];

@@ -1,13 +1,13 @@
-/* Up to 32 rows are sorted in registers. Included by body.h, once per vector width.
+/* Sort up to 32 rows in registers. Included by body.h once per SIMD level.
  *
- * The number of rows is a constant of each function below, so that the compiler leaves out the
- * comparators of rows that there are not, and those on which no wanted rank depends. */
+ * The number of rows is a compile-time constant in each function, so the compiler removes the
+ * comparators of missing rows and those that no requested rank depends on. */
 
 #ifndef TB_NETWORK
 #define TB_NETWORK
 
-/* Batcher's odd-even merge sort, depth first: a half is finished while registers hold it.
- * MERGE_k merges the two sorted halves of the k rows i, i + s, i + 2s, ... */
+/* Batcher's odd-even merge sort, depth first so that each half is finished while it is in
+ * registers. MERGE_k merges the two sorted halves of the k rows i, i + s, i + 2s, ... */
 #define JOIN_1(i, s) EXCHANGE(i + s, i + 2 * s)
 #define JOIN_3(i, s) JOIN_1(i, s) JOIN_1(i + 2 * s, s) JOIN_1(i + 4 * s, s)
 #define JOIN_7(i, s) JOIN_3(i, s) JOIN_1(i + 6 * s, s) JOIN_3(i + 8 * s, s)
@@ -42,7 +42,7 @@
     if (row < n && (!middle || row == (n - 1) / 2 || row == n / 2))                                \
         *(VF *)(tile + row * COLUMNS + at) = x[row];
 
-/* For each last row a function that sorts all up to it, and one that finds the middle ranks. */
+/* For each number of rows, define one function that sorts them and one that finds the middle. */
 #define SORTER(last)                                                                               \
     TARGET static void NAME(all_to_##last)(const float *const *from, float *tile) {                \
         NAME(sorted)(from, tile, last + 1, 0);                                                     \
@@ -54,7 +54,7 @@
 
 #endif
 
-/* Write the ranks of COLUMNS columns of n <= 32 rows to the tile, or the one or two in the middle. */
+/* Sort COLUMNS columns of n <= 32 rows into the tile, or store only the middle one or two ranks. */
 TARGET static inline __attribute__((always_inline)) void
 NAME(sorted)(const float *const *from, float *tile, const int32_t n, const int32_t middle) {
     for (int32_t at = 0; at < COLUMNS; at += VECTOR_BYTES / 4) {
@@ -68,14 +68,14 @@ ROWS(SORTER)
 
 static void (*const NAME(sorters)[][2])(const float *const *, float *) = {ROWS(SORTERS)};
 
-/* Place the middle ranks of two sorted runs without merging them. The first run's rank i faces the
- * second's half - 1 - i: the lesser of each pair lies in the lower half, the greater in the upper
- * (Batcher's bitonic split). */
+/* Find the middle ranks of two sorted runs without merging them (Batcher's bitonic split). Rank i
+ * of one run is paired with rank half - 1 - i of the other. The smaller of each pair belongs to the
+ * lower half, and the larger to the upper half. */
 TARGET static void NAME(middle_of_two)(float *tile, int32_t m) {
     enum { ROW = COLUMNS / SINGLES };
     int32_t half = (m + 1) / 2, paired = m - SORTED_ROWS;
     for (VF *x = (VF *)tile; x < (VF *)tile + ROW; x += 4) {
-        VF lower[4], upper[4]; /* they begin with the nearest values that face none */
+        VF lower[4], upper[4]; /* start from the nearest unpaired values */
         UNROLLED for (int32_t k = 0; k < 4; k++) {
             lower[k] = (VF){0} - __builtin_inff(), upper[k] = -lower[k];
             if (half > paired)
@@ -94,8 +94,9 @@ TARGET static void NAME(middle_of_two)(float *tile, int32_t m) {
     }
 }
 
-/* Place ranks of count <= COLUMNS columns of m rows in the tile, zeros in the columns behind them:
- * those that the comparators want, or if m <= SORTED_ROWS all, or the middle ones only. */
+/* Write the ranks of count <= COLUMNS columns of m rows to the tile, padded with zeros. For m >
+ * SORTED_ROWS, only the ranks that the comparators produce are valid; with middle, only the middle
+ * ranks. */
 TARGET static void NAME(place)(const float *const *rows, int32_t m, int64_t at, int32_t count,
                                const int32_t *pairs, int32_t comparators, int32_t middle,
                                float *tile) {

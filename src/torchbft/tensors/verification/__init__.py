@@ -1,1 +1,1 @@
-"""Checks of the outputs of untrusted workers."""
+"""Checks of other peers' results: Freivalds' algorithm and distances between model outputs."""

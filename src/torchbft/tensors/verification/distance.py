@@ -1,12 +1,13 @@
-"""How far apart two answers to one request are: what redundant computation compares by.
+"""Distances between two workers' outputs for the same request.
 
-Honest machines that run one model differ in the last bits, by thread count, vector width or dtype.
-A *verification distance* d and a bound ε say what still counts as the same answer; ``torchbft
-calibrate distance`` measures them. Every function is symmetric, 0 for equal answers, and total,
-since one of the answers may be a liar's: where shapes differ or a number is not finite, the
-distance is infinite.
+Honest machines running the same model differ in the low-order bits, depending on thread count, SIMD
+width and dtype. Two outputs count as equal if their distance is at most some ε, which ``torchbft
+calibrate distance`` measures.
 
-Shapes: T positions (tokens), V words of the vocabulary; ``...`` any.
+Every distance is symmetric and is 0 for equal outputs. Either output may come from an attacker, so
+no input raises: mismatched shapes and non-finite values give an infinite distance.
+
+Shape suffixes: T token positions, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -18,68 +19,73 @@ import torch
 from torch import Tensor
 
 ALPHA = 0.5
-"""Share of the text in ``text_and_logits``, unless a calibration says otherwise."""
+"""Default weight of the text in ``text_and_logits``."""
 
 MAX_TOKENS = 1 << 16
-"""Of a text that ``edit`` looks at: its time grows with the product of the lengths, which liars may
-choose. Two of these take two seconds."""
+"""Longest text that ``edit`` compares. Its cost grows with the product of the two lengths, which
+attackers can choose. Two texts of this length take about two seconds."""
 
-TOP = 10
-"""Words whose overlap ``top_k`` looks at, as many as services that show logits return."""
+DEFAULT_TOP_K = 10
+"""Tokens that ``top_k`` compares: about as many as hosted APIs return logits for."""
 
 
 def exact(one: Tensor, other: Tensor) -> float:
-    """0 if dtype, shape and every bit are equal, else 1: (...), any dtype."""
+    """Return 0 if two tensors have the same dtype, shape and bits, and 1 otherwise."""
     if one.dtype != other.dtype or one.shape != other.shape:
         return 1.0
     return float(not torch.equal(_bytes(one), _bytes(other)))
 
 
 def relative_l2(one: Tensor, other: Tensor) -> float:
-    """‖a − b‖₂ / max(‖a‖₂, ‖b‖₂), in [0, 2]: (...), any real dtype."""
+    """Return ‖a − b‖₂ / max(‖a‖₂, ‖b‖₂), in [0, 2], for real tensors."""
     if one.shape != other.shape:
         return math.inf
-    a, b = _wide(one), _wide(other)
+    a, b = _flat_float64(one), _flat_float64(other)
     return _ratio((a - b).norm().item(), max(a.norm().item(), b.norm().item()))
 
 
 def max_abs(one: Tensor, other: Tensor) -> float:
-    """max |a − b|, in the units of the answer: (...), any real dtype."""
+    """Return max |a − b| for real tensors."""
     if one.shape != other.shape:
         return math.inf
-    return _finite((_wide(one) - _wide(other)).abs().max().item()) if one.numel() else 0.0
+    return (
+        _nan_to_inf((_flat_float64(one) - _flat_float64(other)).abs().max().item())
+        if one.numel()
+        else 0.0
+    )
 
 
 def cosine(one: Tensor, other: Tensor) -> float:
-    """1 − a·b / (‖a‖₂‖b‖₂), in [0, 2]; blind to length: (...), any real dtype."""
+    """Return 1 − a·b / (‖a‖₂‖b‖₂), in [0, 2], for real tensors. It ignores their norms."""
     if one.shape != other.shape:
         return math.inf
-    a, b = _wide(one), _wide(other)
+    a, b = _flat_float64(one), _flat_float64(other)
     norms = a.norm().item(), b.norm().item()
     if 0.0 in norms:
         return 0.0 if norms == (0.0, 0.0) else 1.0
-    return max(0.0, _finite(1 - (a / norms[0]).dot(b / norms[1]).item()))
+    return max(0.0, _nan_to_inf(1 - (a / norms[0]).dot(b / norms[1]).item()))
 
 
 def edit(one: Sequence[Hashable], other: Sequence[Hashable]) -> float:
-    """Levenshtein distance / length of the longer, in [0, 1], of strings or lists of tokens.
+    """Return the Levenshtein distance divided by the longer length, in [0, 1].
 
-    Bit-parallel (Myers 1999, "A fast bit-vector algorithm for approximate string matching based on
-    dynamic programming", in the form of Hyyrö 2003): a column of the table is two integers, whose
-    bits say where it goes up and down by one. Texts of more than ``MAX_TOKENS`` that are not equal
-    have the distance 1.
+    Takes strings or lists of tokens. Unequal texts longer than ``MAX_TOKENS`` get distance 1.
+
+    Uses the bit-parallel algorithm of Myers 1999, "A fast bit-vector algorithm for approximate
+    string matching based on dynamic programming", as formulated by Hyyrö 2003. A column of the
+    table is stored as two integers, whose bits mark where it increases and decreases by one.
     """
     if one == other:
         return 0.0
     if not one or not other or max(len(one), len(other)) > MAX_TOKENS:
         return 1.0
-    places: dict[Hashable, int] = {}
+    positions: dict[Hashable, int] = {}
     for place, token in enumerate(one):
-        places[token] = places.get(token, 0) | 1 << place
+        positions[token] = positions.get(token, 0) | 1 << place
     full, last, distance = (1 << len(one)) - 1, 1 << (len(one) - 1), len(one)
     up, down = full, 0
     for token in other:
-        match = places.get(token, 0)
+        match = positions.get(token, 0)
         level = (((match & up) + up) ^ up) | match | down
         right_up, right_down = down | (full & ~(level | up)), up & level
         distance += bool(right_up & last) - bool(right_down & last)
@@ -89,14 +95,14 @@ def edit(one: Sequence[Hashable], other: Sequence[Hashable]) -> float:
 
 
 def kl(one_TV: Tensor, other_TV: Tensor) -> float:
-    """Mean over positions of (KL(p‖q) + KL(q‖p)) / 2 in nats, p and q the softmax of the logits."""
+    """Return the mean over positions of the symmetrised KL divergence of logits, in nats."""
     if one_TV.shape != other_TV.shape:
         return math.inf
-    return _finite(_divergence(one_TV, other_TV).mean().item()) if one_TV.numel() else 0.0
+    return _nan_to_inf(_divergence(one_TV, other_TV).mean().item()) if one_TV.numel() else 0.0
 
 
-def top_k(one_TV: Tensor, other_TV: Tensor, k: int = TOP) -> float:
-    """Mean over positions of the share of the k likeliest words that is not common, in [0, 1]."""
+def top_k(one_TV: Tensor, other_TV: Tensor, k: int = DEFAULT_TOP_K) -> float:
+    """Return the fraction of the k most likely tokens that differ, averaged over positions."""
     if one_TV.shape != other_TV.shape or not one_TV.dim():
         return math.inf
     if one_TV.isnan().any() or other_TV.isnan().any():
@@ -113,42 +119,43 @@ def text_and_logits(
     other: tuple[Sequence[Hashable], Tensor],
     alpha: float = ALPHA,
 ) -> float:
-    """alpha · ``edit`` + (1 − alpha) · d_logit, in [0, 1], of texts with their logits (T, V).
+    """Return alpha · ``edit`` + (1 − alpha) · d_logit, in [0, 1], for two (text, logits) pairs.
 
-    d_logit is the mean over positions of 1 − exp(−KL), which is KL where it is small and stays
-    below 1, so that both parts weigh what alpha says; a position that only one answer has counts 1.
+    d_logit is the mean over positions of 1 − exp(−KL). That is close to KL for small values and
+    never exceeds 1, so both terms have the same range. A position that only one output has counts
+    as 1.
     """
     (text, a_TV), (other_text, b_TV) = one, other
     if a_TV.dim() != 2 or b_TV.dim() != 2 or a_TV.shape[1] != b_TV.shape[1]:
         return math.inf
     shared, longest = min(len(a_TV), len(b_TV)), max(len(a_TV), len(b_TV), 1)
     near = float(shared)
-    if a_TV.shape[1]:  # without words, T may be anything at no cost to a liar
+    if a_TV.shape[1]:  # with V = 0, an attacker can claim any T for free
         near = torch.exp(-_divergence(a_TV[:shared], b_TV[:shared])).sum().item()
-    apart = (max(len(a_TV), len(b_TV)) - near) / longest
-    return _finite(alpha * edit(text, other_text) + (1 - alpha) * max(0.0, apart))
+    divergence = (max(len(a_TV), len(b_TV)) - near) / longest
+    return _nan_to_inf(alpha * edit(text, other_text) + (1 - alpha) * max(0.0, divergence))
 
 
 def _divergence(one_TV: Tensor, other_TV: Tensor) -> Tensor:
-    """(T,) in nats. A word that is impossible for both says nothing."""
+    """Return (KL(p‖q) + KL(q‖p)) / 2 per position, ignoring tokens that both sides mask."""
     log_p, log_q = (logits.double().log_softmax(-1) for logits in (one_TV, other_TV))
-    apart = (log_p.exp() - log_q.exp()) * (log_p - log_q)
+    divergence = (log_p.exp() - log_q.exp()) * (log_p - log_q)
     both_impossible = log_p.isneginf() & log_q.isneginf()
-    return apart.masked_fill(both_impossible, 0.0).sum(-1) / 2
+    return divergence.masked_fill(both_impossible, 0.0).sum(-1) / 2
 
 
 def _bytes(tensor: Tensor) -> Tensor:
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 
 
-def _wide(tensor: Tensor) -> Tensor:
+def _flat_float64(tensor: Tensor) -> Tensor:
     return tensor.detach().double().reshape(-1)
 
 
 def _ratio(part: float, whole: float) -> float:
-    return 0.0 if part == whole == 0.0 else _finite(part / whole)
+    return 0.0 if part == whole == 0.0 else _nan_to_inf(part / whole)
 
 
-def _finite(distance: float) -> float:
-    """Infinite instead of NaN, which would be neither above a bound nor below it."""
+def _nan_to_inf(distance: float) -> float:
+    """Map NaN to infinity, because NaN is neither above nor below any bound."""
     return math.inf if math.isnan(distance) else distance

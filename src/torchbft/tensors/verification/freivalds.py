@@ -1,26 +1,31 @@
-"""Products with a static weight that several peers share, and checks that are cheaper than they.
+"""Verify other peers' shards of a linear layer with Freivalds' algorithm.
 
-A *part* is what one peer computes: some columns of y = x·Wᵀ + b, or its share of the sum over the
-inputs. Freivalds' check (1977, "Probabilistic machines can use less running time") multiplies both
-sides by random vectors: y·r = x·(Wᵀr) + b·r. Wᵀr is computed once for a weight, and r is a secret,
-so a check reads x and y once instead of the whole weight for each row.
+In tensor parallelism a peer computes one shard of y = x·Wᵀ + b: some output columns, or a partial
+sum over some inputs. Freivalds' check (1977, "Probabilistic machines can use less running time")
+multiplies both sides by secret random vectors r and compares y·r with x·(Wᵀr) + b·r. Wᵀr is
+computed once per weight, so a check reads only x and y.
 
-*Floating point.* Honest parts are rounded, so a check needs a bound. With u = 2⁻²⁴ and the scale
-s = u·(‖x‖·‖W‖ + 16·‖y‖) of a row, the rounding of honest rows stayed below 0.35·s, and that of the
-check below 2.6·s (MiniLM, whose features differ in size a hundredfold). A row is suspicious beyond
-7·s. For Gaussian r, d·r of an error d has a density of at most 1/(‖d‖·√(2π)) wherever rounding
-shifts it, so a row that is wrong by ‖d‖ ≥ 42·s passes all 8 vectors with a probability of about
-(√(2/π)/6)⁸ < 10⁻⁷. What is suspicious is computed again in float64: errors beyond 0.7·s are then
-confirmed. An honest check that found more than 7·s, at most 2.6·s of them its own rounding, met an
-error of 0.7·s with a probability of 1 − 10⁻⁹, so whoever accuses rightly is not refuted. Rows whose
-inputs are not finite are not judged: who spoiled them did so in an earlier product.
+**Floating point.** Honest results contain rounding errors, so the check needs a threshold. Errors
+are measured per row in units of s = u·(‖x‖·‖W‖ + 16·‖y‖), with u = 2⁻²⁴. On MiniLM, whose features
+differ in magnitude by a factor of 100, honest rounding stayed below 0.35·s and the rounding of the
+check itself below 2.6·s.
 
-*Exact.* Operands are whole multiples of fixed steps and every sum of products is below 2⁵³, hence
+* A row is suspicious if the two sides differ by more than 7·s.
+* For Gaussian r and an error d, the density of d·r is at most 1/(‖d‖·√(2π)), however rounding
+  shifts it. A row with ‖d‖ ≥ 42·s therefore passes all 8 vectors with probability about
+  (√(2/π)/6)⁸ < 10⁻⁷.
+* Suspicious rows are recomputed in float64, and an error above 0.7·s is confirmed. If an honest
+  check exceeds 7·s, of which at most 2.6·s is its own rounding, the true error is above 0.7·s with
+  probability 1 − 10⁻⁹. So an honest accusation is not refuted.
+* Rows with non-finite inputs are skipped: the fault lies in an earlier product.
+
+**Exact.** Operands are fixed-point integers and every sum of products stays below 2⁵³, so it is
 exact in float64 in any order (see ``exact.scaling``). Checks run modulo three primes p near 2²⁰,
-with 3 vectors for each. An error is below their product, so it is no multiple of one of them at
-least, and passes there with a probability of p⁻³ < 2⁻⁵⁹. One prime alone would miss its multiples.
+with three vectors each. An error is smaller than the product of the primes, so at least one of them
+does not divide it, and it passes that prime's check with probability p⁻³ < 2⁻⁵⁹. A single prime
+would miss errors that are multiples of it.
 
-Shapes: T rows (the leading axes of a tensor count as one), I inputs, O outputs, M vectors.
+Shape suffixes: T rows (all leading axes, flattened), I inputs, O outputs, M random vectors.
 """
 
 from __future__ import annotations
@@ -39,114 +44,128 @@ from torchbft.primitives.errors import PreconditionError
 
 ROUNDING = 2.0**-24
 OUTPUTS_WEIGHT = 16.0
-"""Of ‖y‖ beside ‖x‖·‖W‖: rounding grows with the partial sums, which are as large as y where few
-inputs dominate."""
+"""Weight of ‖y‖ relative to ‖x‖·‖W‖ in s. Rounding errors grow with the partial sums, which are as
+large as y when a few inputs dominate."""
 
 VECTORS = 8
 SUSPICIOUS, CONFIRMED, DETECTED = 7.0, 0.7, 42.0
-"""Errors of a row in units of its scale; see the head of this page."""
+"""Thresholds for the error of a row, in units of s. See the module docstring."""
 
 PRIMES = (1048573, 1048571, 1048559)
-"""The largest below 2²⁰: a product is below 2⁴⁰, and a sum of 4096 of them below 2⁵²."""
+"""The largest primes below 2²⁰: a product is below 2⁴⁰, and a sum of 4096 products below 2⁵²."""
 EXACT_VECTORS = 3
 INPUT_BITS, INPUT_RANGE_BITS, WEIGHT_BITS = 21, 7, 19
-"""|x| < 2⁷ in steps of 2⁻¹⁴; larger ones are cut off. 2²¹ · 2¹⁹ · 4096 inputs = 2⁵²."""
+"""Inputs are clamped to |x| <= 2⁷, in steps of 2⁻¹⁴. 2²¹ · 2¹⁹ · 4096 inputs = 2⁵²."""
 EXACT_WIDTH = 4096
 LARGEST_SUM = 2.0**52
 
 
-_Sizes = TypeVar("_Sizes", Tensor, NDArray[Any])
+_Norms = TypeVar("_Norms", Tensor, NDArray[Any])
 
 
 class ProductVerifier(Protocol):
-    """A verifier's secret about one static weight."""
+    """Secret random vectors, precomputed for one weight."""
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
-        """Rows (T,) bool where y (..., O) is not the product of x (..., I). No value raises."""
-        ...
+        """Return a bool mask (T,) of the rows where y is not the product of x. No value raises."""
 
 
 class LinearWeight(Protocol):
-    """A static weight in some arithmetic."""
+    """The constant weight and bias of a linear layer, in floating-point or exact arithmetic."""
 
     def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> LinearWeight:
-        """Only these outputs (indices) and inputs; None for all. One part of a sum has the bias."""
-        ...
+        """Return the weight restricted to some outputs and inputs.
+
+        Args:
+            outputs: Indices of the outputs to keep, or None for all.
+            inputs: Indices of the inputs to keep, or None for all.
+            bias: Keep the bias. Of shards whose results are summed, exactly one must keep it.
+        """
 
     def concat(self, others: Sequence[Any]) -> LinearWeight:
-        """One weight with the outputs of several of a kind, for products of the same x."""
-        ...
+        """Join this weight with others of its class that take the same input, along the outputs."""
 
     def multiply(self, x: Tensor) -> Tensor:
-        """What a peer sends for x (..., I) float32: (..., O). Parts of a sum may be added."""
-        ...
+        """Return the product (..., O) of float32 x (..., I) as it is sent. Shards can be summed."""
 
     def to_float(self, sent: Tensor) -> Tensor:
-        """The product as float32."""
-        ...
+        """Convert a result of ``multiply`` to float32."""
 
     def make_verifier(self, generator: np.random.Generator) -> ProductVerifier:
-        """New secrets from a generator that nobody else knows, nor can guess the seed of: those of
-        torch keep 32 bits of it."""
-        ...
+        """Draw new secret vectors from ``generator``, whose seed must be unguessable.
+
+        It is a NumPy generator because torch's keeps only 32 bits of its seed.
+        """
 
     def is_product(self, x: Tensor, y: Tensor) -> bool:
-        """Whether y is the product of x: computed again, and slow. Total."""
-        ...
+        """Recompute the product of x and return whether y matches. Slow. No value raises."""
 
 
 @dataclass(frozen=True)
 class FloatWeight:
-    """weight_OI, bias_O: float32."""
+    """A ``LinearWeight`` in float32."""
 
     weight_OI: Tensor
     bias_O: Tensor | None
 
     def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> FloatWeight:
-        weight_OI, bias_O = _cut(self.weight_OI, self.bias_O, outputs, inputs, bias)
-        return FloatWeight(weight_OI, bias_O)
+        """Return the weight restricted to some outputs and inputs."""
+        return FloatWeight(*_shard(self.weight_OI, self.bias_O, outputs, inputs, bias))
 
     def concat(self, others: Sequence[FloatWeight]) -> FloatWeight:
-        return FloatWeight(*_stacked([self, *others]))
+        """Join this weight with others along the outputs."""
+        return FloatWeight(*_concat([self, *others]))
 
     def multiply(self, x: Tensor) -> Tensor:
+        """Return x·Wᵀ + b."""
         return linear(x, self.weight_OI, self.bias_O)
 
     def to_float(self, sent: Tensor) -> Tensor:
+        """Return ``sent``, which is float32 already."""
         return sent
 
-    def make_verifier(self, generator: np.random.Generator) -> FloatCheck:
+    def make_verifier(self, generator: np.random.Generator) -> FloatVerifier:
+        """Draw secret Gaussian vectors and precompute their products with the weight."""
         outputs = len(self.weight_OI)
         vectors_MO = torch.from_numpy(generator.standard_normal((VECTORS, outputs)))
         weight_OI = self.weight_OI.double()
         bias_O = torch.zeros(outputs) if self.bias_O is None else self.bias_O
         shift_M1 = vectors_MO @ bias_O.double()[:, None]
         image_MI, norm = vectors_MO @ weight_OI, float(weight_OI.norm())
-        return FloatCheck(vectors_MO.float(), image_MI.float(), shift_M1.float(), norm)
+        return FloatVerifier(vectors_MO.float(), image_MI.float(), shift_M1.float(), norm)
 
     def is_product(self, x: Tensor, y: Tensor) -> bool:
+        """Return whether no row of y with finite inputs has an error above ``CONFIRMED``."""
         finite = x.norm(dim=-1).isfinite()
         return bool((self.errors(x, y)[finite] <= CONFIRMED).all())
 
     def errors(self, x: Tensor, y: Tensor) -> Tensor:
-        """By how much each row of y (..., O) is wrong, in units of its scale: (...) float64."""
+        """Return the error of each row of y in units of s, as float64."""
         bias_O = None if self.bias_O is None else self.bias_O.double()
         weight_OI = self.weight_OI.double()
         wrong = (y.double() - linear(x.double(), weight_OI, bias_O)).norm(dim=-1)
         errors: Tensor = wrong / self.scale(x, y)
-        return errors.where(wrong != 0, 0.0)  # a row of zeros has no scale
+        return errors.where(wrong != 0, 0.0)  # s is 0 for a row of zeros
 
     def scale(self, x: Tensor, y: Tensor) -> Tensor:
-        """s of each row: (...) float64."""
+        """Return the rounding scale s of each row, as float64."""
         x_size, y_size = x.double().norm(dim=-1), y.double().norm(dim=-1)
         found: Tensor = _scale(x_size, y_size, float(self.weight_OI.double().norm()))
         return found
 
 
 @dataclass(frozen=True)
-class FloatCheck:
-    """vectors_MO are r, image_MI is Wᵀr, shift_M1 is b·r; ‖W‖ is the Frobenius norm. Vectors stand
-    on the left: BLAS then takes a quarter of the time."""
+class FloatVerifier:
+    """A ``ProductVerifier`` for a ``FloatWeight``.
+
+    The vectors are the left operand of each product, which makes BLAS four times faster.
+
+    Attributes:
+        vectors_MO: The secret vectors r.
+        image_MI: Wᵀr.
+        shift_M1: b·r.
+        norm: The Frobenius norm of W.
+    """
 
     vectors_MO: Tensor
     image_MI: Tensor
@@ -154,26 +173,27 @@ class FloatCheck:
     norm: float
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
+        """Return a bool mask (T,) of the rows that fail the check by more than ``SUSPICIOUS``."""
         x_TI, y_TO = x.reshape(-1, x.shape[-1]), y.reshape(-1, y.shape[-1])
         gap_MT = torch.addmm(self.shift_M1, self.image_MI, x_TI.t())
-        gaps_MT = gap_MT.numpy()  # the same memory; NumPy's small calls cost a third of torch's
+        gaps_MT = gap_MT.numpy()  # a view; small NumPy calls cost a third of torch's
         size_T = x_TI.norm(dim=-1).numpy()
-        with np.errstate(all="ignore"):  # a liar's numbers overflow
+        with np.errstate(all="ignore"):  # an attacker's values may overflow
             norm_T = np.sqrt(np.einsum("mt,mt->t", gaps_MT, gaps_MT) / VECTORS)  # estimates ‖y‖
             gap_MT.addmm_(self.vectors_MO, y_TO.t(), alpha=-1.0)
             largest_T = np.maximum(gaps_MT.max(0), -gaps_MT.min(0))
-            right_T = largest_T <= SUSPICIOUS * _scale(size_T, norm_T, self.norm)  # not if NaN
+            right_T = largest_T <= SUSPICIOUS * _scale(size_T, norm_T, self.norm)  # NaN fails
         return torch.from_numpy(np.isfinite(size_T) & ~right_T)
 
 
-def _scale(x: _Sizes, y: _Sizes, weight: float) -> _Sizes:
-    """s of rows, from the norms. A lie in y adds next to nothing to it."""
+def _scale(x: _Norms, y: _Norms, weight: float) -> _Norms:
+    """Return s from the norms of x, y and W. Falsifying y barely increases it."""
     return (weight * x + OUTPUTS_WEIGHT * y) * ROUNDING
 
 
 @dataclass(frozen=True)
 class ExactWeight:
-    """Whole numbers in float64; ``step`` is the value of 1 in a product."""
+    """A fixed-point ``LinearWeight``: integers in float64, whose products have unit ``step``."""
 
     weight_OI: Tensor
     bias_O: Tensor | None
@@ -181,7 +201,11 @@ class ExactWeight:
 
     @staticmethod
     def from_float(weight_OI: Tensor, bias_O: Tensor | None) -> ExactWeight:
-        """Round a float32 weight to the grid on which its largest value has 19 bits."""
+        """Quantise a float32 weight so that its largest magnitude has 19 bits.
+
+        Raises:
+            PreconditionError: The weight has more than ``EXACT_WIDTH`` inputs or outputs.
+        """
         if max(weight_OI.shape) > EXACT_WIDTH:
             raise PreconditionError(
                 f"exact products support at most {EXACT_WIDTH} features, got"
@@ -195,34 +219,40 @@ class ExactWeight:
         return ExactWeight((weight_OI.double() * per_one).round(), bias, step)
 
     def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> ExactWeight:
-        weight_OI, bias_O = _cut(self.weight_OI, self.bias_O, outputs, inputs, bias)
-        return ExactWeight(weight_OI, bias_O, self.step)
+        """Return the weight restricted to some outputs and inputs."""
+        return ExactWeight(*_shard(self.weight_OI, self.bias_O, outputs, inputs, bias), self.step)
 
     def concat(self, others: Sequence[ExactWeight]) -> ExactWeight:
-        """For checks: each part keeps its own step."""
-        return ExactWeight(*_stacked([self, *others]), self.step)
+        """Join weights along the outputs, for verification only: their steps may differ."""
+        return ExactWeight(*_concat([self, *others]), self.step)
 
     def multiply(self, x: Tensor) -> Tensor:
-        return linear(_whole(x), self.weight_OI, self.bias_O)
+        """Quantise x and return its exact product, in units of ``step``."""
+        return linear(_to_fixed_point(x), self.weight_OI, self.bias_O)
 
     def to_float(self, sent: Tensor) -> Tensor:
+        """Scale an exact product back to float32."""
         return (sent * self.step).float()
 
-    def make_verifier(self, generator: np.random.Generator) -> ExactCheck:
-        return ExactCheck(tuple(self._key(prime, generator) for prime in PRIMES))
+    def make_verifier(self, generator: np.random.Generator) -> ExactVerifier:
+        """Draw secret vectors for each prime and precompute their products with the weight."""
+        return ExactVerifier(tuple(self._key(prime, generator) for prime in PRIMES))
 
-    def _key(self, prime: int, generator: np.random.Generator) -> _Key:
+    def _key(self, prime: int, generator: np.random.Generator) -> _ModularKey:
         shape = (len(self.weight_OI), EXACT_VECTORS)
         vectors_OM = torch.from_numpy(generator.integers(prime, size=shape)).double()
-        image_IM = _product(self.weight_OI.t(), vectors_OM, prime)
+        image_IM = _matmul_mod(self.weight_OI.t(), vectors_OM, prime)
         bias_O = torch.zeros(shape[0]) if self.bias_O is None else self.bias_O
-        return _Key(prime, vectors_OM, image_IM, _product(bias_O.double(), vectors_OM, prime))
+        return _ModularKey(
+            prime, vectors_OM, image_IM, _matmul_mod(bias_O.double(), vectors_OM, prime)
+        )
 
     def is_product(self, x: Tensor, y: Tensor) -> bool:
+        """Return whether y is exactly the product of x."""
         return torch.equal(self.multiply(x), y)
 
 
-class _Key(NamedTuple):
+class _ModularKey(NamedTuple):
     """r, Wᵀr and b·r modulo a prime."""
 
     prime: int
@@ -232,32 +262,33 @@ class _Key(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ExactCheck:
-    """Accepts the one right product."""
+class ExactVerifier:
+    """A ``ProductVerifier`` for an ``ExactWeight``. It tolerates no error."""
 
-    keys: tuple[_Key, ...]
+    keys: tuple[_ModularKey, ...]
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
+        """Return a bool mask (T,) of the rows that are not integers or fail for some prime."""
         x_TI, y_TO = x.reshape(-1, x.shape[-1]), y.reshape(-1, y.shape[-1])
-        whole_TI, largest_T = _whole(x_TI), torch.maximum(y_TO.amax(-1), -y_TO.amin(-1))
+        fixed_TI, largest_T = _to_fixed_point(x_TI), torch.maximum(y_TO.amax(-1), -y_TO.amin(-1))
         wrong_T = (y_TO != y_TO.round()).any(-1) | ~(largest_T <= LARGEST_SUM)
         for prime, vectors_OM, image_IM, shift_M in self.keys:
-            wanted_TM = (whole_TI @ image_IM).remainder(prime) + shift_M  # below 2²¹ · 2²⁰ · 4096
+            wanted_TM = (fixed_TI @ image_IM).remainder(prime) + shift_M  # below 2²¹ · 2²⁰ · 4096
             found_TM = _signed_remainder(y_TO, prime) @ vectors_OM
             wrong_T |= (wanted_TM - found_TM.remainder(prime)).remainder(prime).any(-1)
         return wrong_T
 
 
-def _stacked(weights: Sequence[FloatWeight | ExactWeight]) -> tuple[Tensor, Tensor]:
-    none = [weight.weight_OI.new_zeros(len(weight.weight_OI)) for weight in weights]
+def _concat(weights: Sequence[FloatWeight | ExactWeight]) -> tuple[Tensor, Tensor]:
+    zero_biases = [weight.weight_OI.new_zeros(len(weight.weight_OI)) for weight in weights]
     biases = [
         zeros if weight.bias_O is None else weight.bias_O
-        for weight, zeros in zip(weights, none, strict=True)
+        for weight, zeros in zip(weights, zero_biases, strict=True)
     ]
     return torch.cat([weight.weight_OI for weight in weights]), torch.cat(biases)
 
 
-def _cut(
+def _shard(
     weight_OI: Tensor,
     bias_O: Tensor | None,
     outputs: Tensor | None,
@@ -270,29 +301,39 @@ def _cut(
     return weight_OI if inputs is None else weight_OI[:, inputs].contiguous(), kept
 
 
-def _whole(x: Tensor) -> Tensor:
-    """Activations in steps, as float64. What is no number is 0: a liar's word may lead there."""
+def _to_fixed_point(x: Tensor) -> Tensor:
+    """Quantise activations to integers in float64. NaN, which an attacker can cause, becomes 0."""
     steps = 2.0 ** (INPUT_BITS - INPUT_RANGE_BITS)
-    most = 2.0**INPUT_BITS
-    return torch.nan_to_num(x * steps).round_().clamp_(-most, most).double()
+    limit = 2.0**INPUT_BITS
+    return torch.nan_to_num(x * steps).round_().clamp_(-limit, limit).double()
 
 
-def _product(left: Tensor, right: Tensor, prime: int) -> Tensor:
-    """left @ right modulo a prime, of whole numbers up to 2⁵³, the right ones below the prime."""
+def _matmul_mod(left: Tensor, right: Tensor, prime: int) -> Tensor:
+    """Return left @ right modulo a prime, for integers up to 2⁵³ and ``right`` below the prime."""
     return (left.remainder(prime) @ right).remainder(prime)
 
 
-def _signed_remainder(whole: Tensor, prime: int) -> Tensor:
-    """Equal to whole numbers up to 2⁵² modulo a prime p, and at most p/2 + 1 in size. It takes a
-    third of the time of ``remainder``; larger ones, which a liar sends, give anything."""
-    return (whole * (1 / prime)).round_().mul_(-prime).add_(whole)
+def _signed_remainder(integers: Tensor, prime: int) -> Tensor:
+    """Reduce integers up to 2⁵² modulo a prime p, to a magnitude of at most p/2 + 1.
+
+    Three times faster than ``remainder``. Larger inputs, which only an attacker sends, give
+    arbitrary results.
+    """
+    return (integers * (1 / prime)).round_().mul_(-prime).add_(integers)
 
 
 def head_columns(width: int, heads: int, chosen: list[int], fused: int = 1) -> Tensor:
-    """Indices (B,) of the columns that belong to some heads, of ``width`` columns in all.
+    """Return the indices of the columns that belong to the chosen heads.
 
-    ``fused``: that many matrices side by side in one, such as query, key and value; each has its
-    own columns for every head. Raises PreconditionError if the heads do not share equally.
+    Args:
+        width: The total number of columns.
+        heads: The total number of heads.
+        chosen: The heads whose columns are wanted.
+        fused: The number of matrices concatenated in the weight, such as 3 for query, key and
+            value. Each has its own columns for every head.
+
+    Raises:
+        PreconditionError: The columns cannot be divided evenly.
     """
     if width % (heads * fused):
         raise PreconditionError(
@@ -303,6 +344,6 @@ def head_columns(width: int, heads: int, chosen: list[int], fused: int = 1) -> T
 
 
 def concat_shards(parts: list[Tensor], fused: int = 1) -> Tensor:
-    """The columns of several parts (..., B) as one part would have them."""
+    """Join the outputs of column shards, in the order that one larger shard would give."""
     split = [part.view(*part.shape[:-1], fused, -1) for part in parts]
     return torch.cat(split, -1).flatten(-2)

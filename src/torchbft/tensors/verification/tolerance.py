@@ -1,4 +1,4 @@
-"""Which distance answers are compared by, and how far apart honest ones may be."""
+"""A named distance between model outputs, with the bound up to which they count as equal."""
 
 from __future__ import annotations
 
@@ -31,25 +31,38 @@ NUMERIC: dict[str, Callable[[Tensor, Tensor], float]] = {
     "kl": kl,
     "top_k": top_k,
 }
-"""Distances of tensors, by name."""
+"""The distances that compare two tensors, by name."""
 
 KNOWN = ("exact", "edit", "text_and_logits", *NUMERIC)
+"""The names of all distances."""
 
 
 class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A verification distance with its ε: ``tolerance(one, other)``, and the same if ≤ ``epsilon``.
+    """A distance between model outputs, and the bound ``epsilon`` up to which they count as equal.
 
-    distance: *exact* takes any answers, *edit* texts or lists of tokens, *text_and_logits* pairs of
-    a text and its logits (T, V), the others tensors of one shape; see ``tensors.distance``. Answers
-    of another type are infinitely far from all. Raises PreconditionError for another name.
+    Call the object with two outputs to get their distance. An output of the wrong type for the
+    distance is infinitely far from everything.
+
+    Attributes:
+        distance: ``"exact"`` compares any outputs, ``"edit"`` strings or lists of tokens, and
+            ``"text_and_logits"`` pairs of a text and its logits (T, V). The names in ``NUMERIC``
+            compare tensors of equal shape.
+        epsilon: The largest distance between outputs that count as equal.
+        alpha: The weight of the text in ``"text_and_logits"``.
+        measured: The measurements that ``torchbft calibrate distance`` recorded.
+
+    Raises:
+        PreconditionError: ``distance`` is not in ``KNOWN``.
+
+    Example:
+        >>> Tolerance("edit", epsilon=0.1)("abcd", "abed")
+        0.25
     """
 
     distance: str = "exact"
     epsilon: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     alpha: Annotated[float, msgspec.Meta(ge=0, le=1)] = ALPHA
-    """Share of the text in *text_and_logits*."""
     measured: dict[str, Any] = {}
-    """What ``torchbft calibrate distance`` found, and where."""
 
     def __post_init__(self) -> None:
         if self.distance not in KNOWN:
@@ -60,7 +73,7 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             )
 
     def __call__(self, one: Any, other: Any) -> float:
-        """How far apart two answers are. Total, whatever a liar answers."""
+        """Return the distance between two outputs. No input raises."""
         if self.distance == "exact":
             return float(not same(one, other))
         if self.distance == "edit":
@@ -72,7 +85,11 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return NUMERIC[self.distance](one, other) if tensors else math.inf
 
     def save(self, path: Path) -> None:
-        """Write it as JSON, for ``load``: into the run's folder, say."""
+        """Write the tolerance to ``path`` as JSON, creating its directory if needed.
+
+        Raises:
+            StorageError: The file cannot be written.
+        """
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
@@ -85,7 +102,11 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def load(cls, path: str | Path) -> Tolerance:
-        """Raises ConfigError if the file is missing or no tolerance."""
+        """Read the tolerance that ``save`` or ``torchbft calibrate distance`` wrote to ``path``.
+
+        Raises:
+            ConfigError: The file is missing or invalid.
+        """
         try:
             return msgspec.json.decode(Path(path).read_bytes(), type=cls)
         except (OSError, msgspec.DecodeError, PreconditionError) as error:
@@ -104,18 +125,23 @@ EPSILONS = {
     "cosine": 4.1e-11,
     "kl": 2.9e-10,
 }
-"""As ``torchbft calibrate distance --task kjv`` measured them, a small GPT on 2 cores of x86-64
-with AVX-512: 60 times what honest answers differ by or more, and as far below what cheats do. The
-task digits gives the same within a factor of 5. A model on a GPU needs its own calibration."""
+"""Default bounds, measured with ``torchbft calibrate distance --task kjv`` (a small GPT) on two
+x86-64 cores with AVX-512. Each is at least 60 times the difference between honest outputs, and as
+far below the difference that cheating causes. The digits task gives the same values within a factor
+of 5. A model on a GPU needs its own calibration."""
 
 
 def default(name: str) -> Tolerance:
-    """The distance of this name with an ε that was measured; see ``EPSILONS``."""
+    """Return the distance called ``name`` with its bound from ``EPSILONS``, or 0 if it has none.
+
+    Raises:
+        PreconditionError: ``name`` is not in ``KNOWN``.
+    """
     return Tolerance(name, EPSILONS.get(name, 0.0))
 
 
 def same(one: Any, other: Any) -> bool:
-    """Whether two answers are of one type and equal, tensors bit for bit."""
+    """Return whether two outputs have the same type and value. Tensors are compared bitwise."""
     if type(one) is not type(other):
         return False
     if isinstance(one, Tensor):
@@ -128,12 +154,12 @@ def same(one: Any, other: Any) -> bool:
 
 
 def is_text(answer: Any) -> bool:
-    """Whether it is a string, or a list of tokens."""
+    """Return whether ``answer`` is a string or a list of tokens."""
     tokens = isinstance(answer, list) and all(isinstance(token, int | str) for token in answer)
     return tokens or isinstance(answer, str)
 
 
 def is_text_with_logits(answer: Any) -> bool:
-    """Whether it is a pair of both."""
+    """Return whether ``answer`` is a (text, tensor) pair."""
     pair = isinstance(answer, tuple) and len(answer) == 2
     return pair and is_text(answer[0]) and isinstance(answer[1], Tensor)
