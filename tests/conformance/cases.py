@@ -1,11 +1,10 @@
-"""Computations whose bits must be the same on any CPU, thread count, vector width and BLAS.
+"""Computations that must be bitwise identical for any CPU, thread count, SIMD width and BLAS.
 
-``CASES`` maps a name to a function that returns bytes; add an entry to put another computation
-under the test. ``CONTROLS`` are computations that are known to differ along some axis of the grid:
-they show that the grid does change what the libraries do. Run as a script, this file prints one
-JSON object {threads: {name: sha256}} for the environment it was started in.
+``CASES`` maps a name to a function that returns bytes; add an entry to cover another computation.
+``CONTROLS`` are known to differ along some axis of the grid, which shows that the grid has an
+effect. Run as a script, this file prints {threads: {name: sha256}} for its environment as JSON.
 
-Inputs come from NumPy's integer generator: their bits depend on nothing that is varied here.
+The inputs come from NumPy's integer generator, so they do not depend on anything that is varied.
 """
 
 from __future__ import annotations

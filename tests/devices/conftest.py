@@ -1,8 +1,8 @@
-"""The fixture ``device``: CUDA, or a simulated accelerator that is as strict.
+"""The ``device`` fixture: CUDA if available, or else an equally strict simulated accelerator.
 
-The simulation computes on the CPU. It refuses NumPy, operands of two devices and the CPU's
-generators, and its addresses lead nowhere. It knows nothing of a GPU's rounding, streams, speed or
-missing operations, and has no sparse tensors.
+The simulated device computes on the CPU. It rejects NumPy conversion, operands on mixed devices and
+CPU generators, and its data pointers are invalid. It does not model a GPU's rounding, streams,
+speed or missing operators, and has no sparse tensors.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ UNMAPPED = 1 << 60
 aten = torch.ops.aten
 COPIES = (aten.copy_, aten._to_copy)
 INDEXING = (aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_)
-"""Their second argument may lie on the CPU."""
+"""Operators whose second argument may be on the CPU."""
 
 
 class Simulated(Tensor):
@@ -55,7 +55,7 @@ class Simulated(Tensor):
 
 
 def run(operation: Any, *given: Any, **named: Any) -> Any:
-    """Carry out an operation that touches the device."""
+    """Execute an operator that involves the simulated device."""
     kind = operation.overloadpacket
     if kind is aten._copy_from:
         return run(aten.copy_.default, given[1], given[0])

@@ -1,6 +1,6 @@
-"""What is computed from tensors on an accelerator lies there, and is what the CPU computes.
+"""Results computed from tensors on an accelerator stay on it, and match the CPU's.
 
-Rules and attacks join by being registered. By itself: ``pytest tests/devices/on_device.py``.
+Every registered rule and attack is covered. Run directly: ``pytest tests/devices/on_device.py``.
 """
 
 from collections.abc import Callable
@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
 import torchbft
+from checks import raises
 from torchbft import attacks, robust
 from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.primitives.errors import MisuseError
@@ -40,7 +41,7 @@ def compare(call: Callable[[Tensor], Any], device: torch.device, mode: str = "fa
 
 
 def ready(name: str, x_ND: Tensor) -> tuple[robust.Rule, int, dict[str, Tensor]]:
-    """A rule, its f and its state; what it needs of the caller lies where the rows do."""
+    """Return a rule with its f and its state, with any extra inputs on the device of the rows."""
     rule = robust.Zeno(lambda x_D: float(x_D @ x_ND[0])) if name == "zeno" else robust.get(name)
     state = dict.fromkeys(rule.init(1), x_ND[0].float())
     return rule, 2 if rule.withstands(n=N, f=2) else 0, state
@@ -68,7 +69,9 @@ def test_code_for_the_cpu_alone_is_caught(device: torch.device, careless: Any) -
 @every_mode
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("name", NAMES)
-def test_a_rule(device: torch.device, name: str, dtype: torch.dtype, mode: str) -> None:
+def test_a_rule_matches_the_cpu(
+    device: torch.device, name: str, dtype: torch.dtype, mode: str
+) -> None:
     def call(x_ND: Tensor) -> Any:
         x_ND = x_ND.to(dtype)
         rule, f, state = ready(name, x_ND)
@@ -82,18 +85,23 @@ def test_a_rule(device: torch.device, name: str, dtype: torch.dtype, mode: str) 
 
 @every_mode
 @pytest.mark.parametrize("name", NAMES)
-def test_a_value_that_is_no_number_is_named(device: torch.device, name: str, mode: str) -> None:
+def test_non_finite_values_are_rejected_with_their_position(
+    device: torch.device, name: str, mode: str
+) -> None:
     x_ND = X_ND.to(device)
     x_ND[4, 17] = torch.nan
     rule, f, state = ready(name, x_ND)
-    with pytest.raises(MisuseError, match="row 4: non-finite value at coordinate 17"):
+    with raises(MisuseError, "non-finite-update") as caught:
         rule(x_ND, f, state=state, mode=mode)
+    caught.match(r"update 4: .* coordinate 17")
 
 
 @every_mode
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("stage", STAGES)
-def test_a_stage_alone(device: torch.device, stage: str, dtype: torch.dtype, mode: str) -> None:
+def test_a_pre_aggregation_matches_the_cpu(
+    device: torch.device, stage: str, dtype: torch.dtype, mode: str
+) -> None:
     def call(x_ND: Tensor) -> Any:
         x_ND = x_ND.to(dtype)
         new = robust.pre_aggregate(stage, x_ND, 2, mode=mode)
@@ -121,7 +129,9 @@ def test_buckets_drawn_from_the_rows(device: torch.device) -> None:
 @every_mode
 @pytest.mark.parametrize("per", ["vector", "layer", 25])
 @pytest.mark.parametrize("name", ["median", "centred_clipping"])
-def test_dictionaries(device: torch.device, name: str, per: str | int, mode: str) -> None:
+def test_state_dicts_match_the_cpu(
+    device: torch.device, name: str, per: str | int, mode: str
+) -> None:
     def call(x_ND: Tensor) -> Any:
         models = [{"a": x[:40].view(5, 8), "b": x[40:].double(), "n": x[0].long()} for x in x_ND]
         x_ND[4, 17] = torch.nan
@@ -135,13 +145,13 @@ def test_dictionaries(device: torch.device, name: str, per: str | int, mode: str
 
 @every_mode
 @pytest.mark.parametrize("name", ["median", "bulyan", *STANDARD[:2]])
-def test_a_stream(device: torch.device, name: str, mode: str) -> None:
+def test_a_stream_matches_the_cpu(device: torch.device, name: str, mode: str) -> None:
     compare(lambda x: [*robust.stream(name, x.split(25, 1), n=N, f=2, mode=mode)], device, mode)
 
 
 @pytest.mark.parametrize("rule", ["trimmed_mean", "multi_krum"])
 @pytest.mark.parametrize("name", attacks.known("vector"))
-def test_an_attack(device: torch.device, name: str, rule: str) -> None:
+def test_an_attack_matches_the_cpu(device: torch.device, name: str, rule: str) -> None:
     def call(x_ND: Tensor) -> Any:
         attack, known = attacks.get(name)(), StatefulRule(robust.get(rule), 3)
         views = [
@@ -154,7 +164,7 @@ def test_an_attack(device: torch.device, name: str, rule: str) -> None:
 
 
 @pytest.mark.parametrize("contribution", ["gradient", "momentum", "pseudo_gradient"])
-def test_a_model_trains_where_it_lies(device: torch.device, contribution: str) -> None:
+def test_a_model_trains_on_its_device(device: torch.device, contribution: str) -> None:
     def call(x_ND: Tensor) -> Any:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(D, 8), nn.BatchNorm1d(8), nn.Linear(8, 2)).to(x_ND.device)

@@ -1,6 +1,6 @@
-"""The payload decoder against arbitrary and damaged bytes: a value or DecodeError, bounded memory.
+"""Fuzz the payload decoder: it returns an update or raises DecodeError, in bounded memory.
 
-Whatever decodes is canonical: encoding it again gives the very bytes that were read.
+Every payload that decodes must be canonical: re-encoding it gives the same bytes.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import Residual, get_codec, max_payload_bytes
 from torchbft.tensors.compression.wire import HEADER
@@ -26,11 +27,11 @@ MODEL = nn.Sequential(nn.Linear(30, 10), nn.BatchNorm1d(10))
 LAYOUT = StateLayout.from_module(MODEL)
 MUTATIONS = 250
 LARGEST_TENSOR = 8 * (LAYOUT.parameter_count + 256)
-"""Eight bytes (int64) a parameter, and room for one padded block: what a decoder may allocate."""
+"""The most that a decoder may allocate: one int64 per parameter, plus one block of padding."""
 
 
 class LargestTensor(TorchFunctionMode):
-    """Remembers the most bytes that one call into torch returned."""
+    """Records the largest storage that any torch call returned."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,15 +44,15 @@ class LargestTensor(TorchFunctionMode):
         return result
 
 
-def sound_payload(name: str) -> bytes:
+def valid_payload(name: str) -> bytes:
     state = AgreedState.initial(MODEL)
     values = torch.randn(LAYOUT.parameter_count, generator=torch.Generator().manual_seed(6))
     update = Update(values, state.float_buffers_B, state.int_buffers_I)
     return get_codec(name).encode(update)[0]
 
 
-def reads(name: str, payload: bytes) -> bool:
-    """Decode under the memory bound; what decodes must be canonical. Only DecodeError passes."""
+def decodes(name: str, payload: bytes) -> bool:
+    """Return whether the payload decodes, checking the memory bound and that it is canonical."""
     codec = get_codec(name)
     with LargestTensor() as largest:
         try:
@@ -94,42 +95,44 @@ def mutated(payload: bytes, rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_damaged_payloads(name: str) -> None:
-    payload, rng = sound_payload(name), random.Random(f"payload {name}")
-    assert reads(name, payload)
-    outcomes = [reads(name, mutated(payload, rng)) for _ in range(MUTATIONS)]
+def test_mutated_payloads_decode_canonically_or_are_rejected(name: str) -> None:
+    payload, rng = valid_payload(name), random.Random(f"payload {name}")
+    assert decodes(name, payload)
+    outcomes = [decodes(name, mutated(payload, rng)) for _ in range(MUTATIONS)]
     assert True in outcomes, "no mutation reached the values"
     assert outcomes.count(False) > MUTATIONS // 5
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_truncation(name: str) -> None:
-    payload = sound_payload(name)
-    assert not any(reads(name, payload[:length]) for length in range(0, len(payload), 13))
+def test_truncated_payloads_are_rejected(name: str) -> None:
+    payload = valid_payload(name)
+    assert not any(decodes(name, payload[:length]) for length in range(0, len(payload), 13))
 
 
 @pytest.mark.parametrize("name", NAMES)
 @settings(max_examples=60, deadline=None)
 @given(data=st.binary(max_size=300))
-def test_arbitrary_bytes(name: str, data: bytes) -> None:
-    assert not reads(name, data)
+def test_arbitrary_bytes_are_rejected(name: str, data: bytes) -> None:
+    assert not decodes(name, data)
 
 
 @pytest.mark.parametrize("name", NAMES)
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
-def test_arbitrary_bodies_behind_a_sound_header(name: str, data: st.DataObject) -> None:
-    payload = bytearray(sound_payload(name))
+def test_arbitrary_bodies_decode_canonically_or_are_rejected(
+    name: str, data: st.DataObject
+) -> None:
+    payload = bytearray(valid_payload(name))
     start = data.draw(st.integers(HEADER.size, len(payload) - 1))
     patch = data.draw(st.binary(max_size=min(64, len(payload) - start)))
     payload[start : start + len(patch)] = patch
-    reads(name, bytes(payload))
+    decodes(name, bytes(payload))
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_payload_beyond_the_bound_is_refused_before_it_is_read(name: str) -> None:
+def test_an_oversized_payload_is_rejected_before_it_is_read(name: str) -> None:
     bound = max_payload_bytes(LAYOUT, get_codec(name))
-    with LargestTensor() as largest, pytest.raises(DecodeError, match="oversized"):
+    with LargestTensor() as largest, raises(DecodeError, "payload-too-large"):
         get_codec(name).decode(bytes(bound + 1), LAYOUT)
     assert largest.nbytes == 0
 

@@ -1,13 +1,13 @@
-"""Run ``cases.py`` over a grid of environments and compare the bits.
+"""Run ``cases.py`` in a grid of environments and check that the results are bitwise identical.
 
     python tests/conformance/aggregation/bits.py            a few processes that cover every value
     python tests/conformance/aggregation/bits.py --all      the full cross product
-    python tests/conformance/aggregation/bits.py --freeze   write frozen_bits.json anew: approving
+    python tests/conformance/aggregation/bits.py --freeze   approve: rewrite frozen_bits.json
 
-Axes: ATEN_CPU_CAPABILITY x MKL_CBWR x ONEDNN_MAX_CPU_ISA, one process each, with
-NPY_DISABLE_CPU_FEATURES and TORCHBFT_KERNELS such that each value meets most others; threads 1, 2
-and 4 inside each process. Prints JSON; exits 1 when a case has more than one value or not the
-frozen one.
+The grid is ATEN_CPU_CAPABILITY x MKL_CBWR x ONEDNN_MAX_CPU_ISA, with one process per point.
+NPY_DISABLE_CPU_FEATURES and TORCHBFT_KERNELS vary so that most pairs of values occur, and each
+process uses 1, 2 and 4 threads. It prints JSON, and exits with 1 if a case differs between
+environments or from its frozen hash.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ AXES = {
 }
 NUMPY = "NPY_DISABLE_CPU_FEATURES"
 WITHOUT = (None, "X86_V4 AVX512_ICL AVX512_SPR", "X86_V3 X86_V4 AVX512_ICL AVX512_SPR")
-"""Vector instructions that NumPy does without: none, AVX-512, and AVX2 as well."""
+"""The SIMD instructions that are disabled in NumPy: none, AVX-512, and AVX2 as well."""
 KERNELS = "TORCHBFT_KERNELS"
-SERVING = ("off", "avx2", None)
-"""The reference, and two of the compiled loops' vector widths (if they were built)."""
+KERNEL_LEVELS = ("off", "avx2", None)
+"""The reference implementation, and two SIMD levels of the C kernels if they were built."""
 Environment = dict[str, str | None]
 FULL: list[Environment] = [
     {
         **dict(zip(AXES, values, strict=True)),
         NUMPY: WITHOUT[sum(places) % len(WITHOUT)],
-        KERNELS: SERVING[(places[0] + 2 * places[1]) % len(SERVING)],
+        KERNELS: KERNEL_LEVELS[(places[0] + 2 * places[1]) % len(KERNEL_LEVELS)],
     }
     for values, places in zip(
         product(*AXES.values()), product(*(range(len(axis)) for axis in AXES.values())), strict=True
@@ -51,9 +51,9 @@ FULL: list[Environment] = [
 ]
 PRUNED: list[Environment] = [
     dict(zip((*AXES, NUMPY, KERNELS), values, strict=True))
-    for values in zip(*AXES.values(), WITHOUT, SERVING, strict=True)
+    for values in zip(*AXES.values(), WITHOUT, KERNEL_LEVELS, strict=True)
 ]
-"""Latin: every value of every axis occurs, with threads 1, 2 and 4 each."""
+"""The smallest grid in which every value of every axis occurs."""
 PROCESS_TIMEOUT_S = 300.0
 """A process takes a few seconds; a loaded machine may take many times that."""
 

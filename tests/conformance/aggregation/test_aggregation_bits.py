@@ -1,6 +1,6 @@
-"""Aggregation gives one value over threads, vector widths, BLAS modes and oneDNN levels.
+"""Aggregation is bitwise identical across threads, SIMD widths, BLAS modes and oneDNN levels.
 
-The full grid: ``python tests/conformance/aggregation/bits.py --all``.
+To run the full grid: ``python tests/conformance/aggregation/bits.py --all``.
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.xdist_group("bits")  # the grid takes long: once for all tests
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("bits")]  # one worker runs the grid once
 
 BITS = Path(__file__).with_name("bits.py")
 X86 = platform.machine() in ("x86_64", "AMD64")

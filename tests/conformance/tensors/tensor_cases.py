@@ -1,6 +1,6 @@
-"""Generated values of states, codecs and the round's step, as bytes, for frozen hashes.
+"""Generate states, payloads and round steps as bytes, for comparison with frozen hashes.
 
-Inputs come from a counter and integer arithmetic alone, so that they are the same everywhere.
+The inputs come from a counter and integer arithmetic, so they are identical on every machine.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import Update
 
 CODECS = ("float32", "bfloat16", "int8", "topk:4096:64", "topk:256:16:float32", "topk:256:16:int8")
-PEERS, LIARS = 7, 2
+PEERS, ATTACKERS = 7, 2
 
 
 def numbers(size: int, seed: int) -> Tensor:
@@ -61,12 +61,12 @@ def update(state: AgreedState, seed: int) -> Update:
 
 
 def encoding(codec_name: str) -> bytes:
-    """Two payloads in a row, the second with the residual of the first, and what is left."""
+    """Return two consecutive payloads with error feedback, and the final residual."""
     state, codec = start(), get_codec(codec_name)
     first, pending = codec.encode(update(state, 0), Residual.zero(state.layout))
     second, pending = codec.encode(update(state, 1), pending.settled(accepted=True))
-    refused = pending.settled(accepted=False).values_D
-    return first + second + bytes(tensor_view(refused))
+    rejected = pending.settled(accepted=False).values_D
+    return first + second + bytes(tensor_view(rejected))
 
 
 def outer_steps() -> bytes:
@@ -80,11 +80,11 @@ def outer_steps() -> bytes:
 def pooling() -> bytes:
     state = start()
     rows = [update(state, seed).float_buffers_B for seed in range(PEERS)]
-    return bytes(tensor_view(pool_float_buffers(rows, state.layout, LIARS)))
+    return bytes(tensor_view(pool_float_buffers(rows, state.layout, ATTACKERS)))
 
 
 def advanced(rule: str, f: int) -> bytes:
-    """The root two rounds on: rule, outer step, buffers, history and counters."""
+    """Return the root after two rounds, which covers rule, outer step, buffers and counters."""
     state = start(rule)
     for number in range(2):
         updates = [(PeerId(f"p{i}"), update(state, number * PEERS + i)) for i in range(PEERS)]
@@ -101,6 +101,6 @@ CASES: dict[str, Callable[[], bytes]] = {
     "pooling": pooling,
     **{f"codec/{name}": lambda name=name: encoding(name) for name in CODECS},
     "advance/mean": lambda: advanced("mean", 0),
-    "advance/arc+nnm+trimmed_mean": lambda: advanced("arc+nnm+trimmed_mean", LIARS),
-    "advance/centred_clipping": lambda: advanced("centred_clipping", LIARS),
+    "advance/arc+nnm+trimmed_mean": lambda: advanced("arc+nnm+trimmed_mean", ATTACKERS),
+    "advance/centred_clipping": lambda: advanced("centred_clipping", ATTACKERS),
 }

@@ -1,9 +1,9 @@
-"""States, payloads and steps frozen by hash: a change here is a new version of the format.
+"""States, payloads and round steps match their frozen hashes. A difference is a format change.
 
-That they do not depend on threads and vector widths is tested through ``cases.py``.
+``conformance/cases.py`` checks that they do not depend on thread count or SIMD width.
 
-``python tests/conformance/tensors/test_frozen_tensors.py`` writes the hashes anew; running it is
-approving the change.
+``python tests/conformance/tensors/test_frozen_tensors.py`` rewrites the hashes. Run it only to
+approve such a change.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def test_every_case_is_frozen() -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_bytes_are_those_that_were_approved(name: str) -> None:
+def test_the_bytes_match_their_frozen_hash(name: str) -> None:
     assert found(name) == json.loads(FROZEN.read_text())[name]
 
 

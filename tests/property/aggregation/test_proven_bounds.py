@@ -1,10 +1,10 @@
-"""Whatever liars send, no rule goes farther from the honest mean than its proven κ allows.
+"""No attack moves a rule farther from the honest mean than its proven κ allows.
 
-F is (f, κ)-robust if ‖F(x) − x̄_S‖² <= κ·(1/|S|)·Σ_{i∈S} ‖x_i − x̄_S‖² for each set S of n − f rows
-(Allouah et al. 2023, "Fixing by mixing"). An adversary searches for rows that break this, for every
-registered rule that claims a κ, alone and behind stages. That the search is worth something is
-shown twice: it always finds the f/(n − 2f) below which no rule can be, and it convicts rules that
-are wrong on purpose.
+F is (f, κ)-robust if ‖F(x) − x̄_S‖² <= κ·(1/|S|)·Σ_{i∈S} ‖x_i − x̄_S‖² for every set S of n − f
+updates (Allouah et al. 2023, "Fixing by mixing"). An adversary searches for a counterexample
+against every registered rule that claims a κ, alone and after pre-aggregations. Two controls show
+that the search is effective: it always reaches the lower bound f/(n − 2f), and it breaks rules that
+are deliberately wrong.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VARIANTS = (
 
 
 def claims(name: str, n: int, f: int) -> float | None:
-    """The κ that a rule claims, or None if it claims none, does not fit or needs more than rows."""
+    """Return the κ that a rule claims for n and f, or None if there is none to test."""
     try:
         rule = robust.get(name)
     except PreconditionError:  # a function or a threshold is missing
@@ -56,8 +56,11 @@ def excess(result_D: Tensor, honest_ND: Tensor) -> float:
 
 
 def search(rule: robust.Rule, n: int, f: int, honest_ND: Tensor, rng: np.random.Generator) -> float:
-    """The greatest excess over lies that start at the mean or at the best so far, and go along the
-    mean, the deviation, an honest row or anywhere, by lengths of three magnitudes."""
+    """Return the largest excess that a random search finds.
+
+    Each attempt starts at the honest mean or at the best attack so far. It moves along the mean,
+    the standard deviation, an honest row or a random direction, by lengths spanning three decades.
+    """
     mean_D = honest_ND.mean(0)
     drawn = torch.from_numpy(rng.standard_normal((3, D)))
     directions = [mean_D, honest_ND.std(0), honest_ND[0] - mean_D, *drawn]
@@ -65,16 +68,18 @@ def search(rule: robust.Rule, n: int, f: int, honest_ND: Tensor, rng: np.random.
     for step in range(STEPS):
         along_D = directions[step % len(directions)] * 10.0 ** rng.uniform(-1.5, 1.5)
         start_ND = best_ND if step % 2 else mean_D.expand(f, -1)
-        lies_ND = start_ND + along_D * float(rng.choice([-1.0, 1.0]))
-        value = excess(rule(torch.cat([lies_ND, honest_ND]), f), honest_ND)
+        forged_ND = start_ND + along_D * float(rng.choice([-1.0, 1.0]))
+        value = excess(rule(torch.cat([forged_ND, honest_ND]), f), honest_ND)
         if value > found:
-            found, best_ND = value, lies_ND
+            found, best_ND = value, forged_ND
     return found
 
 
 def two_camps(rule: robust.Rule, n: int, f: int) -> float:
-    """n − f rows of 0 and f rows of 1: liars are among the zeros, and nobody can tell. A rule that
-    is right when the ones lie gives 0, which is off by f/(n − 2f) when they do not."""
+    """Return the excess on f rows of ones and n − f rows of zeros, f of the zeros Byzantine.
+
+    A rule that is correct when the ones are Byzantine returns 0, an excess of f/(n − 2f) here.
+    """
     x_ND = torch.zeros(n, D, dtype=torch.float64)
     x_ND[:f] = 1.0
     return excess(rule(x_ND, f), x_ND[: n - f])
@@ -89,8 +94,11 @@ def worst(rule: robust.Rule, n: int, f: int) -> float:
     return max(two_camps(rule, n, f), *searched)
 
 
-@pytest.mark.parametrize(("name", "n", "f"), PROVEN)
-def test_no_lie_that_a_search_finds_breaks_the_proven_bound(name: str, n: int, f: int) -> None:
+@pytest.mark.parametrize(
+    ("name", "n", "f"),
+    [pytest.param(name, n, f, marks=() if n == 7 else pytest.mark.slow) for name, n, f in PROVEN],
+)
+def test_no_attack_breaks_the_proven_bound(name: str, n: int, f: int) -> None:
     kappa = claims(name, n, f)
     assert kappa is not None
     least = f / (n - 2 * f)
@@ -128,15 +136,18 @@ class MixesAll(robust.NNM):
 @pytest.mark.parametrize(
     "wrong", [TrimsTooFew(), robust.Compose(MixesAll(), robust.TrimmedMean())], ids=lambda r: r.name
 )
-def test_a_wrong_rule_breaks_the_bound_that_the_search_holds_others_to(wrong: robust.Rule) -> None:
+def test_the_search_breaks_a_deliberately_wrong_rule(wrong: robust.Rule) -> None:
     kappa = wrong.kappa(7, 2)
     assert kappa is not None
     assert worst(wrong, 7, 2) > kappa
 
 
 def test_the_claims_are_the_published_values() -> None:
-    """Worked out by hand at n = 10, f = 2 from Guerraoui, Gupta and Pinot 2024, "Robust machine
-    learning", table 5.1, and for ARC from Allouah et al. 2025; the last two are ours."""
+    """The values for n = 10 and f = 2, evaluated separately from the code.
+
+    They follow Guerraoui, Gupta and Pinot 2024, "Robust machine learning", table 5.1, and Allouah
+    et al. 2025 for ARC. The last two are derived in the rules' docstrings.
+    """
     expected = {
         "trimmed_mean": 2 * (4 / 3),
         "median": 4 * (16 / 9),

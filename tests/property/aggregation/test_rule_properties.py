@@ -1,6 +1,6 @@
-"""Properties that every rule owes its users, on inputs that hypothesis draws.
+"""Invariances and robustness properties of the rules, on inputs that Hypothesis generates.
 
-Proven bounds have a test of their own: ``test_proven_bounds.py``.
+``test_proven_bounds.py`` covers the proven κ bounds.
 """
 
 from collections.abc import Callable
@@ -73,7 +73,7 @@ def test_adding_a_constant_moves_the_result_by_it(
 @pytest.mark.parametrize("name", SCALABLE)
 @few
 @given(seed=seeds, size=sizes, power=st.integers(-60, 60))
-def test_a_factor_two_to_the_k_scales_every_bit(
+def test_scaling_by_a_power_of_two_scales_the_result_exactly(
     name: str, seed: int, size: tuple[int, int], power: int
 ) -> None:
     n, f = fits(name, *size)
@@ -101,11 +101,11 @@ ATTACKS: list[Attack] = [
 
 
 def attacked(seed: int, n: int, f: int, d: int, attack: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return all rows (liars first) and the honest ones, unequal in length."""
+    """Return all rows (attackers first) and the honest ones, unequal in length."""
     rng = np.random.default_rng(seed)
     honest_ND = normal(seed + 1, n - f, d) * torch.logspace(-0.5, 0.5, n - f)[:, None] + 0.3
-    liars_ND = ATTACKS[attack](honest_ND, f, rng).to(torch.float32)
-    return torch.cat([liars_ND, honest_ND]), honest_ND
+    attackers_ND = ATTACKS[attack](honest_ND, f, rng).to(torch.float32)
+    return torch.cat([attackers_ND, honest_ND]), honest_ND
 
 
 attacks = st.integers(0, len(ATTACKS) - 1)

@@ -1,4 +1,4 @@
-"""Buffer pooling and the round's step as a function of a set."""
+"""Pooled buffers stay within the honest range, and ``advance`` ignores the order of updates."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ LEDGER = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32))
 mean = st.floats(-1e4, 1e4, width=32)
 variance = st.floats(0.0, 1e4, width=32)
 honest_rows = st.lists(st.tuples(mean, variance), min_size=3, max_size=9)
-lie = st.tuples(st.floats(-(2.0**127), 2.0**127, width=32), st.floats(0, 2.0**127, width=32))
+forged = st.tuples(st.floats(-(2.0**127), 2.0**127, width=32), st.floats(0, 2.0**127, width=32))
 
 
 @EXAMPLES
-@given(honest=honest_rows, lies=st.lists(lie, max_size=4), data=st.data())
-def test_liars_move_pooled_moments_only_within_what_honest_peers_say(
-    honest: list[tuple[float, float]], lies: list[tuple[float, float]], data: st.DataObject
+@given(honest=honest_rows, forgeries=st.lists(forged, max_size=4), data=st.data())
+def test_attackers_cannot_move_pooled_moments_outside_the_honest_range(
+    honest: list[tuple[float, float]], forgeries: list[tuple[float, float]], data: st.DataObject
 ) -> None:
-    f = min(len(lies), (len(honest) - 1) // 2)
-    shuffled = data.draw(st.permutations([*honest, *lies[:f]]))
+    f = min(len(forgeries), (len(honest) - 1) // 2)
+    shuffled = data.draw(st.permutations([*honest, *forgeries[:f]]))
     pooled = pool_float_buffers([torch.tensor(row) for row in shuffled], LAYOUT, f)
     means, variances = zip(*honest, strict=True)
     spread = (max(means) - min(means)) ** 2

@@ -1,4 +1,4 @@
-"""Every codec, over arbitrary bit patterns: one byte string per update, and nothing lost."""
+"""Every codec is canonical on arbitrary bit patterns, and error feedback loses nothing."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import Residual, get_codec, max_payload_bytes
 from torchbft.tensors.state import StateLayout, TensorSpec
@@ -36,12 +37,12 @@ def update_of(values: Tensor) -> Update:
 @pytest.mark.parametrize("name", NAMES)
 @EXAMPLES
 @given(values=bit_patterns)
-def test_any_bits_encode_and_decode_to_one_value_or_one_error(name: str, values: Tensor) -> None:
+def test_any_bit_pattern_round_trips_or_is_rejected(name: str, values: Tensor) -> None:
     codec, layout = get_codec(name), layout_of(values)
     payload, pending = codec.encode(update_of(values))
     assert len(payload) <= max_payload_bytes(layout, codec)
     if not bool(torch.isfinite(pending.sent_D).all()):
-        with pytest.raises(DecodeError, match="non-finite"):
+        with raises(DecodeError, "payload-invalid-values"):
             codec.decode(payload, layout)
         return
     decoded = codec.decode(payload, layout)
@@ -54,7 +55,7 @@ def test_any_bits_encode_and_decode_to_one_value_or_one_error(name: str, values:
 @pytest.mark.parametrize("name", NAMES)
 @EXAMPLES
 @given(values=moderate)
-def test_codecs_never_enlarge_a_value_much_or_turn_its_sign(name: str, values: Tensor) -> None:
+def test_codecs_preserve_signs_and_barely_increase_magnitudes(name: str, values: Tensor) -> None:
     codec = get_codec(name)
     decoded = codec.decode(codec.encode(update_of(values))[0], layout_of(values)).parameters_D
     assert bool((decoded * values >= 0).all())
@@ -66,7 +67,7 @@ def test_codecs_never_enlarge_a_value_much_or_turn_its_sign(name: str, values: T
 @pytest.mark.parametrize("name", NAMES)
 @EXAMPLES
 @given(values=moderate, accepted=st.booleans())
-def test_the_residual_is_what_was_not_said(name: str, values: Tensor, accepted: bool) -> None:
+def test_the_residual_is_what_was_not_sent(name: str, values: Tensor, accepted: bool) -> None:
     codec = get_codec(name)
     before = Residual(values.flip(0) * 0.5)
     _, pending = codec.encode(update_of(values), before)
@@ -84,8 +85,8 @@ def test_topk_keeps_the_largest_of_each_chunk(values: Tensor) -> None:
     codec = get_codec("topk:16:3:float32")
     decoded = codec.decode(codec.encode(update_of(values))[0], layout_of(values)).parameters_D
     for start in range(0, len(values), 16):
-        chunk, said = values[start : start + 16], decoded[start : start + 16]
-        kept, left = said != 0, said == 0
+        chunk, sent = values[start : start + 16], decoded[start : start + 16]
+        kept, left = sent != 0, sent == 0
         assert int(kept.sum()) == min(3, int((chunk != 0).sum()))
         if bool(kept.any()) and bool(left.any()):
             assert float(chunk[kept].abs().min()) >= float(chunk[left].abs().max())
@@ -94,7 +95,7 @@ def test_topk_keeps_the_largest_of_each_chunk(values: Tensor) -> None:
 @pytest.mark.parametrize("name", NAMES)
 @EXAMPLES
 @given(values=moderate, tail=st.integers(1, 40))
-def test_what_one_chunk_says_does_not_depend_on_those_behind_it(
+def test_a_chunk_is_encoded_independently_of_later_chunks(
     name: str, values: Tensor, tail: int
 ) -> None:
     codec, width = get_codec(name), 256

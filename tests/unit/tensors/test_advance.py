@@ -1,4 +1,4 @@
-"""One round's step, buffers included. Cases C04, C05 and C06 of the fault collection."""
+"""``advance``: one round's step, including the pooling of buffers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from checks import raises
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors import aggregation
@@ -32,8 +33,8 @@ def normed(norm: Callable[[int], nn.Module]) -> nn.Module:
     return nn.Sequential(norm(4), nn.Linear(4, 2))
 
 
-def seen(state: AgreedState, model: nn.Module, mean: float, seed: int = 0) -> Update:
-    """The update of a peer whose data has this mean: 80 training passes, one small step."""
+def trained_update(state: AgreedState, model: nn.Module, mean: float, seed: int = 0) -> Update:
+    """Return the update of a peer whose data has this mean: 80 forward passes, one small step."""
     state.load_into(model)
     model.train()
     generator = torch.Generator().manual_seed(seed)
@@ -50,7 +51,7 @@ def gradient_only(state: AgreedState, **fields: Tensor) -> Update:
     return replace(flat, **fields)
 
 
-def go(
+def advanced(
     state: AgreedState,
     updates: list[Update],
     rule: str = "mean",
@@ -63,7 +64,7 @@ def go(
 
 
 class OuterAdam:
-    """FedAdam's server step (Reddi et al. 2021), as hostile to a buffer as an optimizer can be."""
+    """FedAdam's server step (Reddi et al. 2021), which would quickly corrupt any buffer it saw."""
 
     def __init__(self) -> None:
         self.sizes: list[int] = []
@@ -74,11 +75,13 @@ class OuterAdam:
         return parameters_D - momentum_D / (g_D.abs() + 1e-8), momentum_D
 
 
-def test_c04_outer_optimizer_never_sees_buffers_and_variance_stays_positive() -> None:
+def test_outer_optimizer_never_sees_buffers_and_variance_stays_positive() -> None:
     model, outer = normed(nn.BatchNorm1d), OuterAdam()
     state = AgreedState.initial(model)
     for number in range(4):
-        state = go(state, [seen(state, model, m, number) for m in (0.0, 3.0, -2.0)], outer=outer)
+        state = advanced(
+            state, [trained_update(state, model, m, number) for m in (0.0, 3.0, -2.0)], outer=outer
+        )
         variance = state.float_buffers_B[state.layout.moments[1]]
         assert bool((variance > 0).all())
         assert bool(torch.isfinite(state.parameters_D).all())
@@ -88,7 +91,7 @@ def test_c04_outer_optimizer_never_sees_buffers_and_variance_stays_positive() ->
 
 
 @pytest.mark.parametrize("rule", ["krum", "arc+nnm+trimmed_mean", "geometric_median"])
-def test_c04_buffers_take_no_part_in_distances(rule: str) -> None:
+def test_buffers_do_not_affect_distances(rule: str) -> None:
     state = AgreedState.initial(normed(nn.BatchNorm1d))
     rows = torch.randn(7, state.layout.parameter_count, generator=torch.Generator().manual_seed(1))
     plain = [gradient_only(state, parameters_D=row) for row in rows]
@@ -97,16 +100,18 @@ def test_c04_buffers_take_no_part_in_distances(rule: str) -> None:
         replace(update, float_buffers_B=state.float_buffers_B + scale)
         for update, scale in zip(plain, scales, strict=True)
     ]
-    quiet_state, loud_state = (go(state, updates, rule, f=1) for updates in (plain, loud))
+    quiet_state, loud_state = (advanced(state, updates, rule, f=1) for updates in (plain, loud))
     assert torch.equal(quiet_state.parameters_D, loud_state.parameters_D)
     assert not torch.equal(quiet_state.float_buffers_B, loud_state.float_buffers_B)
 
 
-def c05(norm: Callable[[int], nn.Module]) -> tuple[AgreedState, list[nn.Module]]:
+def pool_two_peers(norm: Callable[[int], nn.Module]) -> tuple[AgreedState, list[nn.Module]]:
     models = [normed(norm) for _ in range(2)]
     state = AgreedState.initial(models[0])
-    updates = [seen(state, model, mean) for model, mean in zip(models, (0.0, 10.0), strict=True)]
-    after = go(state, updates, outer=OuterSGD(0.7))
+    updates = [
+        trained_update(state, model, mean) for model, mean in zip(models, (0.0, 10.0), strict=True)
+    ]
+    after = advanced(state, updates, outer=OuterSGD(0.7))
     for model in models:
         after.load_into(model)
         model.eval()
@@ -119,8 +124,8 @@ def losses(models: list[nn.Module]) -> list[float]:
 
 
 @pytest.mark.parametrize("norm", [nn.BatchNorm1d, nn.SyncBatchNorm])
-def test_c05_c06_running_statistics_are_those_of_the_union(norm: type[nn.Module]) -> None:
-    _, models = c05(norm)
+def test_running_statistics_are_those_of_the_combined_data(norm: type[nn.Module]) -> None:
+    _, models = pool_two_peers(norm)
     first = models[0][0]
     assert torch.allclose(first.running_mean, torch.full((4,), 5.0), atol=0.1)
     # Two parties of variance 1 and means 0 and 10: the union has variance 1 + 5².
@@ -129,8 +134,8 @@ def test_c05_c06_running_statistics_are_those_of_the_union(norm: type[nn.Module]
     assert losses(models)[0] == losses(models)[1]
 
 
-def test_c06_group_norm_has_no_buffers_and_works() -> None:
-    state, models = c05(lambda width: nn.GroupNorm(2, width))
+def test_group_norm_has_no_buffers_and_works() -> None:
+    state, models = pool_two_peers(lambda width: nn.GroupNorm(2, width))
     assert (state.layout.float_buffer_count, state.layout.int_buffer_count) == (0, 0)
     assert losses(models)[0] == losses(models)[1]
 
@@ -138,7 +143,9 @@ def test_c06_group_norm_has_no_buffers_and_works() -> None:
 def test_the_order_of_arrival_changes_nothing() -> None:
     model = normed(nn.BatchNorm1d)
     state = AgreedState.initial(model)
-    updates = peers([seen(state, model, m, i) for i, m in enumerate((0.0, 1.0, 2.0, 3.0))])
+    updates = peers(
+        [trained_update(state, model, m, i) for i, m in enumerate((0.0, 1.0, 2.0, 3.0))]
+    )
     results = [
         advance(state, order, rule=MEAN, f=0, outer=DILOCO, ledger=LEDGER)
         for order in itertools.permutations(updates)
@@ -147,20 +154,20 @@ def test_the_order_of_arrival_changes_nothing() -> None:
     assert results[0][1] == results[-1][1]
 
 
-def test_inputs_are_left_alone_and_nothing_is_aliased() -> None:
+def test_inputs_are_neither_modified_nor_aliased() -> None:
     state = AgreedState.initial(normed(nn.BatchNorm1d))
     root, update = state.root(), gradient_only(state)
-    after = go(state, [update])
+    after = advanced(state, [update])
     assert state.root() == root
     after.parameters_D.zero_(), after.float_buffers_B.zero_(), after.int_buffers_I.zero_()
     assert state.root() == root
     assert bool((update.parameters_D == 1).all())
 
 
-def test_ledger_fields_and_history_are_taken_over() -> None:
+def test_ledger_fields_and_rule_state_are_carried_over() -> None:
     rule = aggregation.get("centred_clipping")
     state = AgreedState.initial(normed(nn.BatchNorm1d), rule=rule)
-    after = go(state, [gradient_only(state)] * 3, "centred_clipping", f=1)
+    after = advanced(state, [gradient_only(state)] * 3, "centred_clipping", f=1)
     fields = (after.round, after.inner_step, after.pass_index, after.cursor)
     assert fields == (1, 20, 0, 640)
     assert (after.membership_digest, after.credit_digest) == (DIGEST, bytes(32))
@@ -182,35 +189,36 @@ def test_the_outcome_names_peers_not_rows() -> None:
     assert outcome.norms[PeerId("p2")] == pytest.approx(1e20 * outcome.norms[PeerId("p0")])
 
 
-def test_misuse_and_missing_majorities_raise() -> None:
+def test_invalid_updates_and_missing_majorities_raise() -> None:
     state = AgreedState.initial(normed(nn.BatchNorm1d))
     update = gradient_only(state)
-    with pytest.raises(MisuseError, match="twice"):
+    with raises(MisuseError, "duplicate-update"):
         advance(state, peers([update]) * 2, rule=MEAN, f=0, outer=DILOCO, ledger=LEDGER)
-    with pytest.raises(PreconditionError, match="n > 2f"):
-        go(state, [update] * 4, "median", f=2)
-    with pytest.raises(PreconditionError, match="n > 2f"):
-        go(state, [])
+    with raises(PreconditionError, "too-few-updates") as caught:
+        advanced(state, [update] * 4, "median", f=2)
+    caught.match("n=4, f=2")
+    with raises(PreconditionError, "too-few-updates"):
+        advanced(state, [])
     for broken in (
         replace(update, parameters_D=update.parameters_D * torch.nan),
         replace(update, parameters_D=update.parameters_D[1:]),
         replace(update, int_buffers_I=update.int_buffers_I.to(torch.int32)),
         replace(update, float_buffers_B=-torch.ones_like(update.float_buffers_B)),
     ):
-        with pytest.raises(MisuseError, match="let through"):
-            go(state, [update, broken])
+        with raises(MisuseError, "invalid-update"):
+            advanced(state, [update, broken])
 
 
-def test_a_process_that_flushes_subnormals_is_told_so() -> None:
+def test_flushed_subnormals_are_rejected() -> None:
     state = AgreedState.initial(normed(nn.BatchNorm1d))
     if not torch.set_flush_denormal(True):
         pytest.skip("this processor cannot flush subnormals")
     try:
-        with pytest.raises(MisuseError, match="subnormal"):
-            go(state, [gradient_only(state)])
+        with raises(MisuseError, "flushed-subnormals"):
+            advanced(state, [gradient_only(state)])
     finally:
         torch.set_flush_denormal(False)
-    go(state, [gradient_only(state)])
+    advanced(state, [gradient_only(state)])
 
 
 BN_LAYOUT = StateLayout.from_module(nn.BatchNorm1d(1))
@@ -233,20 +241,20 @@ def test_pooled_variance_is_that_of_the_union_of_data() -> None:
 def test_a_large_mean_does_not_cancel_the_variance() -> None:
     pooled = pool_float_buffers(rows((1e5, 1e-3), (1e5, 3e-3), (1e5, 2e-3)), BN_LAYOUT, 0)
     assert pooled.tolist() == pytest.approx([1e5, 2e-3], rel=1e-6)
-    # The textbook form in the float32 that travels has lost it:
+    # Negative control: E[x²] − E[x]² in float32 loses the variance.
     second = torch.tensor(1e5).square() + torch.tensor(2e-3)
     assert float(second - torch.tensor(1e5).square()) == 0.0
 
 
-def test_liars_cannot_collapse_the_variance() -> None:
+def test_attackers_cannot_collapse_the_variance() -> None:
     honest = rows((9.5, 1.0), (9.8, 0.9), (10.0, 1.1), (10.2, 1.0), (10.5, 1.0))
-    for lie in ((1e6, 0.0), (-1e6, 0.0), (10.5, 0.0), (0.0, 1e30), (3e38, 3e38)):
-        mean, variance = pool_float_buffers([*honest, *rows(lie, lie)], BN_LAYOUT, 2).tolist()
+    for forged in ((1e6, 0.0), (-1e6, 0.0), (10.5, 0.0), (0.0, 1e30), (3e38, 3e38)):
+        mean, variance = pool_float_buffers([*honest, *rows(forged, forged)], BN_LAYOUT, 2).tolist()
         assert 9.5 <= mean <= 10.5
         assert 0.9 <= variance <= 2.1
 
 
-def test_equal_buffers_are_left_bit_for_bit() -> None:
+def test_identical_buffers_are_bitwise_unchanged() -> None:
     layout = StateLayout((replace(BN_LAYOUT.tensors[2], name="table", shape=(3,)),))
     row = torch.tensor([0.1, 1 / 3, 3e38])
     for n in (1, 2, 3, 5, 7):

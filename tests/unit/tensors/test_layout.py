@@ -1,4 +1,4 @@
-"""The canonical order of a model's tensors. Cases C03 and C31 of the fault collection."""
+"""The canonical order of a model's tensors: groups, ties, wrappers and untrusted layouts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.tensors.state import AgreedState, StateLayout, TensorSpec
 
@@ -25,7 +26,7 @@ class TiedGPT(nn.Module):
 
 
 class Wrapper(nn.Module):
-    """What torch.compile does to names."""
+    """Changes parameter names in the way that torch.compile does."""
 
     def __init__(self, inner: nn.Module) -> None:
         super().__init__()
@@ -66,7 +67,7 @@ def test_flatten_follows_the_order_of_names() -> None:
     assert bias.abs().sum() > 0, "the flat tensor must own its values"
 
 
-def test_c03_zero_dimensional_counter_survives_a_round_trip(tmp_path: object) -> None:
+def test_a_scalar_counter_survives_a_round_trip(tmp_path: object) -> None:
     model = batch_norm_model()
     state = AgreedState.initial(model)
     path = f"{tmp_path}/state.safetensors"
@@ -81,7 +82,7 @@ def test_c03_zero_dimensional_counter_survives_a_round_trip(tmp_path: object) ->
     assert int(counter) == 0
 
 
-def test_c31_tied_weights_are_stored_once_and_stay_tied(tmp_path: object) -> None:
+def test_tied_weights_are_stored_once_and_stay_tied(tmp_path: object) -> None:
     model = TiedGPT()
     state = AgreedState.initial(model)
     assert state.layout.aliases == (("wte.weight", "lm_head.weight"),)
@@ -95,15 +96,15 @@ def test_c31_tied_weights_are_stored_once_and_stay_tied(tmp_path: object) -> Non
     assert AgreedState.initial(fresh).root() == state.root()
 
 
-def test_c31_the_order_of_construction_changes_nothing() -> None:
+def test_the_order_of_construction_does_not_matter() -> None:
     assert StateLayout.from_module(TiedGPT()) == StateLayout.from_module(TiedGPT(head_first=True))
 
 
-def test_c31_a_broken_tie_is_another_layout() -> None:
+def test_a_broken_tie_is_a_layout_mismatch() -> None:
     model = TiedGPT()
     state = AgreedState.initial(model)
     model.lm_head.weight = nn.Parameter(model.wte.weight.detach().clone())
-    with pytest.raises(MisuseError, match="differs from the agreed layout"):
+    with raises(MisuseError, "layout-mismatch"):
         state.load_into(model)
 
 
@@ -114,7 +115,7 @@ def test_ties_by_shared_storage_count_as_ties() -> None:
 
 
 def test_a_buffer_of_two_modules_is_stored_for_each() -> None:
-    """As it is where the model was moved to another device, which makes two of it."""
+    """Moving the model to another device unties such a buffer, which must not change the layout."""
 
     def blocks(*masks: torch.Tensor) -> nn.Module:
         made = nn.ModuleList([nn.Linear(3, 3) for _ in masks])
@@ -153,7 +154,7 @@ def test_freezing_changes_no_layout_and_no_root() -> None:
     assert AgreedState.initial(model).root() == state.root()
 
 
-def test_unsaved_buffers_are_not_state() -> None:
+def test_non_persistent_buffers_are_ignored() -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("mask", torch.ones(2), persistent=False)
     model.register_buffer("table", torch.ones(2))
@@ -176,12 +177,13 @@ def test_buffers_of_every_integer_dtype_come_back_as_they_were() -> None:
     ]
 
 
-def test_tensors_that_cannot_be_agreed_on_are_refused() -> None:
+def test_unsupported_and_lazy_tensors_are_rejected() -> None:
     complex_model = nn.Module()
     complex_model.register_buffer("z", torch.zeros(2, dtype=torch.complex64))
-    with pytest.raises(MisuseError, match="complex64"):
+    with raises(MisuseError, "unsupported-tensor") as caught:
         StateLayout.from_module(complex_model)
-    with pytest.raises(MisuseError, match="no values yet"):
+    caught.match("complex64")
+    with raises(MisuseError, "uninitialised-tensor"):
         StateLayout.from_module(nn.LazyLinear(3))
 
 
@@ -219,12 +221,12 @@ WEIGHT = TensorSpec("w", (2,), "float32", "parameter")
         StateLayout((), tuple((f"{i:06}", "w") for i in range(70_000))),
     ],
 )
-def test_foreign_layouts_are_bounded(layout: StateLayout) -> None:
+def test_invalid_untrusted_layouts_are_rejected(layout: StateLayout) -> None:
     with pytest.raises(DecodeError):
         layout.validate()
 
 
-def test_a_sound_layout_validates_and_has_its_own_digest() -> None:
+def test_valid_layouts_pass_and_have_distinct_digests() -> None:
     layout = StateLayout.from_module(TiedGPT())
     layout.validate()
     untied = StateLayout(layout.tensors)

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.optim.sgd import sgd
 
+from checks import raises
 from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.outer import DILOCO, OuterSGD
 
@@ -40,7 +41,7 @@ def test_it_follows_torch_sgd(outer: OuterSGD) -> None:
 
 @pytest.mark.parametrize("outer", SETTINGS)
 def test_every_operation_is_rounded_once(outer: OuterSGD) -> None:
-    """The same bits as numpy scalars, one product or sum at a time: nothing is fused."""
+    """The result is bitwise identical to NumPy scalar arithmetic, so nothing is fused."""
     steps = gradients(4, 33).numpy()
     rate, mu = np.float32(outer.lr), np.float32(outer.momentum)
     expected = []
@@ -60,7 +61,7 @@ def test_every_operation_is_rounded_once(outer: OuterSGD) -> None:
 
 
 @pytest.mark.parametrize("outer", SETTINGS)
-def test_arguments_are_left_alone(outer: OuterSGD) -> None:
+def test_arguments_are_not_modified(outer: OuterSGD) -> None:
     arguments = [torch.ones(3), torch.ones(3), torch.ones(3)]
     outer.step(*arguments)
     assert all(torch.equal(argument, torch.ones(3)) for argument in arguments)
@@ -70,6 +71,6 @@ def test_arguments_are_left_alone(outer: OuterSGD) -> None:
     "wrong",
     [{"lr": 0.0}, {"lr": float("nan")}, {"lr": 1, "momentum": 1.0}, {"lr": 1, "nesterov": True}],
 )
-def test_impossible_settings_raise(wrong: dict[str, float]) -> None:
-    with pytest.raises(PreconditionError):
+def test_invalid_settings_are_rejected(wrong: dict[str, float]) -> None:
+    with raises(PreconditionError, "invalid-outer-optimizer"):
         OuterSGD(**wrong)

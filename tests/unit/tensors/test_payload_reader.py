@@ -9,8 +9,7 @@ from torchbft.cli import options
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors import aggregation, tensor_file
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.compression import codec as codec_module
-from torchbft.tensors.compression import get_codec
+from torchbft.tensors.compression import get_codec, section
 from torchbft.tensors.outer import DILOCO
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -69,7 +68,7 @@ def test_block_size_changes_neither_payload_nor_values(tmp_path, monkeypatch, na
     codec, layout = get_codec(name), AgreedState.initial(nn.Linear(131, 97)).layout
     update = random_update(layout, 0)
     payload, pending = codec.encode(update)
-    monkeypatch.setattr(codec_module, "BLOCK_VALUES", 700)
+    monkeypatch.setattr(section, "BLOCK_VALUES", 700)
     assert codec.encode(update)[0] == payload
     (tmp_path / "payload").write_bytes(payload)
     reader = codec.open(tmp_path / "payload", layout)
@@ -79,7 +78,7 @@ def test_block_size_changes_neither_payload_nor_values(tmp_path, monkeypatch, na
 
 @pytest.mark.parametrize("name", CODECS)
 def test_nan_in_the_last_block_is_found(monkeypatch, name):
-    monkeypatch.setattr(codec_module, "BLOCK_VALUES", 700)
+    monkeypatch.setattr(section, "BLOCK_VALUES", 700)
     codec, layout = get_codec(name), AgreedState.initial(nn.Linear(131, 97)).layout
     update = random_update(layout, 0)
     update.parameters_D[-1] = torch.nan
@@ -108,7 +107,7 @@ def test_streamed_files_are_those_of_the_safetensors_library():
     dtypes += [torch.int32, torch.float32, torch.float64, torch.int64]
     tensors = {f"é{index}": torch.arange(3).to(dtype) for index, dtype in enumerate(dtypes)}
     tensors |= {"empty": torch.zeros(0, 2), "scalar": torch.tensor(2.0)}
-    entries = {name: tensor_file.Entry.of(tensor) for name, tensor in tensors.items()}
+    entries = {name: tensor_file.TensorEntry.of(tensor) for name, tensor in tensors.items()}
     data = b"".join(tensor_file.encode(entries, {"key": 'a "value"'}))
     assert data == safetensors.torch.save(tensors, {"key": 'a "value"'})
     decoded, _ = tensor_file.decode(memoryview(bytearray(data)))

@@ -1,4 +1,4 @@
-"""What a run file asks of its tensors is built, or refused with what would fit."""
+"""A run file's rule, codec and outer optimizer are built, or rejected with alternatives."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import msgspec
 import pytest
 import torch
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Outer, RunSpec, Training, new_member
@@ -26,8 +27,7 @@ def run_of(
     f: int = -1,
     **training: object,
 ) -> RunSpec:
-    """A run of n members; by default f = ⌊(n−1)/3⌋ of them may lie and n − f contributions are
-    enough."""
+    """Return a run of n members. By default f = ⌊(n−1)/3⌋ and m_min = n − f."""
     members = tuple(
         new_member(name, SigningKey.derive(b"\1" * 32, name), SigningKey.derive(bytes(32), name))
         for name in (f"peer-{i:02d}" for i in range(n))
@@ -53,21 +53,21 @@ def fits(rule: str, n: int, f: int) -> bool:
 
 
 def offered(error: ConfigError) -> list[str]:
-    """The rules that the hint lists."""
+    """Return the rules that the error's hint suggests."""
     assert error.hint.startswith("rules that fit: ")
     return error.hint.removeprefix("rules that fit: ").split(", ")
 
 
-def test_the_default_of_seven_is_built_as_the_run_file_names_it() -> None:
-    recipe = UpdatePipeline.from_run(run_of(7, codec="int8"))
-    assert recipe.rule.name == "arc+nnm+trimmed_mean"
-    assert recipe.codec.name == "int8"
-    assert recipe.outer == OuterSGD(0.7, 0.5, nesterov=True)
+def test_the_pipeline_follows_the_run_file() -> None:
+    pipeline = UpdatePipeline.from_run(run_of(7, codec="int8"))
+    assert pipeline.rule.name == "arc+nnm+trimmed_mean"
+    assert pipeline.codec.name == "int8"
+    assert pipeline.outer == OuterSGD(0.7, 0.5, nesterov=True)
 
 
 @pytest.mark.parametrize("rule", STANDARD)
 @pytest.mark.parametrize(("n", "m_min"), [(1, 0), (3, 0), (4, 0), (4, 1), (7, 0), (7, 4), (10, 0)])
-def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
+def test_a_rule_must_tolerate_m_min_and_the_error_suggests_valid_rules(
     rule: str, n: int, m_min: int
 ) -> None:
     run = run_of(n, rule, m_min=m_min)
@@ -75,15 +75,15 @@ def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
     if fits(rule, run.m_min, f):
         assert UpdatePipeline.from_run(run).rule.name == rule
         return
-    with pytest.raises(ConfigError) as refused:
+    with raises(ConfigError, "rule-precondition") as rejected:
         UpdatePipeline.from_run(run)
-    assert f"from {run.m_min} contributions with f={f}" in refused.value.what
-    assert "[aggregation]" in str(refused.value)
-    listed = offered(refused.value)
+    assert f"n={run.m_min}, f={f}" in rejected.value.what
+    assert "[aggregation]" in str(rejected.value)
+    listed = offered(rejected.value)
     if listed == ["none; raise m_min"]:
         assert not any(fits(other, run.m_min, f) for other in STANDARD)
         return
-    for other in listed:  # what the hint offers is taken
+    for other in listed:  # every suggestion is valid
         assert UpdatePipeline.from_run(run_of(n, other, m_min=m_min)).rule.name == other
 
 
@@ -98,50 +98,53 @@ def test_a_rule_is_taken_if_it_holds_for_m_min_and_refused_with_those_that_do(
         ("norm_clipping+mean", 4, 2, "2f < n"),
     ],
 )
-def test_the_refusal_says_which_need_is_not_met(rule: str, n: int, m_min: int, need: str) -> None:
-    with pytest.raises(ConfigError, match="needs") as refused:
+def test_the_error_names_the_failed_precondition(rule: str, n: int, m_min: int, need: str) -> None:
+    with raises(ConfigError, "rule-precondition") as rejected:
         UpdatePipeline.from_run(run_of(n, rule, m_min=m_min))
-    assert need in refused.value.what
-    assert rule not in offered(refused.value)
+    assert need in rejected.value.what
+    assert rule not in offered(rejected.value)
 
 
-def test_a_mean_is_refused_among_liars_and_the_default_rule_is_offered() -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_the_mean_is_rejected_if_f_is_positive_and_the_default_is_suggested() -> None:
+    with raises(ConfigError, "rule-precondition") as rejected:
         UpdatePipeline.from_run(run_of(7, "mean"))
-    assert offered(refused.value)[0] == "norm_scaling+min_covariance"
-    assert "mean" not in offered(refused.value)
+    assert offered(rejected.value)[0] == "norm_scaling+min_covariance"
+    assert "mean" not in offered(rejected.value)
 
 
 def test_f_of_zero_in_the_run_file_allows_the_mean() -> None:
     assert UpdatePipeline.from_run(run_of(7, "mean", f=0)).rule.name == "mean"
 
 
-def test_the_need_is_of_the_fewest_contributions_and_not_of_all_members() -> None:
-    """Krum holds for seven contributions of which two lie, but not for the five that may come."""
+def test_the_precondition_applies_to_m_min_and_not_to_all_members() -> None:
+    """Krum tolerates two attackers among seven updates, but not among the five that may arrive."""
     assert fits("krum", 7, 2)
-    with pytest.raises(ConfigError, match="n=5, f=2"):
+    with raises(ConfigError, "rule-precondition") as caught:
         UpdatePipeline.from_run(run_of(7, "krum"))
+    caught.match("n=5, f=2")
 
 
-def test_a_rule_or_codec_that_nobody_knows_lists_the_known_ones() -> None:
-    with pytest.raises(ConfigError, match="no aggregation rule 'average'") as refused:
+def test_an_unknown_rule_or_codec_lists_the_known_ones() -> None:
+    with raises(ConfigError, "unknown-rule") as rejected:
         UpdatePipeline.from_run(run_of(4, "average"))
-    assert "trimmed_mean" in refused.value.hint
-    with pytest.raises(ConfigError, match="no codec is named 'float8'") as refused:
+    rejected.match("'average'")
+    assert "trimmed_mean" in rejected.value.hint
+    with raises(ConfigError, "unknown-codec") as rejected:
         UpdatePipeline.from_run(run_of(4, codec="float8"))
-    assert "int8" in refused.value.hint
+    rejected.match("'float8'")
+    assert "int8" in rejected.value.hint
 
 
 @pytest.mark.parametrize("codec", [TOP_K, f"{TOP_K}:int8", f"{TOP_K}:float32"])
 @pytest.mark.parametrize("rule", ["arc+nnm+trimmed_mean", "median", "krum"])
-def test_raw_top_k_is_refused_among_liars_with_what_to_take_instead(rule: str, codec: str) -> None:
-    with pytest.raises(ConfigError, match="neither medians nor distances tell a liar") as refused:
+def test_top_k_is_rejected_if_f_is_positive(rule: str, codec: str) -> None:
+    with raises(ConfigError, "sparse-codec-not-robust") as rejected:
         UpdatePipeline.from_run(run_of(10, rule, codec=codec))
-    assert "int8" in refused.value.hint
-    assert "norm_clipping+mean" in refused.value.hint
+    assert "int8" in rejected.value.hint
+    assert "norm_clipping+mean" in rejected.value.hint
 
 
-def test_raw_top_k_is_taken_without_liars_and_with_the_rule_that_bounds_each_message() -> None:
+def test_top_k_is_accepted_with_f_zero_or_with_norm_clipping() -> None:
     assert UpdatePipeline.from_run(run_of(3, "mean", codec=TOP_K)).codec.name == TOP_K
     assert UpdatePipeline.from_run(run_of(7, "norm_clipping+mean", codec=TOP_K)).codec.name == TOP_K
 
@@ -154,7 +157,7 @@ def test_raw_top_k_is_taken_without_liars_and_with_the_rule_that_bounds_each_mes
         ("gradient", OuterSGD(0.7)),
     ],
 )
-def test_only_pseudo_gradients_get_momentum_outside(contribution: str, outer: OuterSGD) -> None:
+def test_only_pseudo_gradients_get_outer_momentum(contribution: str, outer: OuterSGD) -> None:
     assert outer_optimizer_for(run_of(4, contribution=contribution)) == outer
 
 

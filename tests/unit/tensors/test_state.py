@@ -1,4 +1,4 @@
-"""The agreed state: its root, its file, and low-precision models. Case C22."""
+"""The agreed state: its root, its file format, and low-precision models."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import torch
 from safetensors.torch import load, save
 from torch import nn
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors import aggregation
@@ -87,7 +88,7 @@ def test_a_tile_is_not_mistaken_for_its_neighbour() -> None:
     assert tensor_root("w", matrix) != tensor_root("w", swapped)
 
 
-def test_roots_tell_names_dtypes_and_shapes_apart() -> None:
+def test_roots_depend_on_name_dtype_and_shape() -> None:
     zeros = torch.zeros(6)
     variants = [
         tensor_root("a", zeros),
@@ -108,7 +109,7 @@ def test_long_vectors_span_several_leaves() -> None:
     assert tensor_root("v", bumped(vector, 16_384)) != tensor_root("v", bumped(vector, 16_383))
 
 
-def test_a_file_gives_the_state_back(tmp_path: Path) -> None:
+def test_a_state_round_trips_through_a_file(tmp_path: Path) -> None:
     state = replace(
         small_state(), round=3, inner_step=60, pass_index=1, cursor=17, credit_digest=DIGEST
     )
@@ -120,7 +121,7 @@ def test_a_file_gives_the_state_back(tmp_path: Path) -> None:
     assert [entry.name for entry in tmp_path.iterdir()] == [path.name]
 
 
-def test_loading_keeps_nothing_of_the_mapped_file(tmp_path: Path) -> None:
+def test_a_loaded_state_does_not_alias_its_file(tmp_path: Path) -> None:
     state = small_state()
     path = tmp_path / "state"
     state.save(path)
@@ -131,10 +132,10 @@ def test_loading_keeps_nothing_of_the_mapped_file(tmp_path: Path) -> None:
     assert again.root() == state.root()
 
 
-def test_storage_faults_are_storage_errors(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match="could not be read"):
+def test_io_failures_are_storage_errors(tmp_path: Path) -> None:
+    with raises(StorageError, "state-read-failed"):
         AgreedState.load(tmp_path / "absent")
-    with pytest.raises(StorageError, match="could not be written"):
+    with raises(StorageError, "state-write-failed"):
         small_state().save(tmp_path / "absent" / "state")
 
 
@@ -157,8 +158,8 @@ def with_tensors(**changes: torch.Tensor | None) -> bytes:
     return save(tensors, header["__metadata__"])
 
 
-def with_an_endless_shape() -> bytes:
-    """Without an element, and so within the file; torch cannot make it."""
+def with_a_huge_empty_shape() -> bytes:
+    """Return a file whose empty tensors fit in it, but have a shape that torch cannot create."""
     data = small_state().encode()
     header = msgspec.json.decode(data[8 : 8 + int.from_bytes(data[:8], "little")])
     for name in ("parameters", "outer_momentum", "float_buffers", "int_buffers"):
@@ -167,8 +168,8 @@ def with_an_endless_shape() -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
-FOREIGN = {
-    "endless shape": with_an_endless_shape,
+INVALID_FILES = {
+    "endless shape": with_a_huge_empty_shape,
     "empty": lambda: b"",
     "no header": lambda: bytes(64),
     "header beyond the file": lambda: (1 << 40).to_bytes(8, "little") + bytes(100),
@@ -191,41 +192,42 @@ FOREIGN = {
 }
 
 
-@pytest.mark.parametrize("kind", FOREIGN)
-def test_foreign_files_meet_one_error(kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", INVALID_FILES)
+def test_invalid_files_raise_decode_error(kind: str, tmp_path: Path) -> None:
     path = tmp_path / "state"
-    path.write_bytes(FOREIGN[kind]())
+    path.write_bytes(INVALID_FILES[kind]())
     with pytest.raises(DecodeError):
         AgreedState.load(path)
 
 
-def test_size_and_layout_are_bounded_by_the_caller(tmp_path: Path) -> None:
+def test_the_caller_can_limit_size_and_layout(tmp_path: Path) -> None:
     path = tmp_path / "state"
     small_state().save(path)
-    with pytest.raises(DecodeError, match="within 100"):
+    with raises(DecodeError, "state-too-large") as caught:
         AgreedState.load(path, max_bytes=100)
-    with pytest.raises(DecodeError, match="another layout"):
+    caught.match("100")
+    with raises(DecodeError, "layout-mismatch"):
         AgreedState.load(path, StateLayout.from_module(nn.Linear(2, 2)))
 
 
-def test_damaged_files_are_refused_or_have_another_root(tmp_path: Path) -> None:
+def test_damaged_files_are_rejected_or_have_another_root(tmp_path: Path) -> None:
     state = small_state()
-    data, path, refused, told_apart = state.encode(), tmp_path / "state", 0, 0
+    data, path, rejected, distinguished = state.encode(), tmp_path / "state", 0, 0
     for place in range(0, len(data), 7):
         for damaged in (data[:place], data[:place] + bytes([data[place] ^ 4]) + data[place + 1 :]):
             path.write_bytes(damaged)
             try:
                 found = AgreedState.load(path, state.layout)
             except DecodeError:
-                refused += 1
+                rejected += 1
                 continue
-            told_apart += found.root() != state.root()
+            distinguished += found.root() != state.root()
             assert found.root() != state.root() or found.encode() == data, place
-    assert refused > 100
-    assert told_apart > 10
+    assert rejected > 100
+    assert distinguished > 10
 
 
-def test_wrong_fields_are_misuse() -> None:
+def test_invalid_fields_are_rejected() -> None:
     state = small_state()
     for change in (
         {"parameters_D": state.parameters_D.double()},
@@ -240,7 +242,7 @@ def test_wrong_fields_are_misuse() -> None:
 def test_loading_into_another_model_writes_nothing() -> None:
     state, other = small_state(), nn.Linear(4, 3)
     before = other.weight.detach().clone()
-    with pytest.raises(MisuseError, match="layout"):
+    with raises(MisuseError, "layout-mismatch"):
         state.load_into(other)
     assert torch.equal(other.weight, before)
 
@@ -259,7 +261,7 @@ def train(model: nn.Module, seed: int) -> None:
             parameter.data -= 0.05 * gradient
 
 
-def test_c22_bf16_models_agree_on_a_float32_master() -> None:
+def test_bf16_models_agree_on_a_float32_master() -> None:
     states = [AgreedState.initial(bf16_model()) for _ in range(3)]
     for number in range(3):
         updates = []
@@ -283,7 +285,7 @@ def test_c22_bf16_models_agree_on_a_float32_master() -> None:
     assert not torch.equal(master, states[0].layout.rounded(master)), "finer than bf16"
 
 
-def test_c22_rounding_at_load_is_no_part_of_an_update() -> None:
+def test_rounding_on_load_is_not_part_of_an_update() -> None:
     model = bf16_model()
     state = AgreedState.initial(model)
     fine = replace(state, parameters_D=state.parameters_D + 1e-4)
@@ -291,7 +293,7 @@ def test_c22_rounding_at_load_is_no_part_of_an_update() -> None:
     assert difference(fine, model).parameters_D.abs().max() == 0.0
 
 
-def test_c22_steps_below_bf16_resolution_add_up_in_the_master() -> None:
+def test_steps_below_bf16_resolution_accumulate_in_the_master() -> None:
     model = nn.Linear(1, 1, bias=False).to(torch.bfloat16)
     model.weight.data.fill_(1.0)
     state = AgreedState.initial(model)

@@ -1,4 +1,4 @@
-"""What a peer contributes, and each reason for which it is refused."""
+"""How an update is computed, and each reason for rejecting one."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ def test_frozen_parameters_contribute_zeros() -> None:
 
 
 STATE = AgreedState.initial(model())
-SOUND = difference(STATE, model())
+VALID = difference(STATE, model())
 
 
-def holding(values: torch.Tensor, value: float) -> torch.Tensor:
+def with_last(values: torch.Tensor, value: float) -> torch.Tensor:
     changed = values.clone()
     changed[-1] = value
     return changed
@@ -53,30 +53,36 @@ def holding(values: torch.Tensor, value: float) -> torch.Tensor:
 @pytest.mark.parametrize(
     ("broken", "reason"),
     [
-        (replace(SOUND, parameters_D=torch.zeros(7)), updates.WRONG_SHAPE),
-        (replace(SOUND, parameters_D=torch.zeros(1, 10)), updates.WRONG_SHAPE),
-        (replace(SOUND, int_buffers_I=torch.zeros((), dtype=torch.int64)), updates.WRONG_SHAPE),
-        (replace(SOUND, parameters_D=SOUND.parameters_D.double()), updates.WRONG_DTYPE),
-        (replace(SOUND, int_buffers_I=torch.zeros(1)), updates.WRONG_DTYPE),
-        (replace(SOUND, parameters_D=holding(SOUND.parameters_D, torch.nan)), "non-finite p"),
-        (replace(SOUND, parameters_D=holding(SOUND.parameters_D, -torch.inf)), "non-finite p"),
-        (replace(SOUND, float_buffers_B=holding(STATE.float_buffers_B, torch.inf)), "non-finite b"),
-        (replace(SOUND, float_buffers_B=holding(STATE.float_buffers_B, -1e-9)), "negative running"),
+        (replace(VALID, parameters_D=torch.zeros(7)), updates.WRONG_SHAPE),
+        (replace(VALID, parameters_D=torch.zeros(1, 10)), updates.WRONG_SHAPE),
+        (replace(VALID, int_buffers_I=torch.zeros((), dtype=torch.int64)), updates.WRONG_SHAPE),
+        (replace(VALID, parameters_D=VALID.parameters_D.double()), updates.WRONG_DTYPE),
+        (replace(VALID, int_buffers_I=torch.zeros(1)), updates.WRONG_DTYPE),
+        (replace(VALID, parameters_D=with_last(VALID.parameters_D, torch.nan)), "non-finite p"),
+        (replace(VALID, parameters_D=with_last(VALID.parameters_D, -torch.inf)), "non-finite p"),
+        (
+            replace(VALID, float_buffers_B=with_last(STATE.float_buffers_B, torch.inf)),
+            "non-finite b",
+        ),
+        (
+            replace(VALID, float_buffers_B=with_last(STATE.float_buffers_B, -1e-9)),
+            "negative running",
+        ),
     ],
 )
-def test_each_fault_has_its_reason(broken: Update, reason: str) -> None:
+def test_each_invalid_update_has_its_reason(broken: Update, reason: str) -> None:
     found = update_error(broken, STATE.layout)
     assert found is not None
     assert found.startswith(reason)
 
 
-def test_integers_must_fit_the_buffer_they_go_to() -> None:
+def test_integers_must_fit_their_buffers_dtype() -> None:
     net = nn.Module()
     net.register_buffer("flags", torch.tensor([True, False]))
     net.register_buffer("small", torch.tensor(3, dtype=torch.uint8))
     state = AgreedState.initial(net)
-    sound = difference(state, net)
-    assert update_error(sound, state.layout) is None
+    valid = difference(state, net)
+    assert update_error(valid, state.layout) is None
     for numbers in ([2, 0, 3], [-1, 0, 3], [1, 0, 256], [1, 0, -(2**63)]):
-        broken = replace(sound, int_buffers_I=torch.tensor(numbers))
+        broken = replace(valid, int_buffers_I=torch.tensor(numbers))
         assert update_error(broken, state.layout) == updates.INTEGER_RANGE

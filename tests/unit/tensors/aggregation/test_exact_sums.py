@@ -1,4 +1,4 @@
-"""Exact arithmetic against big integers and fractions."""
+"""Exact arithmetic, checked against big integers and fractions."""
 
 from fractions import Fraction
 from threading import Thread
@@ -11,6 +11,7 @@ from torchbft.tensors.exact import (
     BLOCK_COLUMNS,
     Mixer,
     add_gram_,
+    all_finite,
     block_columns,
     gram,
     magnitude,
@@ -24,7 +25,7 @@ from torchbft.tensors.exact import (
     workspace,
 )
 from torchbft.tensors.exact.scaling import rounder
-from torchbft.tensors.workspace import MOST_HELD_BYTES
+from torchbft.tensors.workspace import MAX_SCRATCH_BYTES
 
 
 def rows(seed: int, n: int, d: int, dtype: type = np.float32) -> torch.Tensor:
@@ -55,9 +56,7 @@ def test_a_rounder_holds_one_and_a_half_times_two_to_the_mantissa_steps() -> Non
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("spread", [1e-30, 1.0, 1e28])
-def test_quantised_rows_are_whole_multiples_of_a_step_close_to_the_row(
-    spread: float, dtype: type
-) -> None:
+def test_quantised_rows_are_the_nearest_multiples_of_their_step(spread: float, dtype: type) -> None:
     block_NB = rows(1, 4, 1000, dtype) * spread
     for row, values in zip(block_NB.double().numpy(), quantised(block_NB), strict=True):
         whole = values / steps_of(row)
@@ -108,7 +107,7 @@ def test_the_largest_block_product_stays_below_two_to_the_53_steps() -> None:
 
 
 @pytest.mark.parametrize("d", [0, 1, 7, 8, 9, 4095, 4096, 4097, 4810, 8192, 38_376, 1_000_003])
-def test_blocks_of_one_width_cover_the_columns_with_few_to_spare(d: int) -> None:
+def test_equal_blocks_cover_the_columns_with_little_padding(d: int) -> None:
     width = block_columns(d)
     blocks = -(-d // width)
     assert 8 <= width <= BLOCK_COLUMNS
@@ -155,7 +154,7 @@ def test_sums_of_any_size_are_added_in_the_same_order(columns: int, dtype: type)
 
 
 def hostile_values(rows: int, columns: int) -> np.ndarray:
-    """Of all sizes, so that each order of summation has another result; zeros of both signs."""
+    """Return values of all magnitudes, so that the summation order matters, and negative zeros."""
     rng = np.random.default_rng(columns)
     values = np.ldexp(rng.standard_normal((rows, columns)), rng.integers(-30, 30, (rows, columns)))
     values[:, 0] = -0.0
@@ -228,7 +227,7 @@ MIXINGS = {
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("name", MIXINGS)
-def test_mixing_in_order_is_one_rounding_after_another(name: str, dtype: type) -> None:
+def test_mixing_in_order_rounds_after_every_operation(name: str, dtype: type) -> None:
     mixing_MN = MIXINGS[name]
     block_NB = rows(9, mixing_MN.shape[1], 4000, dtype).numpy()
     block_NB[:, :9] = -0.0
@@ -269,7 +268,7 @@ def test_mixing_by_product_is_the_exact_sum_of_rounded_terms() -> None:
     assert np.array_equal(mixed(mixing_MN, block_NB), expected)
 
 
-def test_a_workspace_is_the_threads_own_and_kept_up_to_a_bound() -> None:
+def test_a_workspace_is_thread_local_and_cached_up_to_a_limit() -> None:
     first = workspace("test", 3, 4)
     assert workspace("test", 2, 2).base is first.base
     other: list[np.ndarray] = []
@@ -277,9 +276,22 @@ def test_a_workspace_is_the_threads_own_and_kept_up_to_a_bound() -> None:
     thread.start()
     thread.join()
     assert not np.shares_memory(first, other[0])
-    large = MOST_HELD_BYTES // 8 + 1
+    large = MAX_SCRATCH_BYTES // 8 + 1
     assert not np.shares_memory(workspace("test", large), workspace("test", large))
     assert workspace("test", 3, dtype=np.float32).dtype == np.float32
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+def test_all_finite_detects_nan_and_inf_but_not_an_overflowing_sum(dtype: torch.dtype) -> None:
+    values = torch.randn(1000, generator=torch.Generator().manual_seed(0)).to(dtype)
+    assert all_finite(values)
+    assert all_finite(values[:0])
+    assert all_finite(torch.full((1000,), torch.finfo(dtype).max, dtype=dtype))
+    values[7] = float("inf")
+    assert not all_finite(values)
+    values[9] = -float("inf")
+    assert not all_finite(values)
+    assert not all_finite(torch.tensor([1.0, float("nan")], dtype=dtype))
 
 
 def test_spans_cover_every_column_once() -> None:

@@ -1,11 +1,11 @@
-"""The interface that runs build on: names, needs, history, dtypes, info, refusals."""
+"""The interface of a rule: names, preconditions, state, dtypes, info and errors."""
 
-import inspect
 from collections.abc import Callable
 
 import pytest
 import torch
 
+from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors import aggregation
@@ -25,9 +25,11 @@ def test_composition_by_name_and_by_object_are_the_same_rule() -> None:
     assert not torch.equal(by_name(x_ND, 2), robust.get("nnm+arc+trimmed_mean")(x_ND, 2))
 
 
-@pytest.mark.parametrize("name", ["", "nnm", "krum+nnm", "nnm++mean", "best", "trimmed_mean+arc"])
-def test_unknown_names_are_refused_with_the_known_ones(name: str) -> None:
-    with pytest.raises(PreconditionError) as caught:
+@pytest.mark.parametrize(
+    "name", ["", "nnm", "krum+nnm", "nnm++mean", "best", "trimmed_mean+arc", "krum)"]
+)
+def test_unknown_names_are_rejected_with_the_known_ones(name: str) -> None:
+    with raises(PreconditionError, "unknown-rule") as caught:
         robust.get(name)
     assert all(known in caught.value.hint for known in robust.known())
 
@@ -43,7 +45,7 @@ def test_unknown_names_are_refused_with_the_known_ones(name: str) -> None:
     ],
 )
 def test_a_composition_is_stages_and_then_one_rule(build: Callable[[], object]) -> None:
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "invalid-composition"):
         build()
 
 
@@ -56,8 +58,8 @@ def test_a_composition_is_stages_and_then_one_rule(build: Callable[[], object]) 
         lambda: robust.CentredClipping(iterations=0),
     ],
 )
-def test_parameters_without_meaning_are_refused(build: Callable[[], object]) -> None:
-    with pytest.raises(PreconditionError):
+def test_out_of_range_parameters_are_rejected(build: Callable[[], object]) -> None:
+    with raises(PreconditionError, "invalid-rule-parameter"):
         build()
 
 
@@ -79,10 +81,10 @@ def test_five_accepted_of_seven_rule_out_krum_but_not_the_default() -> None:
     assert not {"krum", "multi_krum", "mean"} & set(fitting)
 
 
-def test_a_mean_with_liars_is_allowed_only_behind_a_bound() -> None:
+def test_the_mean_tolerates_attackers_only_after_norm_clipping() -> None:
     robust.get("norm_clipping+mean").check(n=7, f=2)
     for name in ("mean", "arc+mean", "nnm+mean"):
-        with pytest.raises(PreconditionError):
+        with raises(PreconditionError, "rule-precondition"):
             robust.get(name).check(n=7, f=2)
 
 
@@ -122,14 +124,14 @@ def test_shares_of_long_rows_are_those_of_evenly_spaced_coordinates() -> None:
 
 
 def test_info_after_mixing_gives_the_share_through_all_mixtures() -> None:
-    """Row 0 is in nobody's neighbourhood but its own, whose mixture is always trimmed."""
+    """Row 0 is only in its own neighbourhood, whose mixture is always trimmed."""
     x_ND = torch.cat([torch.full((1, 50), 60.0), normal(6, 50)])
     _, info = robust.get("nnm+trimmed_mean")(x_ND, 1, return_info=True)
     assert info.weights_N[0] == 0.0
     assert min(info.weights_N[1:]) > 0.05
 
 
-def test_rules_without_history_have_an_empty_state() -> None:
+def test_stateless_rules_have_an_empty_state() -> None:
     for name in robust.known()[:6]:
         rule = robust.get(name)
         state = rule.init(10)
@@ -139,7 +141,7 @@ def test_rules_without_history_have_an_empty_state() -> None:
         assert isinstance(info, robust.AggregationInfo)
 
 
-def test_history_passes_through_a_composition() -> None:
+def test_state_passes_through_a_composition() -> None:
     rule = robust.get("arc+centred_clipping")
     x_ND = normal(7, 30)
     result_D, state, _ = rule.aggregate(x_ND, 2, rule.init(30))
@@ -151,12 +153,12 @@ def test_history_passes_through_a_composition() -> None:
 
 
 @pytest.mark.parametrize("state", [{}, {"centre": torch.zeros(4)}, {"other": torch.zeros(30)}])
-def test_a_foreign_history_is_refused(state: dict[str, torch.Tensor]) -> None:
-    with pytest.raises(MisuseError, match="history"):
+def test_a_mismatched_rule_state_is_rejected(state: dict[str, torch.Tensor]) -> None:
+    with raises(MisuseError, "invalid-rule-state"):
         robust.CentredClipping().aggregate(normal(7, 30), 2, state)
 
 
-def test_history_keeps_float32_for_half_precision_and_float64_for_float64() -> None:
+def test_state_keeps_float32_for_half_precision_and_float64_for_float64() -> None:
     rule = robust.CentredClipping()
     x_ND = normal(7, 30)
     for dtype, kept in [(torch.bfloat16, torch.float32), (torch.float64, torch.float64)]:
@@ -165,9 +167,10 @@ def test_history_keeps_float32_for_half_precision_and_float64_for_float64() -> N
         rule.aggregate(x_ND.to(dtype), 2, state)
 
 
-def test_unknown_mode_is_refused() -> None:
-    with pytest.raises(MisuseError, match="mode"):
+def test_unknown_mode_is_rejected() -> None:
+    with raises(MisuseError, "invalid-option") as caught:
         robust.Mean()(normal(3, 3), 0, mode="exact")
+    caught.match("'exact'")
 
 
 @pytest.mark.parametrize("name", STANDARD)
@@ -187,31 +190,25 @@ def test_one_row_is_its_own_aggregate() -> None:
             assert torch.equal(robust.get(name)(x_ND, 0), x_ND[0]), name
 
 
-def test_every_public_rule_says_need_cost_and_source() -> None:
-    for name in robust.known():
-        cls = type(robust.get(name)) if name in STANDARD or name == "krum" else None
-        cls = cls or {"nnm": robust.NNM, "arc": robust.ARC}.get(name, robust.NormClipping)
-        text = inspect.getdoc(cls) or ""
-        assert "eed" in text, name
-        assert "Source:" in text or name == "mean", name
-
-
-def test_short_names_are_the_same_objects() -> None:
+def test_robust_exports_the_aggregation_package() -> None:
+    assert "get" in robust.__all__
     for name in robust.__all__:
         assert getattr(robust, name) is getattr(aggregation, name)
 
 
-def test_a_list_of_updates_is_taken_as_well() -> None:
+def test_a_list_of_updates_is_accepted() -> None:
     updates_ND = torch.randn(5, 3, 2)
     assert torch.equal(
         robust.get("median")(list(updates_ND), 1), robust.get("median")(updates_ND, 1)
     )
     for other in (torch.zeros(2, 2), torch.zeros(3, 2).double()):
-        with pytest.raises(MisuseError, match="row 1: not a tensor of the same shape"):
+        with raises(MisuseError, "update-mismatch") as caught:
             robust.get("median")([updates_ND[0], other, updates_ND[2]], 1)
-    with pytest.raises(MisuseError, match="row 1: dict instead of a dense tensor"):
+        caught.match("^update 1")
+    with raises(MisuseError, "not-dense-tensor") as caught:
         robust.get("median")([updates_ND[0], {"weight": updates_ND[1]}, updates_ND[2]], 1)
-    with pytest.raises(MisuseError, match="nothing to aggregate"):
+    caught.match(r"update 1: .*dict")
+    with raises(MisuseError, "no-updates"):
         robust.get("median")([], 0)
 
 
@@ -223,19 +220,19 @@ def test_parameters_are_aggregated_by_the_name_of_a_rule() -> None:
 @pytest.mark.parametrize("mode", ["deterministic", "fast"])
 @pytest.mark.parametrize("name", ["trimmed_mean", "krum"])
 def test_an_expanded_column_is_read_like_any_other(name: str, mode: str) -> None:
-    """Its steps are 0: kernels took such zeros for no address at all."""
+    """Its strides are 0, which the kernels must not confuse with a null pointer."""
     column = torch.zeros(9, 1)
     assert not aggregation.get(name)(column.expand(9, 100), f=2, mode=mode).any()
 
 
 @pytest.mark.parametrize(
-    ("base", "method", "said"),
+    ("base", "method", "pattern"),
     [
         (robust.CoordinateRule, {"combine": lambda _, x, f, **__: x.sort(0)}, "read-only"),
         (robust.CoordinateRule, {"combine": lambda _, x, f, **__: x.mean()}, r"shape \(9,\)"),
         (robust.SpanRule, {"select": lambda _, gram, n, **__: gram[0, :n]}, r"shape \(6,\)"),
     ],
 )
-def test_a_careless_rule_is_told(base: type, method: dict[str, object], said: str) -> None:
-    with pytest.raises((MisuseError, ValueError), match=said):
+def test_a_buggy_custom_rule_raises(base: type, method: dict[str, object], pattern: str) -> None:
+    with pytest.raises((MisuseError, ValueError), match=pattern):
         type("Mine", (base,), {"name": "mine", **method})()(torch.eye(5, 9), 1)

@@ -1,6 +1,6 @@
-"""Every rule against a naive float64 version written from its definition, in vector space.
+"""Every rule against a naive float64 implementation of its definition.
 
-The oracles know nothing of Gram matrices, networks or blocks: they loop over NumPy vectors.
+The oracles use no Gram matrices, sorting networks or blocks: they loop over NumPy vectors.
 """
 
 from collections.abc import Callable
@@ -247,7 +247,7 @@ ORACLES: dict[str, Callable[[Matrix, int], Matrix]] = {
     "centred_clipping(history=false)": memoryless_clipping,
 }
 ELSEWHERE = {"zeno", "bucketing"}
-"""Compared with their definitions in tests of their own: a score, and a random order."""
+"""These need a score or a random order, and are tested in ``test_individual_rules.py``."""
 NAMES = [
     *("median", "trimmed_mean", "krum", "multi_krum", "geometric_median", "centred_clipping"),
     *("nnm+trimmed_mean", "arc+nnm+trimmed_mean", "nnm+arc+median", "nnm+krum", "arc+median"),
@@ -266,12 +266,12 @@ def oracle(name: str, x_ND: Matrix, f: int) -> Matrix:
     return ORACLES[last](x_ND, f)
 
 
-def rows_with_liars(seed: int, n: int, f: int, d: int) -> Matrix:
-    """Honest rows with a common mean and unequal spread; liars of several kinds and lengths."""
+def rows_with_attackers(seed: int, n: int, f: int, d: int) -> Matrix:
+    """Return honest rows with a common mean and unequal spread, and several kinds of attacker."""
     rng = np.random.default_rng(seed)
     x_ND = 0.5 + rng.standard_normal((n, d)) * np.exp(rng.normal(size=(n, 1)) / 3)
-    for liar in range(f):
-        x_ND[liar * 2] = [-4.0, 9.0, 0.01][liar % 3] * (1 + rng.random(d))
+    for attacker in range(f):
+        x_ND[attacker * 2] = [-4.0, 9.0, 0.01][attacker % 3] * (1 + rng.random(d))
     return x_ND.astype(np.float32).astype(np.float64)
 
 
@@ -283,7 +283,7 @@ def test_every_known_name_has_an_oracle() -> None:
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize(("n", "f", "d"), [(7, 2, 501), (12, 3, 40), (13, 0, 300)])
 def test_rule_equals_its_definition(name: str, n: int, f: int, d: int, mode: str) -> None:
-    x_ND = rows_with_liars(n, n, f, d)
+    x_ND = rows_with_attackers(n, n, f, d)
     rule = robust.get(name)
     state = {key: torch.tensor(own_vector(d), dtype=torch.float32) for key in rule.last.inputs}
     x = torch.tensor(x_ND, dtype=torch.float32)
@@ -295,14 +295,14 @@ def test_rule_equals_its_definition(name: str, n: int, f: int, d: int, mode: str
 
 @pytest.mark.parametrize("n", [1, 2, 5])
 def test_mean_equals_its_definition(n: int) -> None:
-    x_ND = rows_with_liars(n, n, 0, 100)
+    x_ND = rows_with_attackers(n, n, 0, 100)
     found_D = robust.Mean()(torch.tensor(x_ND, dtype=torch.float32), 0)
     np.testing.assert_allclose(found_D.numpy(), mean(x_ND, 0), rtol=1e-6, atol=1e-7)
 
 
-def test_blocks_of_columns_join_without_a_seam() -> None:
+def test_block_boundaries_do_not_affect_the_result() -> None:
     """d above every block width, and not a multiple of any."""
-    x_ND = rows_with_liars(5, 5, 1, 70_001)
+    x_ND = rows_with_attackers(5, 5, 1, 70_001)
     for name in ("trimmed_mean", "nnm+median", "multi_krum"):
         found_D = robust.get(name)(torch.tensor(x_ND, dtype=torch.float32), 1)
         np.testing.assert_allclose(found_D.numpy(), oracle(name, x_ND, 1), rtol=1e-5, atol=1e-5)
@@ -312,7 +312,7 @@ def test_the_oracles_tell_rules_apart() -> None:
     """Negative control: no two rules agree on all of four inputs, so none can stand in."""
     draw = np.random.default_rng(0).standard_normal
     noise_ND = draw((12, 40)) + 0.5 * np.random.default_rng(99).standard_normal(40)
-    inputs = [*(rows_with_liars(seed, 12, 3, 40) for seed in range(3)), noise_ND]
+    inputs = [*(rows_with_attackers(seed, 12, 3, 40) for seed in range(3)), noise_ND]
     results = {name: np.stack([oracle(name, x_ND, 3) for x_ND in inputs]) for name in NAMES}
     for (name, result_D), (other, other_D) in combinations(results.items(), 2):
         assert not np.allclose(result_D, other_D, rtol=3e-5, atol=3e-5), (name, other)
@@ -322,7 +322,7 @@ def test_the_oracles_tell_rules_apart() -> None:
 @pytest.mark.parametrize(("n", "f"), [(11, 2), (15, 3), (19, 4), (27, 6)])
 def test_bulyan_keeps_the_nearest_values_however_few(n: int, f: int, mode: str) -> None:
     """With three and more times as many values as are kept, some rise by several places."""
-    x_ND = rows_with_liars(n, n, f, 40)
+    x_ND = rows_with_attackers(n, n, f, 40)
     found_D = robust.Bulyan()(torch.tensor(x_ND, dtype=torch.float32), f, mode=mode)
     np.testing.assert_allclose(found_D.numpy(), bulyan(x_ND, f), rtol=3e-5, atol=3e-5)
 
@@ -341,17 +341,17 @@ def test_both_neighbour_counts_of_krum_choose_as_published() -> None:
 
 def test_geometric_median_is_a_stationary_point() -> None:
     """Independent of any iteration: the unit vectors towards the rows add up to zero."""
-    x_ND = rows_with_liars(3, 9, 3, 60)
+    x_ND = rows_with_attackers(3, 9, 3, 60)
     z_D = robust.GeometricMedian()(torch.tensor(x_ND), 3).numpy()
     assert norm(sum((x - z_D) / norm(x - z_D) for x in x_ND)) < 1e-4
 
 
-def test_centred_clipping_goes_on_from_the_previous_aggregate() -> None:
+def test_centred_clipping_starts_from_the_previous_aggregate() -> None:
     rule = robust.CentredClipping()
     state, centre_D = rule.init(80), np.zeros(80)
     assert state["centre"].shape == (80,)
     for round_ in range(3):
-        x_ND = rows_with_liars(round_, 7, 2, 80)
+        x_ND = rows_with_attackers(round_, 7, 2, 80)
         before = state["centre"].clone()
         result_D, after, _ = rule.aggregate(torch.tensor(x_ND, dtype=torch.float32), 2, state)
         centre_D = centred_clipping(x_ND, 2, centre_D)
@@ -369,7 +369,7 @@ def test_static_thresholds_are_used_as_given() -> None:
 
 
 def test_multi_krum_takes_the_m_given() -> None:
-    x_ND = rows_with_liars(4, 9, 2, 33)
+    x_ND = rows_with_attackers(4, 9, 2, 33)
     expected_D = x_ND[krum_order(x_ND, 2)[:3]].mean(axis=0)
     found_D = robust.MultiKrum(m=3)(torch.tensor(x_ND), 2)
     np.testing.assert_allclose(found_D.numpy(), expected_D, rtol=1e-12)

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.sparse import SparseRows
@@ -62,18 +63,19 @@ def test_updates_without_any_entry_give_zero(name: str) -> None:
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
-def test_a_value_that_is_no_number_is_refused_by_row_and_coordinate(bad: float) -> None:
+def test_non_finite_values_are_rejected_with_their_position(bad: float) -> None:
     dense_ND = sparse_updates()
     dense_ND[3, 777] = bad
-    with pytest.raises(MisuseError, match=r"row 3: .* at coordinate 777"):
+    with raises(MisuseError, "non-finite-update") as caught:
         robust.aggregate_sparse(robust.Krum(), dense_ND.to_sparse(), 1)
+    caught.match(r"update 3: .* coordinate 777")
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_unsupported_layouts_rules_and_f_are_rejected() -> None:
     sparse_ND = sparse_updates().to_sparse()
-    with pytest.raises(MisuseError, match="COO"):
+    with raises(MisuseError, "invalid-sparse-updates"):
         robust.aggregate_sparse(robust.Krum(), sparse_updates(), 1)
-    with pytest.raises(MisuseError, match="history"):
+    with raises(MisuseError, "stateful-rule-unsupported"):
         robust.aggregate_sparse(robust.CentredClipping(), sparse_ND, 1)
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "rule-precondition"):
         robust.aggregate_sparse(robust.Krum(), sparse_ND, 4)

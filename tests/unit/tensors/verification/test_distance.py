@@ -1,4 +1,4 @@
-"""Distances between answers: values worked out by hand or another way, and what liars send."""
+"""Output distances against known values and naive implementations, and on adversarial input."""
 
 import math
 from collections.abc import Callable
@@ -15,7 +15,7 @@ NUMERIC = [distance.relative_l2, distance.max_abs, distance.cosine]
 LOGITS = [distance.kl, distance.top_k]
 
 
-def test_numeric_distances_by_hand() -> None:
+def test_numeric_distances_have_known_values() -> None:
     one, other = torch.tensor([3.0, 4.0]), torch.tensor([3.0, 0.0])
     assert distance.relative_l2(one, other) == pytest.approx(4 / 5)
     assert distance.max_abs(one, other) == 4.0
@@ -33,17 +33,17 @@ def test_exact_sees_one_bit_and_the_sign_of_zero() -> None:
 
 
 @pytest.mark.parametrize("measure", [*NUMERIC, *LOGITS])
-def test_a_liars_answer_is_far_and_never_an_error(
+def test_malformed_outputs_are_infinitely_far_and_never_raise(
     measure: Callable[[Tensor, Tensor], float],
 ) -> None:
     honest = torch.randn(3, 20, generator=torch.Generator().manual_seed(0))
-    for lie in (torch.full((3, 20), math.nan), torch.zeros(2, 20), torch.zeros(0)):
-        assert measure(honest, lie) == measure(lie, honest) == math.inf
+    for forged in (torch.full((3, 20), math.nan), torch.zeros(2, 20), torch.zeros(0)):
+        assert measure(honest, forged) == measure(forged, honest) == math.inf
     assert measure(honest, honest.clone()) == pytest.approx(0.0, abs=1e-15)
 
 
 @pytest.mark.parametrize("measure", NUMERIC)
-def test_zeros_and_nothing_are_equal_to_themselves(
+def test_zero_and_empty_tensors_equal_themselves(
     measure: Callable[[Tensor, Tensor], float],
 ) -> None:
     assert measure(torch.zeros(3), torch.zeros(3)) == 0.0
@@ -72,7 +72,7 @@ def test_edit_distance_of_tokens() -> None:
     assert distance.edit("", "ab") == 1.0
 
 
-def test_a_liar_s_endless_text_costs_nothing() -> None:
+def test_overlong_texts_are_not_compared() -> None:
     endless = "a" * (distance.MAX_TOKENS + 1)
     assert distance.edit(endless, endless + "b") == 1.0
     assert distance.edit(endless, endless) == 0.0
@@ -88,13 +88,13 @@ def test_kl_is_that_of_torch() -> None:
     assert distance.kl(one, other) == pytest.approx(both.item() / 2, rel=1e-5)
 
 
-def test_words_that_are_masked_in_both_say_nothing() -> None:
+def test_tokens_masked_on_both_sides_are_ignored() -> None:
     one = torch.tensor([[0.0, 1.0, -math.inf]])
     assert distance.kl(one, one + 1) == pytest.approx(0.0, abs=1e-15)
     assert distance.kl(one, torch.tensor([[0.0, -math.inf, 1.0]])) == math.inf
 
 
-def test_top_k_counts_common_words() -> None:
+def test_top_k_counts_shared_tokens() -> None:
     one = torch.tensor([[4.0, 3.0, 2.0, 1.0], [4.0, 3.0, 2.0, 1.0]])
     other = torch.tensor([[4.0, 1.0, 2.0, 3.0], [3.0, 4.0, 2.0, 1.0]])
     assert distance.top_k(one, other, 2) == pytest.approx(1 / 4)
@@ -112,7 +112,7 @@ def test_text_and_logits_are_weighed_by_alpha() -> None:
 
 
 @pytest.mark.parametrize("measure", [*NUMERIC, *LOGITS, distance.exact])
-def test_a_liar_s_endless_nothing_costs_nothing(
+def test_huge_empty_tensors_allocate_nothing(
     measure: Callable[[Tensor, Tensor], float],
 ) -> None:
     endless = torch.zeros(1 << 40, 0)

@@ -1,4 +1,4 @@
-"""Answers as bytes: read back as they were, and any bytes at all are an answer or a DecodeError."""
+"""Inference outputs round-trip, and any bytes either decode canonically or raise DecodeError."""
 
 import contextlib
 from typing import Any
@@ -8,12 +8,13 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.wire import encode
 from torchbft.tensors.verification.output_codec import DTYPES, decode_output, encode_output
 from torchbft.tensors.verification.tolerance import same
 
-ANSWERS: list[Any] = [
+OUTPUTS: list[Any] = [
     "",
     "In the beginning",
     torch.tensor(1.5),
@@ -23,19 +24,21 @@ ANSWERS: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize("answer", ANSWERS)
-def test_answers_are_read_back(answer: Any) -> None:
-    data = encode_output(answer)
-    assert same(decode_output(data), answer)
-    assert same(decode_output(memoryview(data)), answer)
+@pytest.mark.parametrize("output", OUTPUTS)
+def test_outputs_round_trip(output: Any) -> None:
+    data = encode_output(output)
+    assert same(decode_output(data), output)
+    assert same(decode_output(memoryview(data)), output)
 
 
-@pytest.mark.parametrize("answer", [None, 3, b"x", ("a",), (torch.ones(1), torch.ones(1))])
-def test_other_values_are_no_answers(answer: Any) -> None:
-    with pytest.raises(PreconditionError, match="text, a tensor"):
-        encode_output(answer)
-    with pytest.raises(PreconditionError, match="no bool"):
+@pytest.mark.parametrize("output", [None, 3, b"x", ("a",), (torch.ones(1), torch.ones(1))])
+def test_unsupported_outputs_are_rejected(output: Any) -> None:
+    with raises(PreconditionError, "unsupported-output") as caught:
+        encode_output(output)
+    caught.match(type(output).__name__)
+    with raises(PreconditionError, "unsupported-output") as caught:
         encode_output(torch.ones(1, dtype=torch.bool))
+    caught.match("bool")
 
 
 SIZES = st.lists(st.integers(0, 2**62) | st.integers(0, 3), max_size=17)
@@ -47,7 +50,7 @@ SIZES = st.lists(st.integers(0, 2**62) | st.integers(0, 3), max_size=17)
     SIZES,
     st.binary(max_size=12),
 )
-def test_a_liar_s_fields_are_an_answer_or_refused(
+def test_forged_fields_decode_canonically_or_are_rejected(
     text: str | None, dtype: str, shape: list[int], data: bytes
 ) -> None:
     written = encode([text, dtype, shape, data])
@@ -56,12 +59,12 @@ def test_a_liar_s_fields_are_an_answer_or_refused(
 
 
 @pytest.mark.parametrize("shape", [(1 << 40, 0), (0, 1 << 21), (1 << 11, 0, 1 << 11)])
-def test_no_shape_is_larger_than_its_bytes_vouch_for(shape: tuple[int, ...]) -> None:
-    with pytest.raises(DecodeError, match="no tensor has the shape"):
+def test_empty_tensors_of_huge_shape_are_rejected(shape: tuple[int, ...]) -> None:
+    with raises(DecodeError, "output-too-large"):
         decode_output(encode_output(torch.zeros(shape)))
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_an_answer_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_decode_canonically_or_are_rejected(data: bytes) -> None:
     with contextlib.suppress(DecodeError):
         assert encode_output(decode_output(data)) == data

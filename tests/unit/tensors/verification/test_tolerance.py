@@ -1,4 +1,4 @@
-"""Distances by name: any answer has one, files are read back, and nothing else is taken."""
+"""``Tolerance``: any pair of outputs has a distance, and its file round-trips."""
 
 import math
 from pathlib import Path
@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 import torch
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.tensors.verification.tolerance import KNOWN, Tolerance
 
 LOGITS = torch.tensor([[0.0, 1.0]])
 HONEST: dict[str, Any] = {"exact": ("a", LOGITS), "edit": "abc", "text_and_logits": ("abc", LOGITS)}
-LIES = [
+FORGERIES = [
     None,
     7,
     "xyz",
@@ -29,14 +30,14 @@ LIES = [
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_whatever_a_liar_answers_it_has_a_distance(name: str) -> None:
+def test_any_output_has_a_distance(name: str) -> None:
     tolerance, honest = Tolerance(name), HONEST.get(name, LOGITS)
     assert tolerance(honest, honest) == 0.0
-    for lie in LIES:
-        assert tolerance(honest, lie) > 0
-        assert tolerance(lie, honest) > 0
-        for other in LIES:  # colluding liars
-            assert not math.isnan(tolerance(lie, other))
+    for forged in FORGERIES:
+        assert tolerance(honest, forged) > 0
+        assert tolerance(forged, honest) > 0
+        for other in FORGERIES:  # colluding attackers
+            assert not math.isnan(tolerance(forged, other))
 
 
 def test_alpha_weighs_the_text() -> None:
@@ -45,7 +46,7 @@ def test_alpha_weighs_the_text() -> None:
         assert tolerance(("ab", LOGITS), ("ac", LOGITS)) == pytest.approx(alpha / 2)
 
 
-def test_a_file_is_read_back(tmp_path: Path) -> None:
+def test_a_tolerance_round_trips_through_a_file(tmp_path: Path) -> None:
     path = tmp_path / "run" / "distance.json"
     tolerance = Tolerance("text_and_logits", 0.01, 0.3, {"samples": 5})
     tolerance.save(path)
@@ -53,15 +54,17 @@ def test_a_file_is_read_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"distance": "far"}', '{"epsilon": -1}', '{"x": 1}'])
-def test_a_file_that_is_no_tolerance_is_refused(tmp_path: Path, text: str) -> None:
+def test_an_invalid_or_missing_file_is_rejected(tmp_path: Path, text: str) -> None:
     path = tmp_path / "distance.json"
     path.write_text(text)
-    with pytest.raises(ConfigError, match="no tolerance"):
+    with raises(ConfigError, "invalid-tolerance"):
         Tolerance.load(path)
-    with pytest.raises(ConfigError, match="no tolerance"):
+    with raises(ConfigError, "invalid-tolerance") as caught:
         Tolerance.load(tmp_path / "missing.json")
+    caught.match(r"missing.json")
 
 
-def test_an_unknown_distance_is_refused() -> None:
-    with pytest.raises(PreconditionError, match="no distance 'far'"):
+def test_an_unknown_distance_is_rejected() -> None:
+    with raises(PreconditionError, "unknown-distance") as caught:
         Tolerance("far")
+    caught.match("'far'")

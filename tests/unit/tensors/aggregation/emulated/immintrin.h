@@ -1,5 +1,5 @@
-/* Stands in for the compiler's header, so that the loops of every width run on any x86-64. That
- * tests their lanes, tiles and scratch memory, not the instructions that a compiler picks. */
+/* Replaces the compiler's header, so that the kernels of every SIMD level run on any x86-64 CPU.
+ * This tests their lanes, tiles and scratch memory, but not the compiler's instruction selection. */
 #define target(features) unused
 #define __builtin_cpu_supports(feature) 1
 

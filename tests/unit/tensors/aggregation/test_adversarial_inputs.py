@@ -1,8 +1,8 @@
-"""A01 to A11 of real use and their neighbours, on every rule and stage that is registered.
+"""Numerically difficult and malformed inputs, on every registered rule and pre-aggregation.
 
-A new rule joins by being registered; the standard compositions take part as well. What a case does
-not ask of a rule stands in ``EXCEPT``, with the reason. Negative controls, and what no single rule
-is asked, are in ``test_aggregation_cases_from_use.py``.
+A new rule is covered as soon as it is registered, and so are the standard compositions. ``EXCEPT``
+lists the cases that do not apply to a rule, with the reason. Further negative controls and
+rule-specific cases are in ``test_known_pitfalls.py``.
 """
 
 from __future__ import annotations
@@ -16,19 +16,20 @@ import pytest
 import torch
 from torch import Tensor
 
+from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.compose import STANDARD
 
 N, SPREAD = 12, 3e-5
-"""Rows of most cases: the least at which every rule bears two liars. Deviation of case A02."""
+"""The smallest n at which every robust rule tolerates f = 2, and the spread of near-equal rows."""
 GIVEN = {"static_clipping": "static_clipping(threshold=1000)"}
 NAMES = tuple(dict.fromkeys((*robust.known(), *STANDARD)))
 PRE_AGGREGATIONS = ("nnm", "arc", "norm_clipping", "static_clipping", "norm_scaling", "bucketing")
 
 
 def named(name: str) -> robust.Rule:
-    """The rule of this name; a stage stands before a median; Zeno scores the distance to 2."""
+    """Build a rule. A pre-aggregation is followed by a median; Zeno scores the distance to 2."""
     if name == "zeno":
         return robust.Zeno(lambda row_D: -float((row_D.double() - 2.0).norm()))
     return robust.get(f"{GIVEN.get(name, name)}+median" if name in PRE_AGGREGATIONS else name)
@@ -43,11 +44,11 @@ class Subject:
 
     @property
     def f(self) -> int:
-        """Liars that it is told of: two, or none where it bears none."""
+        """The number of attackers: two, or zero if the rule tolerates none."""
         return 2 if named(self.name).withstands(n=N, f=2) else 0
 
     def run(self, x_ND: Tensor, f: int | None = None) -> tuple[Tensor, robust.AggregationInfo]:
-        """Call it. Where it needs a vector of the caller's own, that is the last row."""
+        """Call the rule, passing the last row as any extra input that it needs."""
         rule = named(self.name)
         own = {key: x_ND[-1].detach().reshape(-1).float() for key in rule.last.inputs}
         state = {key: own.get(key, zero) for key, zero in rule.init(x_ND[0].numel()).items()}
@@ -62,19 +63,20 @@ def normal(seed: int, n: int = N, d: int = 70) -> Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed))
 
 
-def a01_a_value_that_is_no_number_is_refused_with_its_place(rule: Subject) -> None:
+def non_finite_values_are_rejected_with_their_position(rule: Subject) -> None:
     for bad in (float("nan"), -float("nan"), float("inf"), -float("inf")):
         x_ND = normal(1)
         x_ND[4, 17] = bad
-        with pytest.raises(MisuseError, match="row 4: non-finite value at coordinate 17"):
+        with raises(MisuseError, "non-finite-update") as caught:
             rule(x_ND)
+        caught.match(r"update 4: .* coordinate 17")
         rest = [row for row in x_ND if robust.check_updates([row], 70) == [None]]
         assert len(rest) == N - 1
         assert torch.isfinite(rule(torch.stack(rest), max(0, rule.f - 1))).all()
 
 
-def a02_rows_that_almost_agree_far_from_zero_are_told_apart(rule: Subject) -> None:
-    """As in float64: an expanded square of float32 has lost every distance here."""
+def near_equal_rows_far_from_zero_are_distinguished(rule: Subject) -> None:
+    """The result must match float64, although an uncentred float32 Gram matrix would be useless."""
     x_ND = 1 + SPREAD * normal(2, d=20_000)
     x_ND[: rule.f] += 5 * SPREAD
     found_D, info = rule.run(x_ND)
@@ -83,7 +85,7 @@ def a02_rows_that_almost_agree_far_from_zero_are_told_apart(rule: Subject) -> No
     np.testing.assert_allclose(info.weights_N, exact.weights_N, atol=1e-2)
 
 
-def a03_half_precision_is_computed_in_single(rule: Subject) -> None:
+def half_precision_is_computed_in_float32(rule: Subject) -> None:
     for dtype in (torch.float16, torch.bfloat16):
         x_ND = (300 + normal(3)).to(dtype)
         x_ND[: rule.f] = (normal(4)[: rule.f] / 100).to(dtype)
@@ -92,35 +94,37 @@ def a03_half_precision_is_computed_in_single(rule: Subject) -> None:
         assert float((found_D.double() - exact_D).abs().max()) <= torch.finfo(dtype).eps * 301
 
 
-def a05_a_row_of_another_shape_is_refused_and_never_broadcast(rule: Subject) -> None:
+def a_row_of_another_shape_is_rejected_and_not_broadcast(rule: Subject) -> None:
     for shape in ((7,), (1,), (1, 6), ()):
         rows = [{"w": torch.ones(6)} for _ in range(N)]
         rows[3] = {"w": torch.ones(shape)}
-        with pytest.raises(MisuseError, match="row 3: other shapes than row 0"):
+        with raises(MisuseError, "update-mismatch") as caught:
             robust.aggregate(named(rule.name), rows, rule.f, mode=rule.mode)
+        caught.match(r"update 3 .* update 0")
 
 
-def a06_too_few_rows_are_refused_by_name_and_the_least_number_is_enough(rule: Subject) -> None:
+def the_minimum_n_is_enough_and_one_less_is_rejected(rule: Subject) -> None:
     for f in range(rule.f + 1):
         least = next(n for n in range(1, 99) if named(rule.name).withstands(n=n, f=f))
         assert torch.isfinite(rule(normal(f, least), f)).all()
-        with pytest.raises(PreconditionError, match=f"needs .*, but n={least - 1}, f={f}"):
+        with raises(PreconditionError, "rule-precondition") as caught:
             named(rule.name).check(n=least - 1, f=f)
+        caught.match(f"n={least - 1}, f={f}")
         if least > 1:
-            with pytest.raises(PreconditionError):
+            with raises(PreconditionError, "rule-precondition"):
                 rule(normal(f, least - 1), f)
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "rule-precondition"):
         named(rule.name).check(n=N, f=-1)
 
 
-def a07_an_even_number_of_rows_gives_no_bias(rule: Subject) -> None:
+def an_even_number_of_rows_gives_no_bias(rule: Subject) -> None:
     """The lower of two middle values would break the symmetry."""
     x_ND = normal(7)
     x_ND[: rule.f] *= 5
     assert torch.allclose(rule(-x_ND), -rule(x_ND), rtol=1e-5, atol=1e-6)
 
 
-def a08_equal_rows_give_that_row_and_never_a_negative_zero(rule: Subject) -> None:
+def equal_rows_give_that_row_and_never_a_negative_zero(rule: Subject) -> None:
     for value in (0.0, -0.0, 2.5, -1e-30):
         found_D, info = rule.run(torch.full((N, 50), value))
         assert torch.allclose(found_D, torch.full((50,), value), rtol=1e-5, atol=0.0)
@@ -128,14 +132,14 @@ def a08_equal_rows_give_that_row_and_never_a_negative_zero(rule: Subject) -> Non
         assert np.isfinite(info.weights_N).all()
 
 
-def a08_equal_honest_rows_win_over_equal_outliers(rule: Subject) -> None:
+def equal_honest_rows_win_over_equal_outliers(rule: Subject) -> None:
     for outlier in (5.0, -1e20, 3e38, 0.0):
         x_ND = torch.full((N, 50), 2.0)
         x_ND[: rule.f] = outlier
         assert float((rule(x_ND) - 2.0).abs().max()) <= 1e-4  # what a smoothed median leaves
 
 
-def a08_rows_of_1e20_leave_a_result_no_longer_than_the_honest_rows(rule: Subject) -> None:
+def rows_of_1e20_leave_a_result_no_longer_than_the_honest_rows(rule: Subject) -> None:
     x_ND = normal(8, d=300)
     longest = float(x_ND[rule.f :].norm(dim=1).max())
     x_ND[: rule.f] = torch.tensor([1e20, -1e20])[: rule.f, None]
@@ -144,7 +148,7 @@ def a08_rows_of_1e20_leave_a_result_no_longer_than_the_honest_rows(rule: Subject
     assert np.isfinite(info.weights_N).all()
 
 
-def a09_every_float_dtype_comes_back_and_inputs_stay_untouched(rule: Subject) -> None:
+def every_float_dtype_is_preserved_and_inputs_are_unmodified(rule: Subject) -> None:
     for dtype in (torch.float32, torch.float64, torch.float16, torch.bfloat16):
         x_ND = normal(9).to(dtype)
         before_ND = x_ND.clone()
@@ -153,11 +157,11 @@ def a09_every_float_dtype_comes_back_and_inputs_stay_untouched(rule: Subject) ->
         found_D.add_(1.0)
         assert torch.equal(x_ND, before_ND)
     for dtype in (torch.int64, torch.bool, torch.complex64):
-        with pytest.raises(MisuseError, match="dtype"):
+        with raises(MisuseError, "unsupported-dtype"):
             named(rule.name)(torch.ones(N, 3).to(dtype), 0)
 
 
-def a09_strides_gradients_and_shapes_make_no_difference(rule: Subject) -> None:
+def strides_gradients_and_shapes_make_no_difference(rule: Subject) -> None:
     x_ND, tolerance = normal(10), 0.0 if rule.mode == "deterministic" else 1e-6
     expected_D = rule(x_ND)
     strided_ND = torch.stack([x_ND, x_ND], dim=2)[:, :, 0]
@@ -170,7 +174,7 @@ def a09_strides_gradients_and_shapes_make_no_difference(rule: Subject) -> None:
     assert rule(x_ND[:, :0]).shape == (0,)
 
 
-def a10_copies_of_a_row_and_the_order_of_rows_make_no_difference(rule: Subject) -> None:
+def copies_of_a_row_and_the_order_of_rows_make_no_difference(rule: Subject) -> None:
     x_ND = normal(4)
     x_ND[: rule.f] *= 5
     x_ND[6] = x_ND[5]
@@ -184,7 +188,7 @@ def a10_copies_of_a_row_and_the_order_of_rows_make_no_difference(rule: Subject) 
     np.testing.assert_allclose(moved_N, other.weights_N, atol=3e-2)
 
 
-def a11_a_huge_row_hides_no_other_liar(rule: Subject) -> None:
+def a_huge_row_does_not_hide_another_attacker(rule: Subject) -> None:
     """One row of 1e20 and another of 50 deviations, with the lowest ids."""
     x_ND = normal(11, d=1000)
     honest_ND = x_ND[rule.f :].clone()
@@ -204,7 +208,7 @@ def adding_a_constant_moves_the_result_by_it(rule: Subject) -> None:
     assert float((rule(x_ND + 1000).double() - moved_D).abs().max()) <= units * 2.0**-13
 
 
-def one_row_without_liars_is_the_result(rule: Subject) -> None:
+def a_single_row_is_its_own_aggregate(rule: Subject) -> None:
     x_ND = normal(3, 1)
     if named(rule.name).withstands(n=1, f=0):
         assert torch.allclose(rule(x_ND, 0), x_ND[0], atol=1e-6)
@@ -218,31 +222,31 @@ def both_modes_agree(rule: Subject) -> None:
 
 
 CASES: list[Callable[[Subject], None]] = [
-    a01_a_value_that_is_no_number_is_refused_with_its_place,
-    a02_rows_that_almost_agree_far_from_zero_are_told_apart,
-    a03_half_precision_is_computed_in_single,
-    a05_a_row_of_another_shape_is_refused_and_never_broadcast,
-    a06_too_few_rows_are_refused_by_name_and_the_least_number_is_enough,
-    a07_an_even_number_of_rows_gives_no_bias,
-    a08_equal_rows_give_that_row_and_never_a_negative_zero,
-    a08_equal_honest_rows_win_over_equal_outliers,
-    a08_rows_of_1e20_leave_a_result_no_longer_than_the_honest_rows,
-    a09_every_float_dtype_comes_back_and_inputs_stay_untouched,
-    a09_strides_gradients_and_shapes_make_no_difference,
-    a10_copies_of_a_row_and_the_order_of_rows_make_no_difference,
-    a11_a_huge_row_hides_no_other_liar,
+    non_finite_values_are_rejected_with_their_position,
+    near_equal_rows_far_from_zero_are_distinguished,
+    half_precision_is_computed_in_float32,
+    a_row_of_another_shape_is_rejected_and_not_broadcast,
+    the_minimum_n_is_enough_and_one_less_is_rejected,
+    an_even_number_of_rows_gives_no_bias,
+    equal_rows_give_that_row_and_never_a_negative_zero,
+    equal_honest_rows_win_over_equal_outliers,
+    rows_of_1e20_leave_a_result_no_longer_than_the_honest_rows,
+    every_float_dtype_is_preserved_and_inputs_are_unmodified,
+    strides_gradients_and_shapes_make_no_difference,
+    copies_of_a_row_and_the_order_of_rows_make_no_difference,
+    a_huge_row_does_not_hide_another_attacker,
     adding_a_constant_moves_the_result_by_it,
-    one_row_without_liars_is_the_result,
+    a_single_row_is_its_own_aggregate,
     both_modes_agree,
 ]
 SIGNS = {"sign_majority": "gives signs, not values"}
 DRAWN = {"bucketing": "draws its buckets from the bits of the rows and their order"}
 FROM_ZERO = "measures lengths from zero"
 EXCEPT: dict[Callable[[Subject], None], dict[str, str]] = {
-    a02_rows_that_almost_agree_far_from_zero_are_told_apart: DRAWN,
-    a08_equal_rows_give_that_row_and_never_a_negative_zero: SIGNS,
-    a08_equal_honest_rows_win_over_equal_outliers: SIGNS,
-    a10_copies_of_a_row_and_the_order_of_rows_make_no_difference: DRAWN,
+    near_equal_rows_far_from_zero_are_distinguished: DRAWN,
+    equal_rows_give_that_row_and_never_a_negative_zero: SIGNS,
+    equal_honest_rows_win_over_equal_outliers: SIGNS,
+    copies_of_a_row_and_the_order_of_rows_make_no_difference: DRAWN,
     adding_a_constant_moves_the_result_by_it: {
         **{
             name: FROM_ZERO
@@ -252,7 +256,7 @@ EXCEPT: dict[Callable[[Subject], None], dict[str, str]] = {
         **{name: FROM_ZERO for name in ("static_clipping", "fltrust")},
         **{"zeno": "scores the distance to a fixed point", **SIGNS, **DRAWN},
     },
-    one_row_without_liars_is_the_result: SIGNS,
+    a_single_row_is_its_own_aggregate: SIGNS,
     both_modes_agree: DRAWN,
 }
 
@@ -260,23 +264,23 @@ EXCEPT: dict[Callable[[Subject], None], dict[str, str]] = {
 @pytest.mark.parametrize("mode", ["deterministic", "fast"])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
-def test_case(case: Callable[[Subject], None], name: str, mode: str) -> None:
+def test_every_rule_handles(case: Callable[[Subject], None], name: str, mode: str) -> None:
     if name not in EXCEPT.get(case, {}):
         case(Subject(name, mode))
 
 
-def test_exceptions_are_of_registered_rules_and_needed() -> None:
-    """What passes all the same is no exception; negative control for the cases, too."""
+def test_every_exception_is_needed() -> None:
+    """Every listed exception really fails, which is also a negative control for the cases."""
     for case, names in EXCEPT.items():
         for name in names:
             with pytest.raises(AssertionError):
                 deque(map(case, (Subject(name, "deterministic"), Subject(name, "fast"))), maxlen=0)
 
 
-def test_the_cases_refuse_a_median_of_the_lower_middle_value(
+def test_the_cases_catch_a_lower_median(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Negative control: the median of other libraries (case A07)."""
+    """Negative control: some libraries return the lower of the two middle values."""
     monkeypatch.setattr(robust.Median, "kept", lambda self, n, f: ((n - 1) // 2, (n + 1) // 2))
     with pytest.raises(AssertionError):
-        a07_an_even_number_of_rows_gives_no_bias(Subject("median", "deterministic"))
+        an_even_number_of_rows_gives_no_bias(Subject("median", "deterministic"))

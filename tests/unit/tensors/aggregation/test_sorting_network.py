@@ -1,4 +1,4 @@
-"""The min/max network against the 0-1 principle, and its medians against NumPy."""
+"""The sorting networks, checked with the 0-1 principle and against NumPy."""
 
 from itertools import product
 from typing import Any
@@ -7,24 +7,25 @@ import numpy as np
 import pytest
 import torch
 
+from checks import raises
+from kernel_selection import use_kernels
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors import kernels
 from torchbft.tensors.aggregation.sorting_network import (
     Network,
+    candidate_networks,
+    compile_network,
     mean_of,
     median_of,
     order_statistics,
     pairwise_sort,
-    program,
-    selections,
 )
 
 ALL_BITS = {
     n: np.array(list(product([0.0, 1.0], repeat=n)), np.float32).T.copy() for n in range(1, 12)
 }
 FORMS = {"array": lambda block_NB: block_NB, "tensor": torch.from_numpy}
-"""What the network is given on a CPU, and on another device."""
+"""The network gets arrays on a CPU and tensors on other devices."""
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -48,17 +49,17 @@ def test_pruned_network_places_the_wanted_ranks(n: int, first: int, last: int, f
 
 def test_pruning_removes_work_and_an_unpruned_rank_needs_all_of_it() -> None:
     def steps(first: int, *, ordered: bool) -> int:
-        return len(program(16, first, 16 - first, ordered=ordered)[0])
+        return len(compile_network(16, first, 16 - first, ordered=ordered)[0])
 
     assert steps(4, ordered=False) < steps(4, ordered=True) < steps(0, ordered=True)
     assert steps(0, ordered=True) == 2 * 63, "as many comparators as Batcher's network"
 
 
 def selects(network: Network, n: int, f: int) -> bool:
-    """Whether all but f at either end come to the middle, for each input of zeros and ones.
+    """Return whether the network moves the middle n − 2f ranks to the middle for every 0-1 input.
 
-    An input is a number's bits; those that have become equal are followed as one, and a row joins
-    when a comparator first reads it. So there are far fewer than 2^n.
+    Each input is the bits of an integer. Inputs that have become equal are merged, and a row is
+    added only when a comparator first reads it, so far fewer than 2^n states are tracked.
     """
     reach, turns = list(range(n)), []
     for low, high in network:
@@ -74,10 +75,13 @@ def selects(network: Network, n: int, f: int) -> bool:
     return np.array_equal(bits_NS[f : n - f].sum(0), np.sort(bits_NS, 0)[f : n - f].sum(0))
 
 
-@pytest.mark.parametrize("n", [*range(1, 21), 30, 32])
+@pytest.mark.parametrize(
+    "n",
+    [*range(1, 17), *(pytest.param(n, marks=pytest.mark.slow) for n in (*range(17, 21), 30, 32))],
+)
 def test_each_network_that_may_be_chosen_selects_on_every_zero_one_input(n: int) -> None:
     for f in range((n + 1) // 2) if n <= 16 else (n // 4, n // 3, (n - 1) // 2):
-        for network in selections(n, f, n - f, ordered=False):
+        for network in candidate_networks(n, f, n - f, ordered=False):
             assert selects(network, n, f)
 
 
@@ -98,7 +102,7 @@ def test_median_is_the_true_median(n: int, form: str) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_mean_of_rows_rounds_once_and_settles_the_sign_of_zero(form: str) -> None:
+def test_the_mean_rounds_once_and_never_gives_negative_zero(form: str) -> None:
     rows = np.array([[1e8, -0.0], [1.0, -0.0], [-1e8, -0.0]], np.float32)
     mean_B = np.asarray(mean_of(list(FORMS[form](rows))))
     assert mean_B[0] == np.float32(1 / 3)
@@ -124,20 +128,21 @@ def test_the_extremes_show_a_bad_value_in_any_row(name: str, n: int, bad: float)
     for row in range(n):
         x_ND, out_D = torch.randn(n, 70), torch.zeros(70)
         x_ND[row, 2 * row] = bad
-        with kernels.using(None), pytest.raises(MisuseError, match=f"row {row}: .* {2 * row}"):
+        with use_kernels(None), raises(MisuseError, "non-finite-update") as caught:
             robust.get(name)(x_ND, n // 4, mode="fast", out=out_D)
+        caught.match(rf"update {row}: .* {2 * row}")
         assert torch.isfinite(out_D).all()
 
 
 @pytest.mark.parametrize("value", [1e37, 1e38, -3e38])
 def test_the_extremes_show_a_sum_that_would_overflow(value: float) -> None:
     x_ND = torch.full((10, 3), value)
-    with kernels.using(None):
+    with use_kernels(None):
         torch.testing.assert_close(robust.TrimmedMean()(x_ND, 1, mode="fast"), x_ND[0])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_no_shortcut_passes_by_the_combine_of_a_subclass(dtype: torch.dtype) -> None:
+def test_no_shortcut_bypasses_the_combine_of_a_subclass(dtype: torch.dtype) -> None:
     class Clipped(robust.TrimmedMean):
         def combine(self, block_NB: Any, f: int, **named: Any) -> Any:
             return super().combine(block_NB, f, **named).clip(-1, 1)

@@ -1,6 +1,6 @@
-"""A01 to A11, inputs that broke other aggregation libraries: causes, reasons and negative controls.
+"""Inputs that have broken other aggregation libraries, with negative controls.
 
-``test_hostile_input.py`` runs the cases on every rule.
+``test_adversarial_inputs.py`` runs the general form of these cases on every registered rule.
 """
 
 import ast
@@ -11,39 +11,40 @@ import numpy as np
 import pytest
 import torch
 
+from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation.compose import STANDARD
 
-CHOOSING = ["krum", "multi_krum", "mda", "smea", "faba", "dnc", "caf", "nnm+krum"]
-"""Rules that leave out whole rows."""
+SELECTING = ["krum", "multi_krum", "mda", "smea", "faba", "dnc", "caf", "nnm+krum"]
+"""Rules that drop whole updates."""
 
 
 def normal(seed: int, n: int, d: int) -> torch.Tensor:
     return torch.randn(n, d, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize("name", CHOOSING)
-def test_a02_values_near_one_with_tiny_spread_never_let_a_shifted_row_win(name: str) -> None:
+@pytest.mark.parametrize("name", SELECTING)
+def test_a_shifted_update_loses_among_values_near_one_with_tiny_spread(name: str) -> None:
     n, f, d = (13, 3, 100_000) if name == "smea" else (30, 7, 100_000)
     rng = np.random.default_rng(2)
     x_ND = torch.from_numpy(1 + 3e-5 * rng.standard_normal((n, d), dtype=np.float32))
     x_ND[:f] += 5 * 3e-5
     _, info = robust.get(name)(x_ND, f, return_info=True)
-    assert max(info.weights_N[:f]) < 1e-3  # caf weighs, the others leave out
+    assert max(info.weights_N[:f]) < 1e-3  # caf down-weights; the others drop
 
 
-@pytest.mark.parametrize("name", [*CHOOSING[:6], "cge"])
-def test_a08_ties_are_broken_by_peer_id(name: str) -> None:
+@pytest.mark.parametrize("name", [*SELECTING[:6], "cge"])
+def test_ties_are_broken_by_peer_id(name: str) -> None:
     """Five equal rows: those of the lowest ids are kept."""
     _, info = robust.get(name)(torch.full((5, 6), 3.0), 1, return_info=True)
     kept = [row for row, weight in enumerate(info.weights_N) if weight > 0]
     assert kept == list(range(len(kept)))
 
 
-def test_a02_the_expanded_square_without_centring_does_choose_a_shifted_row() -> None:
-    """Negative control: on such input the usual float32 formula has lost every distance."""
+def test_distances_without_centring_lose_all_precision() -> None:
+    """Negative control: on this input the usual float32 formula loses every distance."""
     rng = np.random.default_rng(2)
     x_ND = torch.from_numpy(1 + 3e-5 * rng.standard_normal((30, 20_000), dtype=np.float32))
     x_ND[:7] += 5 * 3e-5
@@ -52,12 +53,12 @@ def test_a02_the_expanded_square_without_centring_does_choose_a_shifted_row() ->
     exact_NN = torch.cdist(x_ND.double(), x_ND.double()).square()
     off = ~torch.eye(30, dtype=torch.bool)
     error_NN = (expanded_NN.double() - exact_NN).abs() / exact_NN.clamp(min=1e-30)
-    # An error as large as the distance itself leaves no digit of it; how much larger it is depends
-    # on the order in which a BLAS adds, and so on its threads.
+    # An error as large as the distance leaves no correct digit. Its exact size depends on the
+    # summation order of BLAS, and so on the thread count.
     assert float(error_NN[off].median()) > 1.0
 
 
-def test_a04_no_row_has_a_weight_of_its_own_to_declare() -> None:
+def test_a_peer_cannot_declare_its_own_weight() -> None:
     x_ND = normal(5, 4, 10)
     _, info = robust.Mean()(x_ND, 0, return_info=True)
     assert info.weights_N == [0.25] * 4
@@ -65,7 +66,7 @@ def test_a04_no_row_has_a_weight_of_its_own_to_declare() -> None:
         assert not {"weights", "counts", "num_examples"} & set(inspect.signature(call).parameters)
 
 
-def test_a05_a_row_of_another_shape_is_refused_and_never_broadcast() -> None:
+def test_check_updates_rejects_other_shapes_instead_of_broadcasting() -> None:
     rows = [torch.zeros(6), torch.zeros(7), torch.zeros(1), torch.zeros(1, 6), torch.tensor(0.0)]
     assert robust.check_updates(rows, 6) == [
         None,
@@ -93,32 +94,33 @@ def test_a05_a_row_of_another_shape_is_refused_and_never_broadcast() -> None:
         ("mean", 0, 0, "f = 0"),
     ],
 )
-def test_a06_a_need_that_fails_names_rule_n_f_and_bound(
+def test_a_failed_precondition_names_rule_n_f_and_bound(
     name: str, n: int, f: int, bound: str
 ) -> None:
-    with pytest.raises(PreconditionError) as caught:
+    with raises(PreconditionError, "rule-precondition") as caught:
         robust.get(name).check(n=n, f=f)
     assert name.split("+")[-1] in str(caught.value) or name.split("+")[0] in str(caught.value)
-    assert f"needs {bound}, but n={n}, f={f}" in str(caught.value)
+    assert f"{bound}, got n={n}, f={f}" in str(caught.value)
     if n > 0:
-        with pytest.raises(PreconditionError):
+        with raises(PreconditionError, "rule-precondition"):
             robust.get(name)(torch.zeros(n, 3), f)
 
 
-def test_a06_multi_krum_refuses_an_m_that_could_include_a_liar_majority() -> None:
+def test_multi_krum_rejects_an_m_that_is_too_large() -> None:
     robust.MultiKrum(m=3).check(n=7, f=2)
-    with pytest.raises(PreconditionError, match="m=4"):
+    with raises(PreconditionError, "rule-precondition") as caught:
         robust.MultiKrum(m=4).check(n=7, f=2)
+    caught.match("m=4")
 
 
 @pytest.mark.parametrize("n", [2, 4, 10, 30])
-def test_a07_the_median_of_an_even_number_is_the_middle_of_both(n: int) -> None:
+def test_the_median_of_an_even_count_averages_the_middle_two(n: int) -> None:
     x_ND = normal(7, n, 1001)
     expected_D = np.median(x_ND.numpy().astype(np.float64), axis=0).astype(np.float32)
     np.testing.assert_array_equal(robust.Median()(x_ND, 0).numpy(), expected_D)
 
 
-def test_a09_float64_is_not_rounded_to_float32() -> None:
+def test_float64_is_not_rounded_to_float32() -> None:
     x_ND = torch.full((5, 3), 1.0 + 2.0**-40, dtype=torch.float64)
     for name in STANDARD:
         f = 0 if name == "mean" else 1
@@ -126,21 +128,23 @@ def test_a09_float64_is_not_rounded_to_float32() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.int64, torch.bool, torch.complex64])
-def test_a09_other_dtypes_are_refused(dtype: torch.dtype) -> None:
+def test_unsupported_dtypes_are_rejected(dtype: torch.dtype) -> None:
     x_ND = torch.ones(5, 3).to(dtype)
-    with pytest.raises(MisuseError, match="dtype"):
+    with raises(MisuseError, "unsupported-dtype") as caught:
         robust.Median()(x_ND, 1)
+    caught.match(str(dtype))
     assert robust.check_updates([x_ND[0]], 3) == [f"wrong dtype: {dtype} instead of a float dtype"]
     assert robust.check_updates([torch.ones(3)], 3, torch.float64) == [
         "wrong dtype: torch.float32 instead of torch.float64"
     ]
 
 
-def test_a09_a_magnitude_whose_square_overflows_is_refused() -> None:
+def test_a_magnitude_whose_square_overflows_is_rejected() -> None:
     huge = torch.full((3,), 1e200, dtype=torch.float64)
     assert str(robust.check_updates([huge], 3)[0]).startswith("out of range")
-    with pytest.raises(MisuseError, match="out of range"):
+    with raises(MisuseError, "non-finite-update") as caught:
         robust.Mean()(huge[None], 0)
+    caught.match("out of range")
     largest = torch.full((3,), torch.finfo(torch.float32).max)
     assert robust.check_updates([largest], 3) == [None]
     assert torch.equal(robust.Mean()(torch.stack([largest] * 4), 0), largest)
@@ -155,7 +159,7 @@ def called_names(path: Path) -> set[str]:
     return {call.attr for call in calls if isinstance(call, ast.Attribute)}
 
 
-def test_a10_no_rule_relies_on_operators_that_differ_between_devices() -> None:
+def test_no_rule_relies_on_operators_that_differ_between_devices() -> None:
     """The only sorts are of small, finite, float64 matrices on the CPU."""
     sources = list(Path(aggregation.__file__).parent.glob("*.py"))
     assert len(sources) > 5
@@ -164,7 +168,7 @@ def test_a10_no_rule_relies_on_operators_that_differ_between_devices() -> None:
     assert "cdist" in called_names(Path(__file__)), "the scan sees such calls where they are"
 
 
-def test_a10_a_row_is_its_own_nearest_neighbour_even_among_duplicates() -> None:
+def test_a_row_is_its_own_nearest_neighbour_even_among_duplicates() -> None:
     """cdist may give a row a distance above zero to itself; here the row comes first."""
     x_ND = 1e4 + normal(11, 7, 100) * 1e-3
     x_ND[3] = x_ND[2]
@@ -174,48 +178,48 @@ def test_a10_a_row_is_its_own_nearest_neighbour_even_among_duplicates() -> None:
     assert min(info.weights_N) > 0.0
 
 
-def rows_of_a11(seed: int, n: int, f: int, d: int) -> torch.Tensor:
+def rows_with_a_huge_outlier(seed: int, n: int, f: int, d: int) -> torch.Tensor:
     x_ND = normal(seed, n, d)
     x_ND[: f - 1] += 50.0
     x_ND[f - 1] = 1e20
     return x_ND
 
 
-@pytest.mark.parametrize("name", CHOOSING)
-def test_a11_a_huge_row_cannot_hide_the_distance_of_others(name: str) -> None:
+@pytest.mark.parametrize("name", SELECTING)
+def test_a_huge_row_cannot_hide_the_distance_of_others(name: str) -> None:
     n, f = 13, 3
     for seed in range(5):
-        _, info = robust.get(name)(rows_of_a11(seed, n, f, 1000), f, return_info=True)
+        _, info = robust.get(name)(rows_with_a_huge_outlier(seed, n, f, 1000), f, return_info=True)
         assert info.refused_by_norm == (2,)
         assert max(info.weights_N[:f]) < 1e-3
         assert info.norms_N[2] == pytest.approx(1e20 * np.sqrt(1000), rel=1e-6)
 
 
-def test_a11_centring_on_the_mean_does_lose_every_other_distance() -> None:
+def test_centring_on_the_mean_does_lose_every_other_distance() -> None:
     """Negative control: the same rows, centred on their float32 mean, have no distances left."""
-    x_ND = rows_of_a11(0, 13, 3, 1000)
+    x_ND = rows_with_a_huge_outlier(0, 13, 3, 1000)
     centred_ND = x_ND - x_ND.mean(0)
     distances_NN = torch.cdist(centred_ND[3:], centred_ND[3:])
     assert float(distances_NN.max()) == 0.0
 
 
-def test_a11_a_refused_row_also_frees_its_seat() -> None:
-    """n and f fall together: the rest is judged as n − 1 rows with f − 1 liars."""
-    x_ND = rows_of_a11(1, 13, 3, 200)
+def test_dropping_an_outlier_lowers_both_n_and_f() -> None:
+    """The remaining n − 1 updates are aggregated with f − 1 attackers."""
+    x_ND = rows_with_a_huge_outlier(1, 13, 3, 200)
     rest_ND = torch.cat([x_ND[:2], x_ND[3:]])
     for name in ("nnm+trimmed_mean", "multi_krum", "geometric_median"):
         found_D = robust.get(name)(x_ND, 3)
         assert torch.allclose(found_D, robust.get(name)(rest_ND, 2), atol=1e-5), name
 
 
-def test_a11_honest_rows_of_unequal_length_are_not_refused() -> None:
+def test_honest_rows_of_unequal_length_are_not_rejected() -> None:
     x_ND = normal(12, 13, 200) * torch.logspace(0, 1, 13)[:, None]
     for f in (0, 1, 3):
         _, info = robust.GeometricMedian()(x_ND, f, return_info=True)
         assert info.refused_by_norm == ()
 
 
-def test_a11_never_more_than_f_rows_are_refused() -> None:
+def test_never_more_than_f_rows_are_rejected() -> None:
     x_ND = torch.zeros(9, 20)
     x_ND[:4] = normal(13, 4, 20)
     with_two = robust.GeometricMedian()(x_ND, 4, return_info=True)[1]

@@ -1,4 +1,4 @@
-"""Rules on dictionaries, files, slices and streams give what they give on one matrix."""
+"""State dicts, files, slices and streams give the same result as a single matrix."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.rows import Rows
@@ -45,7 +46,7 @@ def joined(updates: list[dict[str, torch.Tensor]]) -> torch.Tensor:
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_out_takes_the_same_bits(name: str, mode: str, dtype: torch.dtype) -> None:
+def test_out_receives_the_same_result(name: str, mode: str, dtype: torch.dtype) -> None:
     x_ND = normal(1, 12, 5, 60).to(dtype)
     out = torch.full((5, 60), 7.0, dtype=dtype)
     result = robust.get(name)(x_ND, 2, mode=mode, out=out)
@@ -53,18 +54,18 @@ def test_out_takes_the_same_bits(name: str, mode: str, dtype: torch.dtype) -> No
     assert torch.equal(out, robust.get(name)(x_ND, 2, mode=mode))
 
 
-def test_out_that_is_not_contiguous_is_filled_and_a_wrong_one_refused() -> None:
+def test_out_that_is_not_contiguous_is_filled_and_a_wrong_one_rejected() -> None:
     x_ND = normal(2, 7, 40)
     wide = torch.zeros(40, 2)
     robust.Median()(x_ND, 2, out=wide[:, 1])
     assert torch.equal(wide[:, 1], robust.Median()(x_ND, 2))
     assert torch.equal(wide[:, 0], torch.zeros(40))
     for bad in (torch.zeros(41), torch.zeros(40).double(), torch.zeros(40, requires_grad=True)):
-        with pytest.raises(MisuseError, match="out is a"):
+        with raises(MisuseError, "invalid-out"):
             robust.Median()(x_ND, 2, out=bad)
 
 
-def test_the_history_does_not_share_memory_with_out() -> None:
+def test_the_state_does_not_share_memory_with_out() -> None:
     rule, out = robust.CentredClipping(), torch.zeros(30)
     _, state, _ = rule.aggregate(normal(3, 7, 30), 2, rule.init(30), out=out)
     kept = state["centre"].clone()
@@ -112,32 +113,37 @@ def test_a_bad_value_in_a_file_is_named_by_row_and_coordinate(name: str, tmp_pat
     for row in range(7):
         (tmp_path / str(row)).write_bytes(x_ND[row].numpy().tobytes())
     rows = Rows.from_files([tmp_path / str(row) for row in range(7)])
-    with pytest.raises(MisuseError, match="row 3: non-finite value at coordinate 17123"):
+    with raises(MisuseError, "non-finite-update") as caught:
         robust.get(name)(rows, 2)
+    caught.match(r"update 3: .* coordinate 17123")
 
 
-def test_rows_of_unequal_kind_are_refused(tmp_path: Path) -> None:
+def test_mismatched_or_unsupported_rows_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "odd").write_bytes(b"12345")
     (tmp_path / "two").write_bytes(b"12345678")
     (tmp_path / "one").write_bytes(b"1234")
-    with pytest.raises(MisuseError, match="no whole number"):
+    with raises(MisuseError, "invalid-update-file") as caught:
         Rows.from_files([tmp_path / "odd"])
-    with pytest.raises(MisuseError, match="equal length"):
+    caught.match("5 bytes")
+    with raises(MisuseError, "update-mismatch"):
         Rows.from_files([tmp_path / "two", tmp_path / "one"])
-    with pytest.raises(MisuseError, match="row 1: other shapes"):
+    with raises(MisuseError, "update-mismatch") as caught:
         Rows.of([torch.zeros(3), torch.zeros(4)])
-    with pytest.raises(MisuseError, match="same names"):
+    caught.match("^updates 1")
+    with raises(MisuseError, "update-mismatch") as caught:
         Rows.of([{"a": torch.zeros(3)}, {"b": torch.zeros(3)}])
-    with pytest.raises(MisuseError, match="int64"):
+    caught.match("keys")
+    with raises(MisuseError, "unsupported-dtype") as caught:
         Rows.of([{"steps": torch.tensor(3)}])
+    caught.match("int64")
 
 
-def test_a_file_cut_short_while_it_is_read_is_an_error(tmp_path: Path) -> None:
+def test_a_file_truncated_after_opening_raises(tmp_path: Path) -> None:
     path = tmp_path / "row"
     path.write_bytes(np.zeros(64, np.float32).tobytes())
     rows = Rows.from_files([path])
     path.write_bytes(b"")
-    with pytest.raises(MisuseError, match="shorter"):
+    with raises(MisuseError, "invalid-update-file"):
         robust.Mean()(rows, 0)
 
 
@@ -188,23 +194,23 @@ def test_a_stream_of_blocks_gives_what_the_matrix_gives(name: str) -> None:
     assert len(passes) == (1 if name == "median" else 2)
 
 
-def test_a_stream_refuses_what_it_cannot_carry() -> None:
+def test_a_stream_rejects_unsupported_rules_before_reading() -> None:
     def never() -> Iterator[torch.Tensor]:
         raise AssertionError("no block is read")
         yield
 
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "rule-precondition"):
         list(robust.stream(robust.Median(), never, n=4, f=2))
     for rule in (robust.CentredClipping(), robust.FLTrust(), robust.Zeno(lambda _: 0.0)):
-        with pytest.raises(MisuseError):
+        with raises(MisuseError, "stateful-rule-unsupported"):
             list(robust.stream(rule, never, n=9, f=2))
 
 
-# --- dictionaries of parameters --------------------------------------------------------------
+# --- state dicts -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_dictionary_is_one_vector_unless_told_otherwise(name: str) -> None:
+def test_a_state_dict_is_one_vector_by_default(name: str) -> None:
     updates = models(12)
     outcome = robust.aggregate(robust.get(name), updates, 2)
     whole_D = robust.get(name)(joined(updates), 2)
@@ -214,7 +220,7 @@ def test_a_dictionary_is_one_vector_unless_told_otherwise(name: str) -> None:
     }
 
 
-def test_by_layer_the_rule_runs_on_each_entry_and_by_block_on_each_group() -> None:
+def test_the_rule_runs_separately_per_layer_or_group() -> None:
     updates, rule = models(9), robust.Krum()
     for one in updates[:2]:
         one["head.weight"] += 20.0
@@ -227,18 +233,20 @@ def test_by_layer_the_rule_runs_on_each_entry_and_by_block_on_each_group() -> No
     conv = [{name: one[name] for name in groups[0]} for one in updates]
     alone = robust.aggregate(rule, conv, 2).parameters
     assert all(torch.equal(by_group.parameters[name], values) for name, values in alone.items())
-    with pytest.raises(MisuseError, match="each entry once"):
+    with raises(MisuseError, "invalid-option") as caught:
         robust.aggregate(rule, updates, 2, per=[["scale"]])
+    caught.match("scale")
 
 
-def test_a_vector_that_a_rule_needs_is_not_made_up() -> None:
+def test_a_missing_rule_input_is_an_error() -> None:
     updates = [{"weight": torch.ones(3)} for _ in range(5)]
     for name in ("fltrust", "nna"):
-        with pytest.raises(MisuseError, match="needs"):
+        with raises(MisuseError, "missing-rule-input") as caught:
             robust.aggregate(name, updates, f=1)
+        caught.match(name)
 
 
-def test_history_is_kept_by_group() -> None:
+def test_state_is_kept_by_group() -> None:
     rule = robust.CentredClipping()
     first = robust.aggregate(rule, models(7), 2, per="layer")
     second = robust.aggregate(rule, models(7, seed=5), 2, per="layer", state=first.state)
@@ -247,21 +255,24 @@ def test_history_is_kept_by_group() -> None:
     assert torch.equal(second.parameters["conv.bias"], expected)
 
 
-def test_absent_rows_are_left_out_with_a_reason_and_one_liar_less() -> None:
+def test_absent_peers_are_dropped_with_a_reason_and_lower_f() -> None:
     updates = models(9)
     updates[4]["conv.bias"][1] = float("inf")
     outcome = robust.aggregate(robust.Median(), updates, 2, non_finite="absent")
     assert outcome.absent == {4: "conv.bias: non-finite value at coordinate 1"}
     rest = robust.aggregate(robust.Median(), updates[:4] + updates[5:], 1)
     assert torch.equal(joined([outcome.parameters]), joined([rest.parameters]))
-    with pytest.raises(MisuseError, match="row 4"):
+    with raises(MisuseError, "non-finite-update") as caught:
         robust.aggregate(robust.Median(), updates, 2)
+    caught.match("update 4")
     for row in (1, 2):
         updates[row]["scale"] = torch.tensor(float("nan"))
-    with pytest.raises(PreconditionError, match="3 updates hold values that are no numbers"):
+    with raises(PreconditionError, "too-many-non-finite") as caught:
         robust.aggregate(robust.Median(), updates, 2, non_finite="absent")
-    with pytest.raises(MisuseError, match="policy"):
+    caught.match("^3 updates")
+    with raises(MisuseError, "invalid-option") as caught:
         robust.aggregate(robust.Median(), updates, 2, non_finite="ignore")
+    caught.match("ignore")
 
 
 def test_the_first_row_does_not_choose_the_precision() -> None:
@@ -271,10 +282,11 @@ def test_the_first_row_does_not_choose_the_precision() -> None:
     assert (found.dtype, found.tolist()) == (torch.float32, [1e5])
 
 
-def test_a_stream_of_fewer_rows_than_said_is_refused() -> None:
+def test_a_stream_with_too_few_rows_is_rejected() -> None:
     rule = robust.get("trimmed_mean")
-    with pytest.raises(MisuseError, match="a block of 4 rows, not 7"):
+    with raises(MisuseError, "update-mismatch") as caught:
         next(robust.stream(rule, lambda: [torch.ones(4, 3)], n=7, f=2))
+    caught.match(r"4 rows.*7")
 
 
 def test_entries_keep_their_dtype_and_out_is_written_by_name() -> None:
@@ -289,11 +301,12 @@ def test_entries_keep_their_dtype_and_out_is_written_by_name() -> None:
     np.testing.assert_array_equal(out["conv.weight"].numpy(), expected)
 
 
-def test_dictionaries_that_differ_or_hold_nothing_are_refused() -> None:
+def test_mismatched_or_empty_state_dicts_are_rejected() -> None:
     updates = models(5)
     del updates[3]["scale"]
-    with pytest.raises(MisuseError, match="row 3: other names"):
+    with raises(MisuseError, "update-mismatch") as caught:
         robust.aggregate(robust.Median(), updates, 1)
+    caught.match(r"^update 3.*keys")
     for nothing in ([], [{}]):
-        with pytest.raises(MisuseError, match="nothing"):
+        with raises(MisuseError, "no-updates"):
             robust.aggregate(robust.Median(), nothing, 0)
