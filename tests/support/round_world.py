@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, voted_body
-from torchbft.primitives.wire import WIRE_VERSION
+from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.changes import Admit, Change, Rotate
 from torchbft.protocols.round.messages import SIGN_DOMAIN, PayloadStatus, sign
@@ -17,7 +17,6 @@ from torchbft.protocols.round.state import (
     next_round_members,
 )
 from torchbft.protocols.round.transition import AppliedBlock, apply_block
-from torchbft.protocols.round.validation import root_vote_body
 
 RUN = b"r" * 32
 
@@ -198,7 +197,7 @@ class World:
             *self.head(author, number), root, m.encode_bitmap(places, len(seats)), b""
         )
         signatures = b"".join(
-            self.key_of(seats[i], number).sign(SIGN_DOMAIN, root_vote_body(bare, seats[i]))
+            self.key_of(seats[i], number).sign(SIGN_DOMAIN, encode(bare.vote_of(seats[i])))
             for i in sorted(places)
         )
         return self.sign(

@@ -1,48 +1,60 @@
-"""One peer of a run as a single sans-I/O machine: ordering engine, application and round composed.
+"""One peer of a training run as a single sans-I/O machine: consensus, application and round.
 
-The protocols never import each other; what one wants of the other passes through here. A message on
-the control channel starts with one byte that says for whom it is. Transactions are sent to every
-member by their author and handed to each peer's own ordering engine (ROUND.md 18). That engine is
-the embedded ledger (``PbftPeer``) or stands outside (``CometBftPeer``); ``create_peer`` builds what a
-run file names, and all that does not order blocks is the same code.
+``mux`` combines the machines. Authors broadcast their transactions, and every peer hands them to
+its own consensus engine. That engine is either the embedded PBFT (``PbftPeer``) or a CometBFT
+process (``CometBftPeer``); ``create_peer`` builds the one that a run file names. Everything except
+the ordering of blocks is the same code. See ``docs/protocol/round.md``, "Consensus interface".
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from torchbft.primitives.abci import CODE_OK
-from torchbft.primitives.effects import Broadcast, Effect, Received, Send, Tick
+from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft import evidence as chain
+from torchbft.protocols.cometbft import evidence as cometbft_evidence
 from torchbft.protocols.cometbft.messages import chain_id_of
-from torchbft.protocols.pbft import machine as ledger
-from torchbft.protocols.pbft import state as ledger_effects
+from torchbft.protocols.mux import Multiplexer, Routed, TaggedMachine, tagged
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, is_double_vote_proof
+from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
+from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftConfig, PbftSuspicion
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.machine import RoundConfig, RoundMachine
+from torchbft.protocols.round.kinds import EvidenceChecks
+from torchbft.protocols.round.machine import RoundMachine
 from torchbft.protocols.round.membership import spent_keys
 from torchbft.protocols.round.results import RoundResult
 from torchbft.protocols.round.state import GenesisConfig, LedgerState
-from torchbft.protocols.round.validation import OWN_CHECKS, EvidenceChecks
+from torchbft.protocols.round.validation import ROUND_CHECKS
 
 LEDGER, ROUND, TRANSACTION = b"\x00", b"\x01", b"\x02"
-"""First byte of a control message: the ordering engine's, the round's, or a transaction."""
+"""The first byte of a control message: for PBFT, for the round machine, or a transaction."""
+
+Logs = Mapping[str, Sequence[bytes]]
+"""The records that a peer persisted before a restart, by log name."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlockCommitted:
-    """Apply effect: a block was finalized, with its size in bytes; for traces. ``view`` is 0 where
-    an engine outside tells it later, with the block's certificate."""
+    """Effect: a block was committed.
+
+    Attributes:
+        view: The view in which it was finalized. Always 0 under CometBFT, which reports the view
+            later with the block's certificate.
+        txs: The number of transactions.
+        size: Their total size in bytes.
+        seconds: The time since the first of them was seen.
+        events: The application's events.
+    """
 
     height: Height
     view: int
@@ -54,9 +66,7 @@ class BlockCommitted:
 
 @dataclass(frozen=True, slots=True)
 class CommitBlock:
-    """Input: an engine outside commits the block that the application has just finalized: how many
-    transactions of how many bytes, seconds since the first of them was seen, and the application's
-    events."""
+    """Input: CometBFT commits the block just finalized. The fields are as in ``BlockCommitted``."""
 
     txs: int
     size: int
@@ -66,41 +76,45 @@ class CommitBlock:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRestored:
-    """Input: the engine outside has brought the application to the state of a snapshot."""
+    """Input: CometBFT has restored the application from a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class EngineStarted:
-    """Input: an engine outside is up, and may have forgotten every transaction."""
+    """Input: CometBFT is up, and its mempool may be empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class SubmitToEngine:
-    """Apply effect: hand this transaction to the engine outside. Already known is no error; while
-    the engine is down it is lost, until ``EngineStarted``."""
+    """Effect: submit a transaction to CometBFT.
+
+    A duplicate is not an error. If CometBFT is down the transaction may be dropped, because
+    ``EngineStarted`` submits it again.
+    """
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class SaveApplication:
-    """Apply effect: replace the saved state of the application by this one, durably, before any
-    later effect is carried out. It comes when a round is settled: the blocks since are handed over
-    again after a restart."""
+    """Effect: durably replace the saved application state before carrying out any later effect.
+
+    Emitted when a round ends. After a restart CometBFT replays the blocks since then.
+    """
 
     record: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class EraseKey:
-    """Apply effect: this own voting key was rotated away and signs nothing any more; erase it."""
+    """Effect: erase one of this peer's voting keys, which was rotated and will not sign again."""
 
     public: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class PeerSuspected:
-    """Apply effect: a peer sent what no honest one sends, but which proves nothing to others."""
+    """Effect: a peer sent something that no honest peer sends, but there is no proof for others."""
 
     peer: PeerId
     fault: str
@@ -108,7 +122,7 @@ class PeerSuspected:
 
 
 def genesis_validators(run: RunSpec) -> ValidatorSet:
-    """The ledger's validators in the first epoch."""
+    """Return the validators of the first epoch."""
     return ValidatorSet(
         Validator(PeerId(member.name), bytes.fromhex(member.voting), member.power)
         for member in run.validators
@@ -116,168 +130,122 @@ def genesis_validators(run: RunSpec) -> ValidatorSet:
 
 
 def evidence_checks(run: RunSpec) -> EvidenceChecks:
-    """All evidence that convicts, that of whatever orders the blocks included."""
-    run_id, outside = run.run_id, run.ledger.kind == "cometbft"
+    """Return the checks for all evidence that convicts, including the engine's double votes."""
+    run_id, is_cometbft = run.run_id, run.ledger.kind == "cometbft"
 
-    def double_vote(evidence: Evidence, public: bytes) -> bool:
-        if outside:
-            return chain.is_double_vote_proof(evidence, public, chain_id_of(run_id))
+    def is_double_vote(evidence: Evidence, public: bytes) -> bool:
+        if is_cometbft:
+            return cometbft_evidence.is_double_vote_proof(evidence, public, chain_id_of(run_id))
         return is_double_vote_proof(evidence, public, run_id)
 
-    return {**OWN_CHECKS, Fault.DOUBLE_VOTE: double_vote}
-
-
-def genesis_config(run: RunSpec) -> GenesisConfig:
-    """What the application of a run starts from, under either engine."""
-    return GenesisConfig.from_run(run)
+    return {**ROUND_CHECKS, Fault.DOUBLE_VOTE: is_double_vote}
 
 
 def create_application(run: RunSpec) -> RoundApplication:
-    """The application at genesis."""
-    genesis = genesis_config(run)
+    """Create a run's application in its genesis state."""
+    genesis = GenesisConfig.from_run(run)
     application = RoundApplication(genesis, evidence_checks(run))
     application.init_chain(encode(genesis))
     return application
 
 
-class BasePeer:
-    """``start``, ``handle`` and ``deadline`` of a whole peer, whatever orders its blocks.
+class BasePeer(Multiplexer):
+    """The part of a peer that does not depend on the consensus engine.
 
-    ``key`` is the voting key, or a ring of an old and a new one; ``secret`` 32 bytes from which
-    salts and shares are derived; ``records`` what was persisted before a restart, by log:
-    ``statements`` and the engine's. Takes ``Received``, ``Tick`` and all inputs of
-    ``protocols.round.interface`` but ``LedgerAdvanced`` and ``Heard``.
-    Gives the effects of ``primitives.effects``, the round's apply effects, ``BlockCommitted``,
-    ``EraseKey`` and ``PeerSuspected``.
+    Its inputs are ``Received``, ``Tick`` and those of ``protocols.round.interface``, except
+    ``LedgerAdvanced`` and ``TxReceived``, which it produces itself. Its effects are those of
+    ``primitives.effects`` and ``protocols.round.interface``, and ``BlockCommitted``, ``EraseKey``
+    and ``PeerSuspected``.
+
+    Args:
+        run: The run file.
+        me: This peer.
+        key: Its voting key, or all of its keys during a rotation.
+        secret: 32 secret bytes from which salts and beacon secrets are derived.
+        records: The ``statements`` log and the engine's logs.
     """
 
     _round_class = RoundMachine
 
     def __init__(
-        self,
-        run: RunSpec,
-        me: PeerId,
-        key: SigningKey | KeyRing,
-        secret: bytes,
-        records: Mapping[str, Sequence[bytes]],
+        self, run: RunSpec, me: PeerId, key: SigningKey | KeyRing, secret: bytes, records: Logs
     ) -> None:
-        self._me, self.application = me, create_application(run)
-        self._keys = keys = KeyRing.of(key)
-        self._looked: LedgerState | None = None
-        self._catch_up(run, keys, records)
+        self._me, self._keys, self.application = me, KeyRing.of(key), create_application(run)
+        self._keys_checked: LedgerState | None = None
+        self._restore(run, records)
         self._round = self._round_class(
-            RoundConfig(me, run.timing),
-            keys,
-            secret,
-            self.application,
-            records.get("statements", ()),
+            me, run.timing, self._keys, secret, self.application, records.get("statements", ())
         )
-
-    def _catch_up(
-        self, run: RunSpec, keys: KeyRing, records: Mapping[str, Sequence[bytes]]
-    ) -> None:
-        """Bring the application to where the engine's records leave it."""
-        raise NotImplementedError
 
     @property
     def height(self) -> Height:
-        """Of the last finalized block."""
+        """The height of the last committed block."""
         return self.application.info().last_height
 
     def last_commitment(self, number: int) -> float | None:
-        """When this peer had heard the last commitment of a round, so far."""
+        """Return when a round's latest commitment arrived, or None if none has."""
         return self._round.last_arrival(number, "commit")
 
     def round_result(self, number: int) -> RoundResult:
         """Return how a round that has ended turned out for this peer."""
         return self._round.results.get(number)
 
-    def start(self, now: float) -> list[Effect]:
-        """First call: what is to be sent after a start or restart."""
-        return self._routed(_tagged(ROUND, self._round.start(now)), now) + self._spent()
-
-    def handle(self, event: object, now: float) -> list[Effect]:
-        """Take in one input; see the class for what it may be."""
-        return self._routed(self._taken(event, now), now) + self._spent()
-
-    def _spent(self) -> list[Effect]:
-        """Let go of own keys that nothing is signed with any more, by a state that is durable."""
-        state = self.application.state
-        if state is self._looked:
-            return []
-        self._looked = state
-        gone = [key for key in spent_keys(state, self._me) if self._keys.get(key) is not None]
-        for public in gone:
-            self._keys.forget(public)
-        return [EraseKey(public) for public in gone]
-
-    def deadline(self) -> float | None:
-        """When to call ``handle(Tick())`` at the latest."""
-        return self._round.deadline()
-
-    def _taken(self, event: object, now: float) -> list[Effect]:
-        if isinstance(event, Received):
-            return self._received(event, now)
-        if isinstance(event, Tick):
-            return self._ticked(event, now)
-        return self._to_round(event, now)
-
-    def _ticked(self, event: Tick, now: float) -> list[Effect]:
-        """Time passed: of use to a machine whose own deadline it is."""
-        at = self._round.deadline()
-        return self._to_round(event, now) if at is not None and at <= now else []
-
-    def _to_round(self, event: object, now: float) -> list[Effect]:
-        return _tagged(ROUND, self._round.handle(event, now))  # type: ignore[arg-type]
-
-    def _received(self, event: Received, now: float) -> list[Effect]:
-        kind, body = event.message[:1], event.message[1:]
-        if kind == ROUND:
-            return self._to_round(Received(event.sender, body), now)
-        if kind == TRANSACTION:
-            heard = self._to_round(rounds.TxReceived(body), now)
-            return heard + self._order(body, event.sender, now)
-        return [PeerSuspected(event.sender, "malformed-message", "a control message for nobody")]
-
-    def _routed(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Carry what one machine wants to the other until only the host's effects are left."""
-        done: list[Effect] = []
-        queue = deque(effects)
-        while queue:
-            effect = queue.popleft()
-            if isinstance(effect, rounds.SubmitTx):
-                done.append(Broadcast(TRANSACTION + effect.tx))
-                queue.extend(self._order(effect.tx, self._me, now))
-                continue
-            for_host, more = self._passed_on(effect, now)
-            done += for_host
-            queue.extend(more)
-        return done
-
-    def _passed_on(self, effect: Effect, now: float) -> tuple[list[Effect], list[Effect]]:
-        """What the host gets of an effect, and what else follows from it."""
-        return [effect], []
+    def _restore(self, run: RunSpec, records: Logs) -> None:
+        """Bring the application to the state at which the engine's logs end."""
+        raise NotImplementedError
 
     def _order(self, tx: bytes, sender: PeerId, now: float) -> list[Effect]:
-        """Hand a transaction to this peer's own ordering engine."""
+        """Hand a transaction to this peer's consensus engine."""
         raise NotImplementedError
+
+    def _machines(self) -> Mapping[bytes, TaggedMachine]:
+        return {ROUND: self._round}
+
+    def _on_input(self, event: object, now: float) -> list[Effect]:
+        if not isinstance(event, Received):
+            return self._feed(ROUND, event, now)
+        if event.message[:1] != TRANSACTION:
+            reason = "control message with an unknown tag"
+            return [PeerSuspected(event.sender, "malformed-message", reason)]
+        tx = event.message[1:]
+        return self._feed(ROUND, rounds.TxReceived(tx), now) + self._order(tx, event.sender, now)
+
+    def _on_effect(self, effect: Effect, now: float) -> Routed:
+        if isinstance(effect, rounds.SubmitTx):
+            return [Broadcast(TRANSACTION + effect.tx)], self._order(effect.tx, self._me, now)
+        return [effect], []
+
+    def _route(self, effects: list[Effect], now: float) -> list[Effect]:
+        return super()._route(effects, now) + self._erase_spent_keys()
+
+    def _on_block(self, height: Height, events: tuple[Any, ...], now: float) -> list[Effect]:
+        return self._feed(ROUND, rounds.LedgerAdvanced(height, events), now)
+
+    def _erase_spent_keys(self) -> list[Effect]:
+        """Release the rotated keys that will not sign again. The ledger state must be durable."""
+        state = self.application.state
+        if state is self._keys_checked:
+            return []
+        self._keys_checked = state
+        spent = [key for key in spent_keys(state, self._me) if self._keys.get(key) is not None]
+        for public in spent:
+            self._keys.forget(public)
+        return [EraseKey(public) for public in spent]
 
 
 class PbftPeer(BasePeer):
-    """A peer under the embedded ledger, whose logs are ``votes`` and ``blocks``."""
+    """A peer with the embedded PBFT, whose logs are ``votes`` and ``blocks``."""
 
-    def _catch_up(
-        self, run: RunSpec, keys: KeyRing, records: Mapping[str, Sequence[bytes]]
-    ) -> None:
-        self._ledger = ledger.PbftMachine(
-            ledger_effects.PbftConfig(
+    def _restore(self, run: RunSpec, records: Logs) -> None:
+        self._ledger = PbftMachine(
+            PbftConfig(
                 run_id=run.run_id,
                 me=self._me,
                 proposal_wait=run.ledger.proposal_wait,
                 view_timeout=run.ledger.view_timeout,
                 names=self.application.names,
             ),
-            keys,
+            self._keys,
             genesis_validators(run),
             self.application,
             lambda pending: is_proposal_complete(self.application.state, pending),
@@ -286,140 +254,96 @@ class PbftPeer(BasePeer):
 
     @property
     def leader(self) -> PeerId:
-        """Who may propose the next block, as this peer sees it."""
+        """The validator that this peer expects to propose the next block."""
         return self._ledger.leader
 
-    def start(self, now: float) -> list[Effect]:
-        begun = _tagged(LEDGER, self._ledger.start(now))
-        return self._routed(begun + _tagged(ROUND, self._round.start(now)), now) + self._spent()
-
-    def deadline(self) -> float | None:
-        times = (self._ledger.deadline(), self._round.deadline())
-        return min((t for t in times if t is not None), default=None)
-
-    def _taken(self, event: object, now: float) -> list[Effect]:
-        known: list[Effect] = []
-        if isinstance(event, rounds.KeyAdded):
-            known = _tagged(LEDGER, self._ledger.add_key(event.key))
-        return known + super()._taken(event, now)
-
-    def _ticked(self, event: Tick, now: float) -> list[Effect]:
-        at = self._ledger.deadline()
-        effects = self._to_ledger(event, now) if at is not None and at <= now else []
-        return effects + super()._ticked(event, now)
-
-    def _received(self, event: Received, now: float) -> list[Effect]:
-        if event.message[:1] == LEDGER:
-            return self._to_ledger(Received(event.sender, event.message[1:]), now)
-        return super()._received(event, now)
-
-    def _to_ledger(self, event: Received | Transaction | Tick, now: float) -> list[Effect]:
-        return _tagged(LEDGER, self._ledger.handle(event, now))
-
     def _order(self, tx: bytes, sender: PeerId, now: float) -> list[Effect]:
-        return self._to_ledger(Transaction(tx, sender), now)
+        return self._feed(LEDGER, Transaction(tx, sender), now)
 
-    def _passed_on(self, effect: Effect, now: float) -> tuple[list[Effect], list[Effect]]:
-        if isinstance(effect, ledger_effects.Finalized):
-            advanced = rounds.LedgerAdvanced(effect.height, effect.result.events)  # type: ignore[arg-type]
-            return [_block_done(effect)], self._to_round(advanced, now)
-        if isinstance(effect, ledger_effects.PbftAccusation):
-            return [], self._to_round(rounds.EvidenceFound(effect.evidence), now)
-        if isinstance(effect, ledger_effects.PbftSuspicion):
-            return [PeerSuspected(effect.peer, effect.fault, effect.reason)], []
-        return [effect], []
+    def _machines(self) -> Mapping[bytes, TaggedMachine]:
+        return {LEDGER: self._ledger, ROUND: self._round}
+
+    def _on_input(self, event: object, now: float) -> list[Effect]:
+        effects = self._ledger.add_key(event.key) if isinstance(event, rounds.KeyAdded) else []
+        return tagged(LEDGER, effects) + super()._on_input(event, now)
+
+    def _on_effect(self, effect: Effect, now: float) -> Routed:
+        match effect:
+            case Finalized(height=height, view=view, seconds_pending=seconds):
+                txs, events = effect.block.txs, effect.result.events
+                block = BlockCommitted(height, view, len(txs), sum(map(len, txs)), seconds, events)
+                return [block], self._on_block(height, events, now)
+            case PbftAccusation():
+                return [], self._feed(ROUND, rounds.EvidenceFound(effect.evidence), now)
+            case PbftSuspicion():
+                return [PeerSuspected(effect.peer, effect.fault, effect.reason)], []
+        return super()._on_effect(effect, now)
 
 
 class CometBftPeer(BasePeer):
-    """A peer whose blocks are ordered by an engine outside, which calls ``application`` by ABCI.
+    """A peer whose blocks are ordered by CometBFT, which calls ``application`` over ABCI.
 
-    Its log ``application`` has at most one record, that of the newest ``SaveApplication``. Takes
-    ``CommitBlock``, ``SnapshotRestored`` and ``EngineStarted`` as well, gives ``SubmitToEngine`` and
-    ``SaveApplication`` as well.
-    Raises StorageError if the saved state is of no use.
+    It also takes ``CommitBlock``, ``SnapshotRestored`` and ``EngineStarted``, and also emits
+    ``SubmitToEngine`` and ``SaveApplication``. Its ``application`` log holds at most one record,
+    that of the latest ``SaveApplication``.
+
+    Raises:
+        StorageError: If the saved application state is damaged or belongs to another run.
     """
 
-    def _catch_up(
-        self, run: RunSpec, keys: KeyRing, records: Mapping[str, Sequence[bytes]]
-    ) -> None:
-        self._durable = True
+    def _restore(self, run: RunSpec, records: Logs) -> None:
+        self._is_saved = True
         for saved in records.get("application", ()):
             try:
                 self.application.resume(saved)
             except DecodeError as error:
                 raise StorageError(
                     error.what,
-                    where="the saved state of the ledger",
-                    hint="remove that file: the ordering engine hands its blocks over again",
+                    where="the saved ledger state",
+                    hint="delete that file; CometBFT will replay its blocks",
+                    code="bad-saved-application",
                 ) from None
 
-    def _taken(self, event: object, now: float) -> list[Effect]:
-        if isinstance(event, CommitBlock):
-            return self._commit(event, now)
-        if isinstance(event, SnapshotRestored):
-            return [*self._save(True), *self._advanced((), now)]
-        if isinstance(event, EngineStarted):
-            return [SubmitToEngine(tx) for tx in self.application.pending()]
-        return super()._taken(event, now)
-
-    def _commit(self, block: CommitBlock, now: float) -> list[Effect]:
-        before = self.application.info().last_app_hash
-        height = self.application.commit()
-        done = BlockCommitted(height, 0, block.txs, block.size, block.seconds, block.events)
-        settled = self.application.info().last_app_hash != before
-        return [*self._save(settled), done, *self._advanced(block.events, now)]
-
-    def _save(self, due: bool) -> list[Effect]:
-        """The engine has every block on its disk before it is committed here, and hands over again
-        what the saved state lacks: two more syncs in each block would add nothing to that."""
-        self._durable = due
-        return [SaveApplication(self.application.saved())] if due else []
-
-    def _advanced(self, events: tuple[object, ...], now: float) -> list[Effect]:
-        advanced = rounds.LedgerAdvanced(self.height, events)  # type: ignore[arg-type]
-        return self._to_round(advanced, now)
-
-    def _spent(self) -> list[Effect]:
-        """A key is gone for good, so what spent it must not be undone by a restart."""
-        return super()._spent() if self._durable else []
-
     def _order(self, tx: bytes, sender: PeerId, now: float) -> list[Effect]:
-        admitted = self.application.check_tx(tx).code == CODE_OK
-        return [SubmitToEngine(tx)] if admitted else []
+        return [SubmitToEngine(tx)] if self.application.check_tx(tx).code == CODE_OK else []
+
+    def _on_input(self, event: object, now: float) -> list[Effect]:
+        match event:
+            case CommitBlock(txs, size, seconds, events):
+                old_hash = self.application.info().last_app_hash
+                block = BlockCommitted(self.application.commit(), 0, txs, size, seconds, events)
+                ends_round = self.application.info().last_app_hash != old_hash
+                return [
+                    *self._save_if(ends_round),
+                    block,
+                    *self._on_block(self.height, events, now),
+                ]
+            case SnapshotRestored():
+                return [*self._save_if(True), *self._on_block(self.height, (), now)]
+            case EngineStarted():
+                return [SubmitToEngine(tx) for tx in self.application.pending()]
+        return super()._on_input(event, now)
+
+    def _save_if(self, is_due: bool) -> list[Effect]:
+        """Save the application, but not after every block.
+
+        CometBFT has each block on disk before committing it and replays those that the saved state
+        lacks, so two more fsyncs per block would add nothing.
+        """
+        self._is_saved = is_due
+        return [SaveApplication(self.application.saved())] if is_due else []
+
+    def _erase_spent_keys(self) -> list[Effect]:
+        """Erasing a key is irreversible, so wait for a state that a restart cannot undo."""
+        return super()._erase_spent_keys() if self._is_saved else []
 
 
 def create_peer(
-    run: RunSpec,
-    me: PeerId,
-    key: SigningKey | KeyRing,
-    secret: bytes,
-    records: Mapping[str, Sequence[bytes]],
+    run: RunSpec, me: PeerId, key: SigningKey | KeyRing, secret: bytes, records: Logs
 ) -> PbftPeer | CometBftPeer:
-    """The peer for the ordering engine that the run file names."""
-    kind = CometBftPeer if run.ledger.kind == "cometbft" else PbftPeer
-    return kind(run, me, key, secret, records)
+    """Create the peer for the consensus engine that the run file names. See ``BasePeer``."""
+    peer_class = CometBftPeer if run.ledger.kind == "cometbft" else PbftPeer
+    return peer_class(run, me, key, secret, records)
 
 
-def _tagged(kind: bytes, effects: list[Effect]) -> list[Effect]:
-    """The effects with the byte that says for whom a message is."""
-    return [_tag(kind, effect) for effect in effects]
-
-
-def _tag(kind: bytes, effect: Effect) -> Effect:
-    if isinstance(effect, Broadcast):
-        return Broadcast(kind + effect.message)
-    if isinstance(effect, Send):
-        return Send(effect.to, kind + effect.message)
-    return effect
-
-
-def _block_done(effect: ledger_effects.Finalized) -> BlockCommitted:
-    txs = effect.block.txs
-    return BlockCommitted(
-        effect.height,
-        effect.view,
-        len(txs),
-        sum(map(len, txs)),
-        effect.seconds_pending,
-        effect.result.events,
-    )
+genesis_config = GenesisConfig.from_run

@@ -194,7 +194,7 @@ def summary(world: World, ended: list[tuple[int, str, tuple[str, ...]]]) -> obje
         phase,
         state.epoch,
         sorted(m.name for m in state.members if m.convicted),
-        state.current.waited,
+        state.current.expected,
         [
             (s.name, (s.name, tag_of(world, s.name, s.voting)), s.power if s.validator else 0)
             for s in state.current.members
@@ -238,7 +238,7 @@ def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle
         txs = [to_tx(world, item) for item in items]
         applied = world.block(*txs)
         taken = oracle.block(items)
-        assert [r.code != reader.CODE_REFUSED for r in applied.results] == taken, items
+        assert [r.code != reader.CODE_REJECTED for r in applied.results] == taken, items
         note(ended, applied.events)
         mine = [e for e in ended if e[0] != world.state.current.number]
         theirs = oracle.summary()
@@ -262,7 +262,7 @@ def test_the_ledgers_of_this_test_reach_what_they_should() -> None:
     for seed in range(25):
         world, _, _ = play(4, 1 + 2 * (seed % 2), seed)
         kinds = {type(event).__name__ for event in world.events}
-        parked = {"parked" for m in world.state.members if m.spells}
+        parked = {"parked" for m in world.state.members if m.inactive_count}
         voted = {"voted" for e in world.told(ev.RoundVoid) if e.reason == "voted-void"}
         found |= kinds | parked | voted
     assert found >= {
@@ -330,7 +330,7 @@ def _all_closings(current: object, window: str) -> frozenset[str]:
 
 
 MUTANTS = {
-    "closings count without what they list": ("closings_that_count", _all_closings),
+    "closings count without what they list": ("valid_timeout_voters", _all_closings),
     "equivocators stay in the set": ("equivocators", lambda current: frozenset()),
     "any opening fits": ("fits", lambda current, author: True),
     "one holder suffices": (
@@ -416,5 +416,5 @@ def test_closings_that_list_nothing_lose_an_honest_item() -> None:
 def test_a_reader_that_counts_closings_at_once_loses_an_honest_item(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reader, "closings_that_count", _all_closings)
+    monkeypatch.setattr(reader, "valid_timeout_voters", _all_closings)
     assert any(censored(random.Random(seed), listing=True) for seed in range(20))

@@ -1,11 +1,13 @@
-"""Which samples a contributor trains on: from the ledger's randomness, each sample once a pass.
+"""Assign samples to contributors from the ledger's randomness, each sample once per pass.
 
-A pass is one permutation of the N samples: the generalised Feistel network of Black and Rogaway
-2002 (method 3), ``FEISTEL_ROUNDS`` rounds on pairs in Z_a × Z_b with a = ⌈√N⌉ and b = ⌈N/a⌉. Fewer
-than one pair in √N stand for a number beyond N; they are walked along their cycle into [0, N)
-(method 2). The network is keyed by the beacon at the pass's start. A round takes the next
-positions, after those whose contribution did not count before; the round's beacon decides who gets
-which share. All of it is a function of the ledger.
+A pass is one permutation of the N samples. It is computed with the generalised Feistel network of
+Black and Rogaway 2002 (method 3): ``FEISTEL_ROUNDS`` rounds on pairs in Z_a × Z_b, with a = ⌈√N⌉
+and b = ⌈N/a⌉. Fewer than one pair in √N encodes a number of N or more; those are mapped into [0, N)
+by cycle walking (method 2). The network is keyed by the beacon at the start of the pass.
+
+A round first hands out the assignments whose update was not accepted earlier, then the next
+positions of the pass. The round's beacon decides who gets which. See ``docs/protocol/round.md``,
+"Randomness and sample assignment".
 """
 
 from __future__ import annotations
@@ -18,21 +20,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.wire import Bytes32, Count, Name, Wire
+from torchbft.primitives.wire import Bytes32, Count, Wire
 
 FEISTEL_ROUNDS = 8
-"""Four suffice against chosen inputs and outputs (Luby and Rackoff); doubled for weak mixers.
-Even, so that both halves end on their own side."""
+"""Four rounds suffice against chosen inputs and outputs (Luby and Rackoff); this doubles that
+because the round function is weak. It must be even, so that both halves end on their own side.
+"""
 
 _MIX_1, _MIX_2 = np.uint64(0xFF51AFD7ED558CCD), np.uint64(0xC4CEB9FE1A85EC53)
 _SHIFT = np.uint64(33)
-"""Of MurmurHash3's 64-bit finalizer (Appleby 2011), the round function's mixer."""
+"""The constants of MurmurHash3's 64-bit finalizer (Appleby 2011), which is the round function."""
 
 Words = NDArray[np.uint64]
 
 
 class Slice(Wire, frozen=True):
-    """``count`` positions from ``start`` in one pass over ``samples`` samples."""
+    """``count`` consecutive positions from ``start`` in one pass over ``samples`` samples."""
 
     pass_key: Bytes32
     pass_index: Count
@@ -42,26 +45,18 @@ class Slice(Wire, frozen=True):
 
 
 Assignment = tuple[Slice, ...]
-"""A contributor's samples in a round; more than one slice where a pass ends inside."""
+"""A contributor's samples for a round. It has several slices if it crosses the end of a pass."""
 
 
 class Cursor(Wire, frozen=True):
-    """The next position to hand out: ``start`` in pass ``pass_index``, permuted by ``pass_key``."""
+    """The next position to assign: ``start`` in pass ``pass_index``, permuted by ``pass_key``."""
 
     pass_key: Bytes32
     pass_index: Count
     start: Count
 
 
-class Deal(Wire, frozen=True):
-    """The outcome of ``deal``: who trains on what, and what is left."""
-
-    shares: tuple[tuple[Name, Assignment], ...]
-    cursor: Cursor
-    requeue: tuple[Assignment, ...]
-
-
-def _mixed(words: Words, key: int) -> Words:
+def _mix(words: Words, key: int) -> Words:
     x = words ^ np.uint64(key)
     x = (x ^ (x >> _SHIFT)) * _MIX_1
     x = (x ^ (x >> _SHIFT)) * _MIX_2
@@ -69,22 +64,27 @@ def _mixed(words: Words, key: int) -> Words:
 
 
 def _feistel(words: Words, keys: Sequence[int], sides: tuple[int, int]) -> Words:
-    """Permute [0, a·b), a word being (left, right) = (word mod a, word div a)."""
+    """Permute [0, a·b), reading each word as (left, right) = (word mod a, word div a)."""
     right, left = np.divmod(words, np.uint64(sides[0]))
     for number, key in enumerate(keys):
         side = np.uint64(sides[number % 2])
-        left, right = right, (left + _mixed(right, key) % side) % side
+        left, right = right, (left + _mix(right, key) % side) % side
     return left + right * np.uint64(sides[0])
 
 
 def _round_keys(pass_key: bytes) -> list[int]:
-    """One 64-bit key for each round, four from a digest."""
+    """Derive one 64-bit key per Feistel round, four from each digest."""
     material = [sha256("round/feistel", pass_key, bytes([i])) for i in range(FEISTEL_ROUNDS // 4)]
     return [word for digest in material for word in struct.unpack(">4Q", digest)]
 
 
 def sample_indices(part: Slice) -> list[int]:
-    """Sample indices in [0, samples) of a slice, in order; distinct for distinct positions."""
+    """Return the dataset indices of a slice, in order. Distinct positions give distinct indices.
+
+    Example:
+        >>> sorted(sample_indices(Slice(bytes(32), 0, samples=5, start=0, count=5)))
+        [0, 1, 2, 3, 4]
+    """
     side = math.isqrt(part.samples - 1) + 1
     sides, keys = (side, -(-part.samples // side)), _round_keys(part.pass_key)
     words = _feistel(np.arange(part.start, part.start + part.count, dtype=np.uint64), keys, sides)
@@ -94,24 +94,24 @@ def sample_indices(part: Slice) -> list[int]:
 
 
 def pass_key(beacon: bytes, run_id: bytes, pass_index: int) -> bytes:
-    """Key of a pass's permutation: the beacon at its start, the run and the pass."""
+    """Derive the key of a pass's permutation from the beacon at the start of the pass."""
     return sha256("round/pass", beacon, run_id, pass_index.to_bytes(8, "big"))
 
 
 def genesis_beacon(seed: bytes, run_id: bytes) -> bytes:
-    """The beacon of round 0, before any member could add to it."""
+    """Return the beacon of round 0, to which no member has contributed yet."""
     return sha256("round/beacon/genesis", seed, run_id)
 
 
-def mix_beacon(previous: bytes, secrets: Iterable[tuple[str, bytes]], need: int) -> bytes:
-    """The next beacon: the previous one mixed with the opened secrets, in order of author.
+def mix_beacon(previous: bytes, secrets: Iterable[tuple[str, bytes]], threshold: int) -> bytes:
+    """Return the next beacon: the hash of the previous one and the secrets, sorted by author.
 
-    With fewer than ``need`` (f+1) secrets, the previous one's hash (ROUND.md 15).
+    With fewer than ``threshold`` (f + 1) secrets, it is the hash of the previous beacon alone.
     """
-    opened = sorted(secrets)
-    if len(opened) < need:
+    revealed = sorted(secrets)
+    if len(revealed) < threshold:
         return sha256("round/beacon/fallback", previous)
-    parts = [part for name, secret in opened for part in (name.encode(), secret)]
+    parts = [part for name, secret in revealed for part in (name.encode(), secret)]
     return sha256("round/beacon/mixed", previous, *parts)
 
 
@@ -135,19 +135,28 @@ def assign_samples(
     cursor: Cursor,
     requeue: Sequence[Assignment],
     *,
-    share_size: int,
+    size: int,
     samples: int,
     beacon: bytes,
     run_id: bytes,
-) -> Deal:
-    """One share of ``share_size`` samples for each name: shares to assign again come first.
+) -> tuple[tuple[tuple[str, Assignment], ...], Cursor, tuple[Assignment, ...]]:
+    """Give each contributor an assignment of ``size`` samples.
 
-    ``samples`` ≥ 1. A share larger than a pass runs over as many passes as it needs.
+    Args:
+        names: The contributors.
+        cursor: The next unassigned position.
+        requeue: Assignments to hand out again before any new ones.
+        size: The samples per assignment. One that is larger than a pass spans several passes.
+        samples: The size of the dataset, at least 1.
+        beacon: The round's randomness.
+        run_id: The id of the run.
+
+    Returns:
+        The assignments sorted by name, the new cursor, and what is left of ``requeue``.
     """
-    shares = list(requeue[: len(names)])
-    while len(shares) < len(names):
-        share, cursor = _take(cursor, share_size, samples, beacon, run_id)
-        shares.append(share)
+    assignments = list(requeue[: len(names)])
+    while len(assignments) < len(names):
+        assignment, cursor = _take(cursor, size, samples, beacon, run_id)
+        assignments.append(assignment)
     drawn = sorted(names, key=lambda name: sha256("round/who", beacon, name.encode()))
-    dealt = tuple(sorted(zip(drawn, shares, strict=True)))
-    return Deal(dealt, cursor, tuple(requeue[len(names) :]))
+    return tuple(sorted(zip(drawn, assignments, strict=True))), cursor, tuple(requeue[len(names) :])

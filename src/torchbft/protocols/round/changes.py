@@ -1,4 +1,4 @@
-"""Changes of the membership that members vote for: what is proposed, as values on the wire."""
+"""Wire format of the membership changes that validators vote for."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ from torchbft.primitives.wire import Bytes32, Bytes64, Name, Wire
 Host = Annotated[str, msgspec.Meta(pattern=HOST)]
 Port = Annotated[int, msgspec.Meta(ge=0, le=65_535)]
 Power = Annotated[int, msgspec.Meta(ge=1, le=2**40)]
-"""As in the run file: 64 members' sum fits what any engine counts."""
+"""The same range as in the run file. The sum over 64 members fits every engine's integer type."""
 
 
 class Admit(Wire, frozen=True, tag="admit"):
-    """A new member, or one that left and comes back. ``certificate``: the identity key's signature
-    under the voting key for this run (``voted_body``). ``ledger_id`` and ``ledger_port`` as in the
-    run file."""
+    """Add a new member, or readmit one that was removed.
+
+    The fields are those of a member in the run file.
+
+    Attributes:
+        certificate: The identity key's signature over the voting key, for this run.
+    """
 
     name: Name
     identity: Bytes32
@@ -35,13 +39,13 @@ class Admit(Wire, frozen=True, tag="admit"):
 
 
 class Remove(Wire, frozen=True, tag="remove"):
-    """A member leaves for good; its name and keys stay reserved."""
+    """Remove a member. Its name and keys stay reserved."""
 
     name: Name
 
 
 class Rotate(Wire, frozen=True, tag="rotate"):
-    """A member gets a new voting key, certified by its identity key for this run."""
+    """Replace a member's voting key with one that its identity key certified for this run."""
 
     name: Name
     voting: Bytes32
@@ -52,13 +56,18 @@ Change = Admit | Remove | Rotate
 
 
 def is_certified(run_id: bytes, identity: bytes, change: Admit | Rotate) -> bool:
-    """Whether the identity key signed for the voting key of a change, in this run."""
+    """Return whether an identity key certified the change's voting key for this run."""
     body = voted_body(run_id, change.name, change.voting)
     return verify(identity, VOTED_DOMAIN, body, change.certificate)
 
 
 def describe_change(change: Change) -> str:
-    """The change in a few words, for people."""
+    """Return a short human-readable description of a change.
+
+    Example:
+        >>> describe_change(Remove("alice"))
+        'remove alice'
+    """
     if isinstance(change, Admit):
         roles = [role for role in ("contributor", "validator") if getattr(change, role)]
         where = f" at {change.host}:{change.port}" if change.host else ""

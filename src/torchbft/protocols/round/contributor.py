@@ -1,120 +1,131 @@
-"""The statements that a peer signs as a contributor: commitment, opening, abstention, stop vote."""
+"""The contributor role: train, commit, reveal, abstain, and vote to stop."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from torchbft.primitives.effects import Effect
-from torchbft.primitives.ids import PeerId
-from torchbft.primitives.ids import Round as RoundNumber
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.arrivals import ArrivalLog
-from torchbft.protocols.round.interface import Abstained, PayloadStored, Trained
+from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.progress import stop_voters
-from torchbft.protocols.round.signed_log import SignedLog
-from torchbft.protocols.round.state import LedgerState, RoundPhase, fits, opening_of
-
-Head = Callable[[int], tuple[int, bytes, int, int, str]]
-"""Returns the fields that this peer's statements for a round begin with."""
+from torchbft.protocols.round.queries import committed_authors, matching_reveals, reveal_of
+from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 
 class Contributor:
-    """Turns the trainer's results into signed statements.
+    """Starts this peer's training and turns its results into signed statements.
 
     Args:
-        me: This peer.
-        secret: The 32 secret bytes from which salts and beacon shares are derived.
-        own: This peer's statements, freshly read from its log.
-        seen: Where this peer's own arrivals are recorded beside those of the others.
-        head: Builds the common fields of a statement.
+        ctx: The state shared with the other roles.
+        secret: The 32 secret bytes from which salts and beacon secrets are derived.
+
+    Attributes:
+        wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
+            restart.
     """
 
-    def __init__(
-        self, me: PeerId, secret: bytes, own: SignedLog, seen: ArrivalLog, head: Head
-    ) -> None:
-        self._me, self._secret, self._own, self._seen, self._head = me, secret, own, seen, head
-        self._wants_stop = own.has_slot(m.STOP_SLOT)
+    def __init__(self, ctx: RoundContext, secret: bytes) -> None:
+        self._ctx, self._secret = ctx, secret
+        self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
 
     def resume(self, state: LedgerState, now: float) -> list[Effect]:
-        """After a restart, sign the commitment of each opening that was persisted without one."""
+        """After a restart, sign the commitment of each reveal that was persisted without one."""
         effects = []
-        for known in (state.previous, state.current):
-            opening = known and self._own.statement(known.number, "open")
-            if isinstance(opening, m.Reveal):
-                effects += self._commit(opening, state, now)
+        for known in state.rounds:
+            if (reveal := self._own_reveal(known.number)) is not None:
+                effects += self._commit(reveal, state, now)
         return effects
 
-    def is_due(self, state: LedgerState, number: int) -> bool:
-        """Return whether this peer contributes to a round and has signed nothing for it yet."""
-        answered = self._own.own(number, "open") or self._own.own(number, m.ABSTAIN_SLOT)
-        return self._contributes(state, number) and not answered
-
-    def trained(self, event: Trained, state: LedgerState, now: float) -> list[Effect]:
-        """Sign the opening and then its commitment, so that a restart can complete the pair."""
-        if not self.is_due(state, event.round):
+    def train(self, state: LedgerState, root: bytes | None) -> list[Effect]:
+        """Start training once per round, if there is a ``root`` that may be trained from."""
+        ctx, current = self._ctx, state.current
+        if state.phase != RoundPhase.COMMIT or root is None:
             return []
-        opening = self._opening(event, state)
-        return [*self._own.make(opening), *self._commit(opening, state, now)]
-
-    def abstained(self, event: Abstained, state: LedgerState, now: float) -> list[Effect]:
-        """Sign an abstention. Version 1 has no such statement, so the peer only does not commit."""
-        if not self.is_due(state, event.round):
+        if not self._owes_update(state, current.number) or not ctx.once("train", current.number):
             return []
-        self._seen.note(event.round, m.ABSTAIN_SLOT, self._me, now)
+        assignment = dict(current.assignments).get(ctx.me, ())
+        return [io.StartTraining(Round(current.number), assignment, root)]
+
+    def on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
+        """Sign the reveal and then its commitment, so that a restart can complete the pair.
+
+        The log holds the reveal back until the commit window has closed.
+        """
+        if not self._owes_update(state, event.round):
+            return []
+        reveal = self._build_reveal(event, state)
+        return [*self._ctx.log.sign(reveal), *self._commit(reveal, state, now)]
+
+    def on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
+        """Sign an abstention. Version 1 has no such statement, so the peer just does not commit."""
+        ctx = self._ctx
+        if not self._owes_update(state, event.round):
+            return []
+        ctx.arrivals.record(event.round, m.ABSTAIN_SLOT, ctx.me, now)
         if state.genesis.version == 1:
             return []
         reason = event.reason[: m.MAX_REASON_BYTES]
-        return self._own.make(m.Abstention(*self._head(event.round), reason))
+        return ctx.log.sign(m.Abstention(*ctx.header(event.round), reason))
 
-    def request_stop(self) -> None:
-        """Vote to stop from now on. The first signed vote makes this survive a restart."""
-        self._wants_stop = True
-
-    def vote_stop(self, state: LedgerState, now: float) -> list[Effect]:
-        """Sign a stop vote in each round until one is on the ledger: a vote that a lagging peer
-        signs for an old round is no longer admissible."""
-        if not self._wants_stop or state.genesis.version == 1 or state.phase == RoundPhase.FINISHED:
+    def offer_payload(self, state: LedgerState) -> list[Effect]:
+        """Send the payload once the commit window has closed with this peer's commitment in it."""
+        ctx, current = self._ctx, state.current
+        if state.phase not in (RoundPhase.REVEAL, RoundPhase.ATTEST):
             return []
-        number = state.current.number
-        if self._me in stop_voters(state) or not self._contributes(state, number):
+        reveal = self._own_reveal(current.number) if ctx.me in committed_authors(current) else None
+        if reveal is None or not ctx.once("offer", current.number):
             return []
-        return self._own.make(m.StopVote(*self._head(number)))
+        return [io.OfferPayload(Round(reveal.round), reveal.payload_root, reveal.payload_length)]
 
-    def _contributes(self, state: LedgerState, number: int) -> bool:
-        known = state.round_of(number)
-        seat = known.member(self._me) if known is not None else None
-        return seat is not None and seat.contributor
+    def vote_stop(self, state: LedgerState) -> list[Effect]:
+        """Sign a stop vote in each round until one is on the ledger.
 
-    def _prf(self, state: LedgerState, purpose: str, number: int) -> bytes:
+        One is not enough, because a vote that a lagging peer signs for an old round is invalid.
+        """
+        ctx = self._ctx
+        if not self.wants_stop or state.genesis.version == 1 or state.phase == RoundPhase.FINISHED:
+            return []
+        if ctx.me in stop_voters(state) or not ctx.is_contributor(state.current):
+            return []
+        return ctx.log.sign(m.StopVote(*ctx.header(state.current.number)))
+
+    def _owes_update(self, state: LedgerState, number: int) -> bool:
+        log = self._ctx.log
+        answered = log.get(number, "open") or log.get(number, m.ABSTAIN_SLOT)
+        return not answered and self._ctx.is_contributor(state.round_of(number))
+
+    def _own_reveal(self, number: int) -> m.Reveal | None:
+        tx = self._ctx.log.get(number, "open")
+        return own if tx and isinstance(own := m.parse(tx).statement, m.Reveal) else None
+
+    def _derive(self, state: LedgerState, purpose: str, number: int) -> bytes:
         return m.derive_secret(self._secret, purpose, state.genesis.run_id, number)
 
-    def _opening(self, event: Trained, state: LedgerState) -> m.Reveal:
+    def _build_reveal(self, event: io.Trained, state: LedgerState) -> m.Reveal:
         number = event.round
         share = m.share_commit(
-            m.beacon_hash(self._prf(state, "beacon", number)),
-            m.audit_hash(self._prf(state, "audit", number)),
+            m.beacon_hash(self._derive(state, "beacon", number)),
+            m.audit_hash(self._derive(state, "audit", number)),
         )
         before = state.round_of(number - 1)
-        bound = before is not None and fits(before, self._me)
+        is_bound = before is not None and self._ctx.me in matching_reveals(before)
         return m.Reveal(
-            *self._head(number),
-            self._prf(state, "salt", number),
+            *self._ctx.header(number),
+            self._derive(state, "salt", number),
             event.payload_length,
             event.payload_root,
             event.trace_root,
             share,
-            self._prf(state, "beacon", number - 1) if bound else b"",
-            m.audit_hash(self._prf(state, "audit", number - 1)) if bound else b"",
+            self._derive(state, "beacon", number - 1) if is_bound else b"",
+            m.audit_hash(self._derive(state, "audit", number - 1)) if is_bound else b"",
         )
 
-    def _commit(self, opening: m.Reveal, state: LedgerState, now: float) -> list[Effect]:
-        """Commit to the opening, and reveal the audit secret of the round just decided."""
-        number = RoundNumber(opening.round)
-        self._seen.note(number, "commit", self._me, now)
-        self._seen.note_payload(PayloadStored(number, self._me, opening.payload_root), now)
+    def _commit(self, reveal: m.Reveal, state: LedgerState, now: float) -> list[Effect]:
+        """Commit to the reveal, and disclose the audit secret for the round just decided."""
+        ctx, number = self._ctx, Round(reveal.round)
+        ctx.arrivals.record(number, "commit", ctx.me, now)
+        ctx.arrivals.record_payload(io.PayloadStored(number, ctx.me, reveal.payload_root), now)
         before = state.round_of(number - 1)
-        earlier = opening_of(before, self._me) if before is not None else None
-        audited = earlier is not None and earlier.audit_hash
-        secret = self._prf(state, "audit", number - 2) if audited else b""
-        digest = m.commitment_digest(opening)
-        return self._own.make(m.Commitment(*self._head(number), digest, secret))
+        earlier = reveal_of(before, ctx.me) if before is not None else None
+        secret = self._derive(state, "audit", number - 2) if earlier and earlier.audit_hash else b""
+        return ctx.log.sign(m.Commitment(*ctx.header(number), m.commitment_digest(reveal), secret))

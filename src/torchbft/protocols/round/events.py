@@ -1,4 +1,4 @@
-"""What a finalized block changed, as the reader tells it (``FinalizeResult.events``)."""
+"""The events that a finalized block produces (``FinalizeResult.events``)."""
 
 from __future__ import annotations
 
@@ -12,25 +12,28 @@ from torchbft.protocols.round.state import PayloadRef, RoundMember
 
 @dataclass(frozen=True, slots=True)
 class MemberOutcome:
-    """How a member's contribution ended, and what proves it."""
+    """How a member's contribution to a round ended, and the evidence for it."""
 
     peer: PeerId
     outcome: ContributionOutcome
     reason: str
-    """A reason code: one word, or words joined by hyphens."""
-    proof: str
-    """``transferable``, ``f+1 signed observations``, or empty: an omission leaves none."""
+    """A kebab-case reason code. Empty if the update was accepted."""
+    proof: str = ""
+    """``transferable``, ``f+1 signed observations``, or empty, since an omission leaves no proof.
+    """
     evidence: Evidence | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class RoundOpened:
+    """A round's commit window is open."""
+
     round: Round
 
 
 @dataclass(frozen=True, slots=True)
 class CommitmentsClosed:
-    """Peers may open from now on; ``authors`` are those whose commitments count."""
+    """The commit window closed, so peers may reveal. The commitments of ``authors`` count."""
 
     round: Round
     authors: tuple[PeerId, ...]
@@ -38,7 +41,7 @@ class CommitmentsClosed:
 
 @dataclass(frozen=True, slots=True)
 class RevealsClosed:
-    """These payloads are to be attested."""
+    """The reveal window closed. Validators now attest to the ``revealed`` payloads."""
 
     round: Round
     revealed: tuple[PayloadRef, ...]
@@ -46,6 +49,8 @@ class RevealsClosed:
 
 @dataclass(frozen=True, slots=True)
 class RoundDecided:
+    """The accepted set of a round is decided. Every contributor has an entry in ``outcomes``."""
+
     round: Round
     accepted: tuple[PayloadRef, ...]
     outcomes: tuple[MemberOutcome, ...]
@@ -53,7 +58,7 @@ class RoundDecided:
 
 @dataclass(frozen=True, slots=True)
 class RoundVoid:
-    """The model is unchanged. ``outcomes`` names only those who did not do their part."""
+    """A round ended without changing the model. ``outcomes`` lists only who did not deliver."""
 
     round: Round
     reason: str
@@ -62,13 +67,15 @@ class RoundVoid:
 
 @dataclass(frozen=True, slots=True)
 class RootSigned:
+    """The certificate for a round's root is on the ledger."""
+
     round: Round
     root: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Convicted:
-    """Two signatures for one slot, on the ledger: banned from the next opening on."""
+    """The ledger holds proof that a member signed twice. It has no role from the next round on."""
 
     peer: PeerId
     evidence: Evidence
@@ -76,7 +83,7 @@ class Convicted:
 
 @dataclass(frozen=True, slots=True)
 class ChangePassed:
-    """A quorum voted for a change of the membership: it is made when the round is settled."""
+    """A membership change reached a quorum. It is applied when the round ends."""
 
     round: Round
     change: Change
@@ -84,9 +91,15 @@ class ChangePassed:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChanged:
-    """The next round has other ``seats``, by votes or by convictions. Of the changes that passed,
-    ``refused`` could not be made, each with the reason. In a new ``epoch`` the validators are
-    others, too: in force two heights after this block's."""
+    """Votes or convictions changed the membership, or a change that passed was dropped.
+
+    Attributes:
+        round: The first round with the new membership.
+        epoch: That round's epoch. If it is new, the engine's validators change two blocks later.
+        members: That round's members.
+        made: The changes that were applied.
+        refused: The changes that passed but were no longer valid, each with the reason.
+    """
 
     round: Round
     epoch: int
@@ -97,8 +110,10 @@ class MembershipChanged:
 
 @dataclass(frozen=True, slots=True)
 class RunStopped:
-    """Enough contributors voted to stop. The open ``round`` is dropped without a verdict, and
-    ``RunFinished`` follows once the root of the last decided round is signed."""
+    """Enough contributors voted to stop, and the open ``round`` is dropped without a verdict.
+
+    ``RunFinished`` follows once the root of the last decided round is signed.
+    """
 
     round: Round
     voters: tuple[PeerId, ...]
@@ -106,7 +121,7 @@ class RunStopped:
 
 @dataclass(frozen=True, slots=True)
 class RunFinished:
-    """The last round is settled: its root is signed, or it is void."""
+    """The run is over: its last round is void or has a signed root."""
 
 
 Event = (

@@ -1,4 +1,4 @@
-"""What the round's machine is told, and what it asks for beside ``Persist`` and ``Broadcast``."""
+"""The inputs of ``RoundMachine``, and its effects other than ``Persist`` and ``Broadcast``."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from torchbft.protocols.round.events import Event
 from torchbft.protocols.round.state import LedgerSummary, PayloadRef
 
 GENESIS_ROUND = Round(-1)
-"""The 'round' whose outcome is the run's start state."""
+"""The round number that stands for the run's initial state."""
 
 
-# --- inputs -------------------------------------------------------------------------------------
+# --- Inputs -------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class LedgerAdvanced:
-    """The application committed a block; its events in order."""
+    """The application committed a block, which produced these events in order."""
 
     height: Height
     events: tuple[Event, ...]
@@ -53,7 +53,7 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class PayloadStored:
-    """A payload of this root is stored durably and passed the content checks."""
+    """A payload is stored durably and has passed the content checks."""
 
     round: Round
     author: PeerId
@@ -62,7 +62,7 @@ class PayloadStored:
 
 @dataclass(frozen=True, slots=True)
 class PayloadRejected:
-    """A payload of this root is here, and malformed: the reason is a short code."""
+    """A payload was received and is malformed. ``reason`` is a short code."""
 
     round: Round
     author: PeerId
@@ -72,8 +72,11 @@ class PayloadRejected:
 
 @dataclass(frozen=True, slots=True)
 class StateAdvanced:
-    """The agreed state on this peer is now the one after ``round`` (``GENESIS_ROUND``: the start
-    state), with this root, stored durably. Tell it before or right after ``start``, too."""
+    """This peer now durably holds the model state after ``round``, which has this root.
+
+    The host must also report its state before or right after ``start``, with ``GENESIS_ROUND`` for
+    the initial state.
+    """
 
     round: Round
     root: bytes
@@ -81,21 +84,21 @@ class StateAdvanced:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceFound:
-    """Evidence from outside the round's own statements (a double vote), to go on the ledger."""
+    """The consensus engine found evidence, such as a double vote, that should go on the ledger."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
 class TxReceived:
-    """A transaction came over the control channel."""
+    """A transaction arrived on the control channel."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class VoidRequested:
-    """This validator's operator would rather void a fixed round than wait for its root."""
+    """This validator's operator votes to void a decided round instead of waiting for its root."""
 
     round: Round
     reason: str
@@ -103,14 +106,14 @@ class VoidRequested:
 
 @dataclass(frozen=True, slots=True)
 class SetProposals:
-    """This peer's operator is for these changes of the membership, and no longer for others."""
+    """This peer's operator approves exactly these membership changes."""
 
     changes: tuple[Change, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class KeyAdded:
-    """This peer has a further voting key, to be used once the ledger's members list it."""
+    """This peer has a new voting key, to be used once the ledger lists it."""
 
     key: SigningKey
 
@@ -133,20 +136,22 @@ Input = (
 )
 
 
-# --- apply effects ------------------------------------------------------------------------------
+# --- Effects ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class SubmitTx:
-    """Send this transaction to all validators, this peer's own engine included. The machine asks
-    again until it is final or too late; already known is no error."""
+    """Send a transaction to all members and to this peer's own consensus engine.
+
+    The machine repeats this until the transaction is final or too late, so duplicates are normal.
+    """
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class StartTraining:
-    """Train on these samples from the agreed state of this root; answer with ``Trained``."""
+    """Train on these samples from the state with this root. Answer ``Trained`` or ``Abstained``."""
 
     round: Round
     assignment: Assignment
@@ -155,19 +160,21 @@ class StartTraining:
 
 @dataclass(frozen=True, slots=True)
 class OfferPayload:
-    """Push this peer's own payload to all members on the data plane."""
+    """Push this peer's payload to the other members on the data plane."""
 
     round: Round
     payload_root: bytes
     length: int
     to: tuple[PeerId, ...] = ()
-    """Only to these; empty: to all. An honest peer's machine leaves it empty."""
+    """The recipients, or empty for all. Only attacks restrict them."""
 
 
 @dataclass(frozen=True, slots=True)
 class FetchPayload:
-    """Get a payload from any of ``holders``; a later one for the same root replaces its holders.
-    Answer with ``PayloadStored`` or ``PayloadRejected``."""
+    """Fetch a payload from any of ``holders``. Answer ``PayloadStored`` or ``PayloadRejected``.
+
+    A later request for the same root replaces the holders.
+    """
 
     round: Round
     author: PeerId
@@ -175,10 +182,23 @@ class FetchPayload:
     length: int
     holders: tuple[PeerId, ...]
 
+    @classmethod
+    def of(cls, number: int, item: PayloadRef, holders: tuple[PeerId, ...]) -> FetchPayload:
+        """Return the request for a revealed payload."""
+        author = PeerId(item.author)
+        return cls(Round(number), author, item.payload_root, item.payload_length, holders)
+
 
 @dataclass(frozen=True, slots=True)
 class Advance:
-    """Aggregate these payloads, all of them stored, and take the outer step."""
+    """Aggregate a decided round and take the outer step. Answer ``StateAdvanced``.
+
+    Attributes:
+        accepted: The payloads to aggregate, all of them stored.
+        ledger: The ledger's part of the new state.
+        from_root: The root of the state to apply them to.
+        f: The number of Byzantine updates that the aggregation rule must tolerate.
+    """
 
     round: Round
     accepted: tuple[PayloadRef, ...]
@@ -189,8 +209,10 @@ class Advance:
 
 @dataclass(frozen=True, slots=True)
 class DropRound:
-    """The round is void: the own contribution goes back into the residual. If its outcome was
-    applied already, restore the state before it and tell ``StateAdvanced``."""
+    """A round is void, so this peer's update goes back into its error-feedback residual.
+
+    If the round was already applied, restore the state before it and answer ``StateAdvanced``.
+    """
 
     round: Round
     reason: str
@@ -198,7 +220,7 @@ class DropRound:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """This peer is behind: get the agreed state of this root, then tell ``StateAdvanced``."""
+    """This peer is behind. Copy the state with this root and answer ``StateAdvanced``."""
 
     round: Round
     root: bytes
@@ -207,7 +229,7 @@ class CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class Diverged:
-    """This peer's root differs from the signed one: resynchronise as in ``CatchUp``."""
+    """This peer's root differs from the signed one. Copy the signed state as for ``CatchUp``."""
 
     round: Round
     own_root: bytes
@@ -217,7 +239,7 @@ class Diverged:
 
 @dataclass(frozen=True, slots=True)
 class RootAgreed:
-    """A quorum signed this root. ``on_ledger`` tells whether its certificate is final."""
+    """A quorum signed this root. ``on_ledger`` is whether its certificate is final."""
 
     round: Round
     root: bytes
@@ -226,9 +248,14 @@ class RootAgreed:
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """The run cannot go on safely; the reason says who did what. ``mute`` is a peer that may have
-    signed what it no longer knows: it must not sign anything more. Others still serve those behind,
-    who need the same blocks to see the same."""
+    """The run cannot continue safely.
+
+    Attributes:
+        reason: A message for the user that names the members involved.
+        mute: Whether this peer may have signed something that it no longer remembers, and must sign
+            nothing more. Otherwise it keeps serving lagging peers, which need the same blocks to
+            reach the same conclusion.
+    """
 
     reason: str
     mute: bool = False
@@ -236,7 +263,7 @@ class Halt:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The last round is settled, and this peer holds the last agreed state."""
+    """The run is over, and this peer holds the final state."""
 
     rounds: int
     """How much of ``training.rounds`` was used: from version 2 on, the rounds that counted."""
@@ -246,7 +273,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class ReportFault:
-    """A peer did something wrong: ``named`` with evidence, suspected without."""
+    """A peer misbehaved. ``named`` is True if there is evidence, and False for a suspicion."""
 
     peer: PeerId
     round: Round
@@ -258,7 +285,7 @@ class ReportFault:
 
 @dataclass(frozen=True, slots=True)
 class ProposalStatus:
-    """A wanted change is in force; or it cannot be voted for now, and why."""
+    """An approved membership change is in force, or is invalid for now because of ``reason``."""
 
     change: Change
     in_force: bool
@@ -267,8 +294,13 @@ class ProposalStatus:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Nothing happened for a while: whom this phase waits for, and the time at which it no longer
-    does (None: it needs them)."""
+    """The current phase has not completed for a while.
+
+    Attributes:
+        phase: The slot that is awaited, or ``ledger`` if only a block is missing.
+        for_whom: The members that have not sent it.
+        until: When this peer will stop waiting for them. None if it cannot continue without them.
+    """
 
     round: Round
     phase: str

@@ -1,94 +1,93 @@
-"""Whom a round waits for (ROUND.md 9).
+"""Decide which contributors a round waits for.
 
-At most f contributors are *parked*, not waited for: those without an accepted contribution in the
-last two non-void rounds, longest absent first, ties by id. After its j-th such spell a member is
-waited for again once its items reached the ledger, late ones included, in 2^j ≤ 64 rounds in a
-row. Otherwise one bad spell leaves only liars waited for, and a flickering liar costs a time-out
-each round.
+A contributor without an accepted update in the last two decided rounds is marked inactive, and
+windows do not wait for it. At most f are inactive at a time, longest absent first, so that one
+outage cannot leave only Byzantine members expected. After being marked for the j-th time, a member
+is expected again once it has taken part in min(2^j, 64) consecutive rounds. This back-off keeps a
+member that comes and goes from costing a timeout in every round.
+
+See ``docs/protocol/round.md``, "Expected members".
 """
 
 from __future__ import annotations
 
-from torchbft.protocols.round.state import LedgerMember, RoundState, abstainers, changed
+from collections.abc import Set
+
+from msgspec.structs import replace
+
+from torchbft.protocols.round.queries import abstainers
+from torchbft.protocols.round.state import LedgerMember, RoundState
 
 ABSENT_ROUNDS = 2
-"""Non-void rounds in a row without an accepted contribution that make a member a candidate."""
+"""Consecutive decided rounds without an accepted update before a member may be marked inactive."""
 
-LONGEST_STREAK = 64
-"""Rounds in a row that a member must show up in at most, however often it went missing."""
+MAX_RECOVERY_ROUNDS = 64
+"""The cap on the back-off, however often a member was inactive."""
 
-
-def _showed_up(member: LedgerMember, ended: RoundState) -> bool:
-    """Whether the member's items of a round are on the ledger by now, late ones included."""
-    if member.name in abstainers(ended):
-        return True
-    if ended.slot("commit", member.name) is None:
-        return False
-    return not ended.reached_reveal or ended.slot("open", member.name) is not None
+Members = tuple[LedgerMember, ...]
 
 
-def _streaked(member: LedgerMember, ended: RoundState) -> LedgerMember:
-    if not member.parked or ended.member(member.name) is None:
+def _took_part(name: str, ended: RoundState) -> bool:
+    """Return whether a member's statements for a round are on the ledger, late ones included."""
+    has_revealed = not ended.reached_reveal or ended.slot("open", name) is not None
+    return name in abstainers(ended) or (ended.slot("commit", name) is not None and has_revealed)
+
+
+def _track_recovery(member: LedgerMember, ended: RoundState) -> LedgerMember:
+    if not member.inactive or ended.member(member.name) is None:
         return member
-    streak = member.streak + 1 if _showed_up(member, ended) else 0
-    if streak >= min(2**member.spells, LONGEST_STREAK):
-        return changed(member, parked=False, absent=0, streak=0)
-    return changed(member, streak=streak)
+    rounds = member.recovery_rounds + 1 if _took_part(member.name, ended) else 0
+    if rounds >= min(2**member.inactive_count, MAX_RECOVERY_ROUNDS):
+        return replace(member, inactive=False, absent=0, recovery_rounds=0)
+    return replace(member, recovery_rounds=rounds)
 
 
-def _parked(member: LedgerMember) -> LedgerMember:
-    return changed(member, parked=True, spells=min(member.spells + 1, LONGEST_STREAK), streak=0)
+def _mark_inactive(member: LedgerMember) -> LedgerMember:
+    count = min(member.inactive_count + 1, MAX_RECOVERY_ROUNDS)
+    return replace(member, inactive=True, inactive_count=count, recovery_rounds=0)
 
 
-def reconsidered(
-    members: tuple[LedgerMember, ...], ended: RoundState | None, f: int
-) -> tuple[LedgerMember, ...]:
-    """Members with their parking as the next round freezes it; ``f`` is that round's.
+def update_inactive(members: Members, ended: RoundState | None, f: int) -> Members:
+    """Update the inactive flags for a round that is about to open.
 
-    ``ended`` is the round before the one just settled: its late items have come by now.
+    Args:
+        members: The member records.
+        ended: The round before the one that just ended. Its late statements have arrived by now.
+        f: The new round's f.
     """
     if ended is not None:
-        members = tuple(_streaked(member, ended) for member in members)
-    seated = [m for m in members if m.contributor and not m.convicted]
-    free = f - sum(m.parked for m in seated)
-    absent = [m for m in seated if m.absent >= ABSENT_ROUNDS and not m.parked]
-    longest = sorted(absent, key=lambda m: (-m.absent, m.name))[: max(free, 0)]
-    chosen = {member.name for member in longest}
-    return tuple(_parked(m) if m.name in chosen else m for m in members)
+        members = tuple(_track_recovery(member, ended) for member in members)
+    contributors = [m for m in members if m.contributor and not m.convicted]
+    free = max(f - sum(m.inactive for m in contributors), 0)
+    absent = [m for m in contributors if m.absent >= ABSENT_ROUNDS and not m.inactive]
+    chosen = sorted(absent, key=lambda m: (-m.absent, m.name))[:free]
+    return tuple(_mark_inactive(m) if m in chosen else m for m in members)
 
 
-def waited_for(members: tuple[LedgerMember, ...], *, after_void: bool = False) -> tuple[str, ...]:
-    """After a void round everyone is waited for: a parked honest member may be the one without
-    whom liars that withhold would make the next round void as well."""
-    seated = (m for m in members if m.contributor and not m.convicted)
-    return tuple(m.name for m in seated if after_void or not m.parked)
+def expected_members(members: Members, *, after_void: bool = False) -> tuple[str, ...]:
+    """Return the contributors that a new round's windows wait for.
+
+    After a void round that includes the inactive ones. Without a slow, inactive honest member,
+    Byzantine members that withhold their updates could void the next round as well.
+    """
+    contributors = (m for m in members if m.contributor and not m.convicted)
+    return tuple(m.name for m in contributors if after_void or not m.inactive)
 
 
-def after_round(
-    members: tuple[LedgerMember, ...],
-    accepted: frozenset[str],
-    abstained: frozenset[str] = frozenset(),
-) -> tuple[LedgerMember, ...]:
-    """Credit and absence after a fixed round. An abstention changes neither."""
+def credit_round(members: Members, accepted: Set[str], abstained: Set[str]) -> Members:
+    """Update credit and absence counters for a decided round. An abstention changes neither."""
 
-    def settled(member: LedgerMember) -> LedgerMember:
+    def updated(member: LedgerMember) -> LedgerMember:
         if not member.contributor or member.name in abstained:
             return member
         if member.name in accepted:
-            return changed(member, absent=0, credit=member.credit + 1)
-        return changed(member, absent=member.absent + 1)
+            return replace(member, absent=0, credit=member.credit + 1)
+        return replace(member, absent=member.absent + 1)
 
-    return tuple(settled(member) for member in members)
+    return tuple(updated(member) for member in members)
 
 
-def restored(
-    members: tuple[LedgerMember, ...], standing: tuple[LedgerMember, ...]
-) -> tuple[LedgerMember, ...]:
-    """Credit and absence as they were before a round that votes made void."""
-    before = {member.name: member for member in standing}
-    return tuple(
-        changed(m, absent=before[m.name].absent, credit=before[m.name].credit)
-        if m.name in before
-        else m
-        for m in members
-    )
+def roll_back_credit(members: Members, before: Members) -> Members:
+    """Undo ``credit_round`` for a round that votes made void."""
+    counters = {m.name: {"absent": m.absent, "credit": m.credit} for m in before}
+    return tuple(replace(m, **counters.get(m.name, {})) for m in members)

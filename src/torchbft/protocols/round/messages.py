@@ -1,14 +1,18 @@
-"""Statements of the round: what members sign, and what the ledger orders.
+"""Wire format of the statements that members sign and the ledger orders.
 
-A transaction is ``SignedStatement``: the canonical bytes of one statement and a signature over them by the
-author's voting key. Every statement starts with (kind, version, run, epoch, round, author), so that
-no signature can be shown in another place (ROUND.md 1). Two transactions over equal statement
-bytes are one statement, whatever their signatures.
+A transaction is a ``SignedStatement``: the canonical encoding of one statement and a signature by
+the author's voting key. Every statement starts with (kind, version, run, epoch, round, author), so
+a signature cannot be replayed in another context. Two transactions with the same statement bytes
+are the same statement, whatever their signatures.
+
+How the ledger treats each statement is defined in ``kinds``. See ``docs/protocol/round.md``,
+"Statements".
 """
 
 from __future__ import annotations
 
 import hmac
+from collections.abc import Set
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Literal, cast
@@ -18,7 +22,7 @@ import msgspec
 from torchbft.primitives.digests import DOMAIN_PREFIX, sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
-from torchbft.primitives.keys import SIGNATURE_BYTES, SigningKey, verify
+from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.runspec import MAX_MEMBERS
 from torchbft.primitives.wire import (
     MAX_ITEM_BYTES,
@@ -36,28 +40,26 @@ from torchbft.protocols.round.changes import Change
 SIGN_DOMAIN = "round/statement"
 
 MAX_REASON_BYTES = 120
-"""A reason is one short line for people."""
+"""The limit for a human-readable reason: one short line."""
 
 PARSE_CACHE = 2048
-"""Decoded transactions remembered (8 MiB at most): each is looked at three times."""
+"""The number of decoded transactions cached (at most 8 MiB). Each is read about three times."""
 
-MAX_MAP_BYTES = MAX_MEMBERS // 8
 Secret = Annotated[bytes, msgspec.Meta(max_length=32)]
-"""32 secret bytes, or empty where the author has none to open."""
+"""32 secret bytes, or empty if the author has no secret to reveal."""
 Reason = Annotated[str, msgspec.Meta(max_length=MAX_REASON_BYTES)]
-SeatMap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MAP_BYTES)]
-"""A bit per seat of the round in order of peer id; bit 0 is the lowest bit of the first byte."""
+Bitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
+"""One bit per member of the round, sorted by name. Bit 0 is the lowest bit of the first byte."""
 
 Window = Literal["commit", "open"]
+"""The commit window and the reveal window, named after the slot that each collects."""
 
-MEMBER_SLOT = "member-"
-"""What the slot of each vote for a change begins with."""
 ABSTAIN_SLOT = "abstain"
 STOP_SLOT = "stop"
 
 
-class _Head(Wire, frozen=True):
-    """What every statement begins with, after its kind."""
+class _Header(Wire, frozen=True):
+    """The fields that follow the kind in every statement."""
 
     version: Count
     run_id: Bytes32
@@ -65,20 +67,40 @@ class _Head(Wire, frozen=True):
     round: Count
     author: Name
 
+    @property
+    def slot(self) -> str:
+        """The place that the author may fill once per round. By default, the statement's tag."""
+        return str(self.__struct_config__.tag)
 
-class Ready(_Head, frozen=True, tag="ready"):
+
+class Ready(_Header, frozen=True, tag="ready"):
     """A validator of this epoch is up."""
 
 
-class Commitment(_Head, frozen=True, tag="commit"):
-    """Fixes a contribution unseen. ``audit_secret`` opens the one that served the last round."""
+class Commitment(_Header, frozen=True, tag="commit"):
+    """A contributor commits to its update without disclosing it.
+
+    Attributes:
+        digest: The ``commitment_digest`` of its ``Reveal``.
+        audit_secret: The audit secret for the previous round, which is decided by now.
+    """
 
     digest: Bytes32
     audit_secret: Secret
 
 
-class Reveal(_Head, frozen=True, tag="open"):
-    """Opens this round's commitment, and the beacon secret that the last one bound."""
+class Reveal(_Header, frozen=True, tag="open"):
+    """A contributor opens its commitment.
+
+    Attributes:
+        salt: Makes the commitment hiding.
+        payload_length: The size of the encoded update in bytes.
+        payload_root: The digest by which the payload is fetched.
+        trace_root: The Merkle root of the training transcript.
+        share_commit: Binds a new beacon secret and a new audit secret.
+        beacon_secret: The beacon secret that the previous round's reveal bound.
+        audit_hash: The hash of the audit secret that the previous round's reveal bound.
+    """
 
     salt: Bytes32
     payload_length: Count
@@ -89,60 +111,78 @@ class Reveal(_Head, frozen=True, tag="open"):
     audit_hash: Secret
 
 
-class Attestation(_Head, frozen=True, tag="attest"):
-    """One byte per seat in order of peer id, a ``PayloadStatus`` each."""
+class Attestation(_Header, frozen=True, tag="attest"):
+    """A validator reports a ``PayloadStatus`` for each member of the round, sorted by name."""
 
     statuses: Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
 
 
-class WindowTimeout(_Head, frozen=True, tag="close"):
-    """At its time-out a validator lists the authors whose items of a window it holds."""
+class WindowTimeout(_Header, frozen=True, tag="close"):
+    """A validator votes to close a window, and lists the authors whose statements it holds."""
 
     window: Window
-    authors: SeatMap
+    authors: Bitmap
+
+    @property
+    def slot(self) -> str:
+        """One slot per window."""
+        return f"close-{self.window}"
 
 
-class RootVote(_Head, frozen=True, tag="root"):
-    """A validator applied the round and has this root. Control channel only."""
+class RootVote(_Header, frozen=True, tag="root"):
+    """A validator applied the round and got this root. Sent peer to peer, not to the ledger."""
 
     root: Bytes32
 
 
-class RootCertificate(_Head, frozen=True, tag="rooted"):
-    """A quorum of root votes: the signers' seats and their signatures in that order."""
+class RootCertificate(_Header, frozen=True, tag="rooted"):
+    """A quorum of equal root votes: the signers, and their signatures concatenated in order."""
 
     root: Bytes32
-    signers: SeatMap
+    signers: Bitmap
     signatures: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
 
+    def vote_of(self, signer: str) -> RootVote:
+        """Return the vote whose signature the certificate claims to hold for ``signer``."""
+        return RootVote(self.version, self.run_id, self.epoch, self.round, signer, self.root)
 
-class VoidVote(_Head, frozen=True, tag="void"):
-    """A validator would rather void the fixed round, whose root no quorum signs."""
+
+class VoidVote(_Header, frozen=True, tag="void"):
+    """A validator votes to void a decided round whose root is still unsigned."""
 
     reason: Reason
 
 
-class EvidenceTx(_Head, frozen=True, tag="evidence"):
-    """Evidence from outside the ledger's own statements, such as a double vote."""
+class EvidenceTx(_Header, frozen=True, tag="evidence"):
+    """A member submits evidence from outside the ledger's slots, such as a double vote."""
 
     evidence: Evidence
 
+    @property
+    def slot(self) -> str:
+        """One slot per accused member."""
+        return f"evidence-{self.evidence.accused}"
 
-class MembershipVote(_Head, frozen=True, tag="member"):
-    """A validator is for this change of the membership. It counts in this round only: who still
-    wants a change that has not passed votes again in the next."""
+
+class MembershipVote(_Header, frozen=True, tag="member"):
+    """A validator approves a membership change. The vote counts in its own round only."""
 
     change: Change
 
+    @property
+    def slot(self) -> str:
+        """One slot per change."""
+        return "member-" + sha256("round/change", encode(self.change)).hex()[:32]
 
-class Abstention(_Head, frozen=True, tag=ABSTAIN_SLOT):
-    """A contributor has no update for this round. Version 2 runs only."""
+
+class Abstention(_Header, frozen=True, tag=ABSTAIN_SLOT):
+    """A contributor has no update for this round."""
 
     reason: Reason
 
 
-class StopVote(_Head, frozen=True, tag=STOP_SLOT):
-    """A contributor votes to end the run early. It stands in all later rounds. Version 2 only."""
+class StopVote(_Header, frozen=True, tag=STOP_SLOT):
+    """A contributor votes to end the run early. The vote also counts in all later rounds."""
 
 
 Statement = (
@@ -162,14 +202,14 @@ Statement = (
 
 
 class SignedStatement(Wire, frozen=True):
-    """A transaction: canonical bytes of a ``Statement`` and the author's signature over them."""
+    """A transaction: an encoded ``Statement`` and its author's signature."""
 
     statement: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
     signature: Bytes64
 
 
 class PayloadStatus:
-    """What an attestation says of one seat's opening."""
+    """What an attestation reports about one member's payload. ``NONE``: it revealed none."""
 
     NONE = 0
     HELD = 1
@@ -180,7 +220,12 @@ class PayloadStatus:
 
 @dataclass(frozen=True, slots=True)
 class ParsedTx:
-    """A decoded transaction. ``slot`` is what its author may fill once in the round."""
+    """A decoded transaction whose signature has not been verified.
+
+    Attributes:
+        body: The signed bytes.
+        slot: ``statement.slot``, computed once.
+    """
 
     statement: Statement
     body: bytes
@@ -188,33 +233,22 @@ class ParsedTx:
     slot: str
 
     def is_signed_by(self, public: bytes) -> bool:
+        """Return whether the signature is valid for this public key."""
         return verify(public, SIGN_DOMAIN, self.body, self.signature)
-
-
-def slot_of(statement: Statement) -> str:
-    """The slot of a statement within (round, author): its kind, a closing's window, whom evidence
-    accuses, which change is voted for."""
-    if isinstance(statement, WindowTimeout):
-        return f"close-{statement.window}"
-    if isinstance(statement, EvidenceTx):
-        return f"evidence-{statement.evidence.accused}"
-    if isinstance(statement, MembershipVote):
-        return MEMBER_SLOT + sha256("round/change", encode(statement.change)).hex()[:32]
-    return kind_of(statement)
-
-
-def kind_of(statement: Statement) -> str:
-    return str(type(statement).__struct_config__.tag)
 
 
 @lru_cache(maxsize=PARSE_CACHE)
 def parse(tx: bytes) -> ParsedTx:
-    """Decode a transaction; its signature is not yet checked. Raises DecodeError, nothing else."""
+    """Decode a transaction without verifying its signature.
+
+    Raises:
+        DecodeError: If the bytes are not a canonical statement. Nothing else is raised.
+    """
     signed = decode(tx, SignedStatement)
     statement = cast(Statement, decode(signed.statement, Statement))  # type: ignore[arg-type]
     if statement.version != WIRE_VERSION:
-        raise DecodeError(f"a statement of version {statement.version}, not {WIRE_VERSION}")
-    return ParsedTx(statement, signed.statement, signed.signature, slot_of(statement))
+        raise DecodeError(f"statement has version {statement.version}, expected {WIRE_VERSION}")
+    return ParsedTx(statement, signed.statement, signed.signature, statement.slot)
 
 
 def try_parse(tx: bytes) -> ParsedTx | None:
@@ -226,61 +260,54 @@ def try_parse(tx: bytes) -> ParsedTx | None:
 
 
 def sign(statement: Statement, key: SigningKey) -> bytes:
-    """The transaction of a statement."""
+    """Sign a statement and return the transaction.
+
+    Example:
+        >>> key = SigningKey.derive(bytes(32), "alice")
+        >>> tx = sign(Ready(WIRE_VERSION, bytes(32), 0, 0, "alice"), key)
+        >>> parse(tx).slot, parse(tx).is_signed_by(key.public)
+        ('ready', True)
+    """
     body = encode(statement)
     return encode(SignedStatement(body, key.sign(SIGN_DOMAIN, body)))
 
 
 def beacon_hash(secret: bytes) -> bytes:
+    """Hash a beacon secret."""
     return sha256("round/beacon-secret", secret)
 
 
 def audit_hash(secret: bytes) -> bytes:
+    """Hash an audit secret."""
     return sha256("round/audit-secret", secret)
 
 
 def share_commit(beacon_digest: bytes, audit_digest: bytes) -> bytes:
-    """Binds two secrets so that either opens alone beside the other's hash (ROUND.md 15)."""
+    """Bind two secrets so that either can be revealed together with only the other's hash."""
     return sha256("round/share", beacon_digest, audit_digest)
 
 
-def commitment_digest(opening: Reveal) -> bytes:
-    """The digest that commits to an opening (DESIGN §3, step 3); beacon and audit fields apart."""
-    bound = (
-        opening.version,
-        opening.run_id,
-        opening.epoch,
-        opening.round,
-        opening.author,
-        opening.salt,
-        opening.payload_length,
-        opening.payload_root,
-        opening.trace_root,
-        opening.share_commit,
-    )
-    return sha256("round/commitment", encode(bound))
+def commitment_digest(reveal: Reveal) -> bytes:
+    """Return the digest that commits to a reveal, apart from its last two fields."""
+    header = (reveal.version, reveal.run_id, reveal.epoch, reveal.round, reveal.author)
+    payload = (reveal.payload_length, reveal.payload_root, reveal.trace_root)
+    return sha256("round/commitment", encode((*header, reveal.salt, *payload, reveal.share_commit)))
 
 
 def derive_secret(seed: bytes, purpose: str, run_id: bytes, number: int) -> bytes:
-    """PRF of a peer's secret seed (HMAC-SHA256): salts and shares need no storage. 32 bytes."""
+    """Derive 32 bytes from a peer's secret seed with HMAC-SHA256, so salts need no storage."""
     message = encode((DOMAIN_PREFIX + "round/secret", purpose, run_id, number))
     return hmac.digest(seed, message, "sha256")
 
 
-def encode_bitmap(indices: frozenset[int] | set[int], seats: int) -> bytes:
-    """A bit map of ``seats`` bits with these set."""
-    return sum(1 << index for index in indices).to_bytes((seats + 7) // 8, "little")
+def encode_bitmap(indices: Set[int], size: int) -> bytes:
+    """Return a bitmap of ``size`` bits in which those at ``indices`` are set."""
+    return sum(1 << index for index in indices).to_bytes((size + 7) // 8, "little")
 
 
-def decode_bitmap(bits: bytes, seats: int) -> tuple[int, ...] | None:
-    """Indices of the set bits, or None unless the map is exactly one for ``seats`` seats."""
+def decode_bitmap(bits: bytes, size: int) -> tuple[int, ...] | None:
+    """Return the indices of the set bits, or None if this is not a bitmap of ``size`` bits."""
     value = int.from_bytes(bits, "little")
-    if len(bits) != (seats + 7) // 8 or value >> seats:
+    if len(bits) != (size + 7) // 8 or value >> size:
         return None
-    return tuple(index for index in range(seats) if value >> index & 1)
-
-
-def split_signatures(signatures: bytes) -> tuple[bytes, ...]:
-    return tuple(
-        signatures[at : at + SIGNATURE_BYTES] for at in range(0, len(signatures), SIGNATURE_BYTES)
-    )
+    return tuple(index for index in range(size) if value >> index & 1)

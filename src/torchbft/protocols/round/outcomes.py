@@ -1,38 +1,29 @@
-"""How each contribution of a round ended, and what proves it. Pure functions of the ledger."""
+"""Derive from the ledger how each contribution to a round ended, and the evidence for it.
+
+See ``docs/protocol/round.md``, "Attestation and the accepted set".
+"""
 
 from __future__ import annotations
 
-from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import PeerId
+from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.events import MemberOutcome
-from torchbft.protocols.round.messages import (
-    Attestation,
-    Commitment,
-    PayloadStatus,
-    Reveal,
-    commitment_digest,
-    parse,
-)
-from torchbft.protocols.round.state import (
-    CONVICTABLE,
-    RoundMember,
-    RoundState,
-    abstainers,
-    attestation_of,
-    fits,
-    remembered,
-)
+from torchbft.protocols.round.kinds import CONVICTABLE
+from torchbft.protocols.round.queries import abstainers, matching_reveals
+from torchbft.protocols.round.state import RoundMember, RoundState, Slot, cache_by_identity
+from torchbft.protocols.round.validation import signed_pair
 
 TRANSFERABLE = "transferable"
+"""``MemberOutcome.proof`` when the member's own signatures prove the fault."""
 OBSERVATIONS = "f+1 signed observations"
-NO_PROOF = ""
+"""``MemberOutcome.proof`` when at least one honest validator attests to the fault."""
 
-_TWO = {"commit": "two-commitments", "open": "two-openings", "attest": "two-attestations"}
+_TWO_OF = {"commit": "two-commitments", "open": "two-openings", "attest": "two-attestations"}
 
 
 def equivocation(current: RoundState, author: str) -> Evidence | None:
-    """Two different statements of the author in one slot of this round, if there are."""
+    """Return evidence that the author filled a slot of this round twice, if it did."""
     for kind in CONVICTABLE:
         slot = current.slot(kind, author)
         if slot is not None and len(slot.txs) > 1:
@@ -40,147 +31,123 @@ def equivocation(current: RoundState, author: str) -> Evidence | None:
     return None
 
 
-def attestations_with_status(current: RoundState, author: str, status: int) -> tuple[bytes, ...]:
-    """The attestations on the ledger that give this status to the author's opening."""
-    at = [seat.name for seat in current.members].index(author)
-    wanted = bytes([status])
-    return tuple(tx for tx, statuses in _attestations(current) if statuses[at : at + 1] == wanted)
+@cache_by_identity
+def _timely_attestations(current: RoundState) -> list[tuple[Slot, bytes]]:
+    return [
+        (slot, attestation.statuses)
+        for slot in current.of_kind("attest")
+        if not slot.late and isinstance(attestation := slot.statement, m.Attestation)
+    ]
 
 
-@remembered
-def _attestations(current: RoundState) -> tuple[tuple[bytes, bytes], ...]:
-    """Transaction and statuses of each validator's attestation that came in time."""
-    found = []
-    for seat in current.validators:
-        attestation = attestation_of(current, seat.name)
-        slot = current.slot("attest", seat.name)
-        if attestation is not None and slot is not None:
-            found.append((slot.txs[0], attestation.statuses))
-    return tuple(found)
+def attestations_with_status(current: RoundState, author: str, status: int) -> dict[str, bytes]:
+    """Return, by validator, the timely attestations that give the author's payload this status."""
+    at = [member.name for member in current.members].index(author)
+    return {
+        slot.author: slot.txs[0]
+        for slot, statuses in _timely_attestations(current)
+        if statuses[at : at + 1] == bytes([status])
+    }
 
 
-def attested(current: RoundState, author: str, status: int) -> bool:
-    """Whether validators of more than f_W power attest this status."""
-    names = {parse(tx).statement.author for tx in attestations_with_status(current, author, status)}
-    return current.power(names) > current.voting.f
+def is_attested(current: RoundState, author: str, status: int) -> bool:
+    """Return whether so many validators report this status that one of them must be honest."""
+    attesters = attestations_with_status(current, author, status).keys()
+    return current.power(attesters) > current.voting.f
 
 
 def payload_holders(current: RoundState, author: str) -> tuple[PeerId, ...]:
-    """Validators that attest to hold the author's payload, and the author."""
-    names = {
-        parse(tx).statement.author
-        for tx in attestations_with_status(current, author, PayloadStatus.HELD)
-    }
-    return tuple(PeerId(name) for name in sorted(names | {author}))
+    """Return the author of a payload and the validators that attested to holding it."""
+    attesters = attestations_with_status(current, author, m.PayloadStatus.HELD)
+    return tuple(PeerId(name) for name in sorted({*attesters, author}))
 
 
-def _commit_outcome(current: RoundState, name: str) -> MemberOutcome | None:
-    peer = PeerId(name)
-    evidence = equivocation(current, name)
+def _commit_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
+    evidence = equivocation(current, peer)
     if evidence is not None:
-        reason = _TWO[parse(evidence.statements[0]).slot]
+        reason = _TWO_OF[m.parse(evidence.statements[0]).slot]
         return MemberOutcome(peer, ContributionOutcome.EQUIVOCATED, reason, TRANSFERABLE, evidence)
-    if name in abstainers(current):
-        return MemberOutcome(peer, ContributionOutcome.ABSTAINED, "abstained", NO_PROOF)
-    slot = current.slot("commit", name)
+    if peer in abstainers(current):
+        return MemberOutcome(peer, ContributionOutcome.ABSTAINED, "abstained")
+    slot = current.slot("commit", peer)
     if slot is None:
-        return MemberOutcome(peer, ContributionOutcome.ABSENT, "no-commitment", NO_PROOF)
-    if slot.late:
-        return MemberOutcome(peer, ContributionOutcome.LATE, "late-commitment", NO_PROOF)
-    return None
+        return MemberOutcome(peer, ContributionOutcome.ABSENT, "no-commitment")
+    return MemberOutcome(peer, ContributionOutcome.LATE, "late-commitment") if slot.late else None
 
 
-def _open_outcome(current: RoundState, name: str) -> MemberOutcome | None:
-    peer = PeerId(name)
-    commit, opening = current.slot("commit", name), current.slot("open", name)
-    if opening is None:
-        return MemberOutcome(peer, ContributionOutcome.UNOPENED, "no-opening", NO_PROOF)
-    if opening.late:
-        return MemberOutcome(peer, ContributionOutcome.LATE, "late-opening", NO_PROOF)
-    if commit is not None and not fits(current, name):
-        statements = (commit.txs[0], opening.txs[0])
-        evidence = Evidence(Fault.BAD_OPENING, name, current.number, statements)
-        return MemberOutcome(
-            peer, ContributionOutcome.MALFORMED, "bad-opening", TRANSFERABLE, evidence
-        )
-    return None
-
-
-def _payload_outcome(current: RoundState, name: str) -> MemberOutcome | None:
-    peer = PeerId(name)
-    if attested(current, name, PayloadStatus.HELD):
+def _reveal_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
+    commitment, reveal = current.slot("commit", peer), current.slot("open", peer)
+    if reveal is None:
+        return MemberOutcome(peer, ContributionOutcome.UNOPENED, "no-opening")
+    if reveal.late:
+        return MemberOutcome(peer, ContributionOutcome.LATE, "late-opening")
+    if commitment is None or peer in matching_reveals(current):
         return None
-    if attested(current, name, PayloadStatus.MALFORMED):
-        statements = attestations_with_status(current, name, PayloadStatus.MALFORMED)
-        evidence = Evidence(Fault.MALFORMED_PAYLOAD, name, current.number, statements)
-        return MemberOutcome(peer, ContributionOutcome.MALFORMED, "payload", OBSERVATIONS, evidence)
-    return MemberOutcome(peer, ContributionOutcome.MISSING, "payload-not-held", NO_PROOF)
+    evidence = Evidence(Fault.BAD_OPENING, peer, current.number, (commitment.txs[0], reveal.txs[0]))
+    return MemberOutcome(peer, ContributionOutcome.MALFORMED, "bad-opening", TRANSFERABLE, evidence)
 
 
-def _outcome(current: RoundState, seat: RoundMember, closed: bool) -> MemberOutcome | None:
-    fault = _commit_outcome(current, seat.name)
-    if fault is None and current.reached_reveal:
-        fault = _open_outcome(current, seat.name)
-    if fault is None and closed:
-        fault = _payload_outcome(current, seat.name)
-    return fault
+def _payload_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
+    if is_attested(current, peer, m.PayloadStatus.HELD):
+        return None
+    if not is_attested(current, peer, m.PayloadStatus.MALFORMED):
+        return MemberOutcome(peer, ContributionOutcome.MISSING, "payload-not-held")
+    attestations = attestations_with_status(current, peer, m.PayloadStatus.MALFORMED).values()
+    evidence = Evidence(Fault.MALFORMED_PAYLOAD, peer, current.number, tuple(attestations))
+    return MemberOutcome(peer, ContributionOutcome.MALFORMED, "payload", OBSERVATIONS, evidence)
 
 
 def outcomes(current: RoundState, *, attested: bool, fixed: bool) -> tuple[MemberOutcome, ...]:
-    """One outcome per contributor of a fixed round; in a void one, of those who did not deliver.
+    """Return the outcomes of a round that has ended.
 
-    ``attested``: whether the round got so far that attestations decide.
+    Args:
+        current: The round.
+        attested: Whether it reached a quorum of attestations.
+        fixed: Whether it was decided. Then every contributor has an outcome; in a void round only
+            those that did not deliver have one.
     """
     found = []
-    for seat in current.contributors:
-        fault = _outcome(current, seat, attested)
-        if fault is not None:
-            found.append(fault)
-        elif fixed:
-            found.append(
-                MemberOutcome(PeerId(seat.name), ContributionOutcome.ACCEPTED, "", NO_PROOF)
-            )
+    for member in current.contributors:
+        peer = PeerId(member.name)
+        failure = (
+            _commit_failure(current, peer)
+            or (_reveal_failure(current, peer) if current.reached_reveal else None)
+            or (_payload_failure(current, peer) if attested else None)
+        )
+        if failure or fixed:
+            found.append(failure or MemberOutcome(peer, ContributionOutcome.ACCEPTED, ""))
     return tuple(found)
 
 
 def check_bad_opening(evidence: Evidence, public: bytes) -> bool:
-    """Whether a signed opening contradicts the signed commitment of the same key. Total."""
-    try:
-        commit, opening = (parse(tx) for tx in evidence.statements)
-    except (DecodeError, ValueError):
-        return False
-    one, two = commit.statement, opening.statement
+    """Return whether a key signed a commitment and a reveal that do not match. Never raises."""
+    pair = signed_pair(evidence, public)
     return (
-        isinstance(one, Commitment)
-        and isinstance(two, Reveal)
-        and (one.run_id, one.epoch, one.round) == (two.run_id, two.epoch, two.round)
-        and one.author == two.author == evidence.accused
-        and one.round == evidence.round
-        and one.digest != commitment_digest(two)
-        and commit.is_signed_by(public)
-        and opening.is_signed_by(public)
+        pair is not None
+        and isinstance(commitment := pair[0].statement, m.Commitment)
+        and isinstance(reveal := pair[1].statement, m.Reveal)
+        and commitment.digest != m.commitment_digest(reveal)
     )
 
 
-def check_malformed(evidence: Evidence, seats: tuple[RoundMember, ...], f_power: int) -> bool:
-    """Whether validators of more than ``f_power`` signed that the payload is malformed. Total."""
-    names = [seat.name for seat in seats]
+def check_malformed(evidence: Evidence, members: tuple[RoundMember, ...], f_power: int) -> bool:
+    """Return whether more than ``f_power`` attested that a payload is malformed. Never raises."""
+    names = [member.name for member in members]
     if evidence.accused not in names:
         return False
-    at = names.index(evidence.accused)
-    voters: dict[str, int] = {}
+    validators = {member.name: member for member in members if member.validator}
+    attesters = set()
     for tx in evidence.statements:
-        try:
-            parsed = parse(tx)
-        except DecodeError:
+        parsed = m.try_parse(tx)
+        if not (
+            parsed is not None
+            and isinstance(attestation := parsed.statement, m.Attestation)
+            and attestation.author in validators
+            and attestation.round == evidence.round
+            and len(attestation.statuses) == len(members)
+            and attestation.statuses[names.index(evidence.accused)] == m.PayloadStatus.MALFORMED
+            and parsed.is_signed_by(validators[attestation.author].voting)
+        ):
             return False
-        said = parsed.statement
-        seat = next((s for s in seats if s.name == said.author and s.validator), None)
-        if not isinstance(said, Attestation) or seat is None or said.round != evidence.round:
-            return False
-        if len(said.statuses) != len(seats) or said.statuses[at] != PayloadStatus.MALFORMED:
-            return False
-        if not parsed.is_signed_by(seat.voting):
-            return False
-        voters[seat.name] = seat.power
-    return sum(voters.values()) > f_power
+        attesters.add(attestation.author)
+    return sum(validators[name].power for name in attesters) > f_power

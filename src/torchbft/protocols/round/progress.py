@@ -2,14 +2,13 @@
 
 Pure functions of the ledger state. A version 1 run ends after a fixed number of rounds, void ones
 included. A version 2 run ends once that many rounds have counted, or once n - f contributors have
-voted to stop. See ``docs/rounds.md``.
+voted to stop. See ``docs/protocol/round.md``, "Ending a run".
 """
 
 from __future__ import annotations
 
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.protocols.round.messages import STOP_SLOT
-from torchbft.protocols.round.queries import quorum_size
 from torchbft.protocols.round.state import (
     CountedRounds,
     LedgerState,
@@ -50,8 +49,7 @@ def stop_voters(state: LedgerState) -> tuple[str, ...]:
 
 def collect_stop_votes(state: LedgerState) -> LedgerState:
     """Copy stop votes out of the per-round slots, so that they outlive their round and epoch."""
-    previous = state.previous.slots if state.previous is not None else ()
-    slots = (*previous, *state.current.slots, *state.early)
+    slots = (*(slot for part in state.rounds for slot in part.slots), *state.early)
     known = stop_voters(state)
     new = {slot.author for slot in slots if slot.kind == STOP_SLOT}.difference(known)
     return with_extension(state, StopVoters(tuple(sorted(new.union(known))))) if new else state
@@ -64,7 +62,7 @@ def stop_count(state: LedgerState) -> VoteCount | None:
         return None
     missing = tuple(seat.name for seat in current.contributors if seat.name not in voters)
     votes = len(current.contributors) - len(missing)
-    return VoteCount("stop the run early", votes, quorum_size(current), missing)
+    return VoteCount("stop the run early", votes, current.contributor_quorum, missing)
 
 
 def has_stop_quorum(state: LedgerState) -> bool:

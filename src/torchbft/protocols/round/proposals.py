@@ -1,53 +1,53 @@
-"""Changes of the membership that this peer's operator is for: voted for anew in each round."""
+"""Vote for the membership changes that this peer's operator approves."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round import membership
 from torchbft.protocols.round.changes import Change
+from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.interface import ProposalStatus
+from torchbft.protocols.round.membership import change_error, is_in_force
 from torchbft.protocols.round.messages import MembershipVote
-from torchbft.protocols.round.signed_log import SignedLog
 from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 
 class MembershipProposals:
-    """Wants each change until it is in force, or is not wanted any more. A change that cannot be
-    made now may become possible; what stands in its way is told once."""
+    """Votes for each approved change in every round, until it is in force or withdrawn.
 
-    def __init__(self, own: SignedLog) -> None:
-        self._own = own
-        self._wanted: tuple[Change, ...] = ()
-        self._told: set[tuple[Change, str]] = set()
+    A change that is invalid now may become valid later, so it is kept. Each reason why it is
+    invalid is reported once.
+    """
+
+    def __init__(self, ctx: RoundContext) -> None:
+        self._ctx = ctx
+        self._reported: dict[Change, set[str]] = {}
+        """The approved changes, each with the errors already reported for it."""
 
     def replace(self, changes: Iterable[Change]) -> None:
-        """Be for these and no others."""
-        self._wanted = tuple(dict.fromkeys(changes))
-        self._told = {told for told in self._told if told[0] in self._wanted}
+        """Approve these changes and withdraw all others."""
+        self._reported = {change: self._reported.get(change, set()) for change in changes}
 
-    def due(self, state: LedgerState, head: tuple[int, bytes, int, int, str]) -> list[Effect]:
-        """Votes of the current round, and news of what became of a change."""
+    def vote(self, state: LedgerState) -> list[Effect]:
+        """Sign the current round's votes, and report changes that are in force or invalid."""
         effects: list[Effect] = []
-        for change in self._wanted:
-            if membership.is_in_force(state, change):
-                self._wanted = tuple(c for c in self._wanted if c != change)
+        for change in list(self._reported):
+            if is_in_force(state, change):
+                del self._reported[change]
                 effects.append(ProposalStatus(change, True, ""))
             elif state.phase != RoundPhase.FINISHED and change not in state.passed:
-                effects += self._vote(state, change, head)
+                effects += self._vote_for(state, change)
         return effects
 
-    def _vote(
-        self, state: LedgerState, change: Change, head: tuple[int, bytes, int, int, str]
-    ) -> list[Effect]:
-        vote = MembershipVote(*head, change)
-        if self._own.has(vote):
+    def _vote_for(self, state: LedgerState, change: Change) -> list[Effect]:
+        vote = MembershipVote(*self._ctx.header(state.current.number), change)
+        if self._ctx.log.get(vote.round, vote.slot) is not None:
             return []
-        reason = membership.refusal(state, change)
-        if reason is None:
-            return self._own.make(vote)
-        if (change, reason) in self._told:
+        error = change_error(state, change)
+        if error is None:
+            return self._ctx.log.sign(vote)
+        if error in self._reported[change]:
             return []
-        self._told.add((change, reason))
-        return [ProposalStatus(change, False, reason)]
+        self._reported[change].add(error)
+        return [ProposalStatus(change, False, error)]

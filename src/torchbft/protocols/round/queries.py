@@ -1,54 +1,63 @@
-"""Small questions that the sending side asks about a round and the state at hand."""
+"""Sets derived from a round's recorded statements: who committed, abstained or equivocated."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from torchbft.primitives.ids import PeerId
-from torchbft.primitives.ids import Round as RoundNumber
-from torchbft.protocols.round import state as _state
-from torchbft.protocols.round.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
-from torchbft.protocols.round.state import (
-    LedgerState,
-    PayloadRef,
-    RoundState,
-    RoundVerdict,
-    SignedRoot,
-)
-
-equivocators, committed_authors = _state.equivocators, _state.committed_authors
+from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.kinds import CONVICTABLE
+from torchbft.protocols.round.state import RoundState, cache_by_identity
 
 
-def quorum_size(current: RoundState) -> int:
-    """n − f of the contributors: so many arrivals measure a phase."""
-    return max(len(current.contributors) - current.f, 1)
-
-
-def awaits(current: RoundState, lacking: Sequence[PayloadRef]) -> bool:
-    """Whether a payload of somebody waited for is among those that are lacking."""
-    return any(item.author in current.waited for item in lacking)
-
-
-def matches_signed_root(applied: StateAdvanced, signed: SignedRoot | None) -> bool:
-    """Whether the own state is the signed one (None: the start state)."""
-    if signed is None:
-        return applied.round == GENESIS_ROUND
-    return (applied.round, applied.root) == (signed.round, signed.root)
-
-
-def is_void(state: LedgerState, number: int) -> bool:
-    """Whether a round that was fixed and applied is void now. The state knows the last two rounds;
-    of those before them only the newest that is fixed may lack a signed root."""
-    known = state.round_of(number)
-    if known is not None:
-        return known.verdict == RoundVerdict.VOID
-    signed = state.signed.round if state.signed is not None else GENESIS_ROUND
-    return signed < number < state.current.number
-
-
-def fetch(number: int, item: PayloadRef, holders: tuple[PeerId, ...]) -> FetchPayload:
-    """The request for an opened payload."""
-    author = PeerId(item.author)
-    return FetchPayload(
-        RoundNumber(number), author, item.payload_root, item.payload_length, holders
+def equivocators(current: RoundState) -> frozenset[str]:
+    """Return the authors of two different commitments, reveals or attestations."""
+    return frozenset(
+        slot.author for slot in current.slots if slot.kind in CONVICTABLE and len(slot.txs) > 1
     )
+
+
+@cache_by_identity
+def committed_authors(current: RoundState) -> frozenset[str]:
+    """Return the contributors that committed on time and did not equivocate in this round."""
+    contributors = frozenset(member.name for member in current.contributors)
+    return contributors & (current.timely_authors("commit") - equivocators(current))
+
+
+def abstainers(current: RoundState) -> set[str]:
+    """Return who abstained, however late. A commitment made on time overrides an abstention."""
+    return current.authors(m.ABSTAIN_SLOT) - current.timely_authors("commit")
+
+
+def reveal_of(current: RoundState, author: str) -> m.Reveal | None:
+    """Return the author's first reveal if it was on time, whether or not it matches."""
+    slot = current.slot("open", author)
+    statement = slot.statement if slot and not slot.late else None
+    return statement if isinstance(statement, m.Reveal) else None
+
+
+@cache_by_identity
+def matching_reveals(current: RoundState) -> dict[str, m.Reveal]:
+    """Return, by author, the timely reveals that match a timely commitment. Do not modify it."""
+    return {
+        slot.author: reveal
+        for slot in current.of_kind("commit")
+        if not slot.late
+        and (reveal := reveal_of(current, slot.author)) is not None
+        and isinstance(commitment := slot.statement, m.Commitment)
+        and commitment.digest == m.commitment_digest(reveal)
+    }
+
+
+def valid_timeout_voters(current: RoundState, window: str) -> set[str]:
+    """Return the validators whose timeout vote for a window lists only authors that are present.
+
+    An author is present if it has a timely statement in the window, or abstained from the commit
+    window, or is convicted, in which case its statement can no longer reach the ledger.
+    """
+    present = current.timely_authors(window)
+    present.update(current.banned, abstainers(current) if window == "commit" else ())
+    return {
+        slot.author
+        for slot in current.of_kind(f"close-{window}")
+        if isinstance(vote := slot.statement, m.WindowTimeout)
+        and (listed := m.decode_bitmap(vote.authors, len(current.members))) is not None
+        and all(current.members[index].name in present for index in listed)
+    }

@@ -57,8 +57,8 @@ class RoundResults:
                 self.record_void(event.round, event.reason)
             elif isinstance(event, ev.RunStopped):
                 self._record(event.round, RoundResult(False, False, "run-stopped"))
-        for known in (state.previous, state.current):
-            if known is not None and known.accepted and known.number not in self._results:
+        for known in state.rounds:
+            if known.accepted and known.number not in self._results:
                 found = outcomes(known, attested=True, fixed=True)
                 self._record_decided(known.number, known.accepted, found)
 

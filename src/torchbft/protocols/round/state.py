@@ -1,19 +1,21 @@
-"""The reader's state: what the ledger has decided so far. Immutable, canonical, hashable.
+"""The replicated state of the round protocol: everything that the ledger has decided so far.
 
-No height, block time, proposer or clock is in it (ROUND.md, head). Tuples are in order of peer id.
+All structs are immutable and have one canonical encoding, whose digest is the application hash.
+Their field order must therefore not change. The state contains no block height, block time,
+proposer or clock reading. Tuples of members are sorted by name.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from enum import StrEnum
 from functools import wraps
 from typing import Annotated, TypeVar
 
 from msgspec import Meta
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
@@ -22,57 +24,43 @@ from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
 from torchbft.protocols.round.changes import Change
-from torchbft.protocols.round.messages import (
-    ABSTAIN_SLOT,
-    Attestation,
-    ParsedTx,
-    Reveal,
-    commitment_digest,
-    parse,
-)
+from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 
 MAX_STATE_BYTES = 16 * 1024 * 1024
-"""64 members × 3 rounds × 7 slots × 2 statements of 4 KiB fit."""
+"""Enough for 64 members × 3 rounds × 7 slots × 2 statements of 4 KiB."""
 
 MAX_GENESIS_BYTES = 64 * 1024
-"""64 members of 120 bytes each, and room."""
+"""Enough for 64 members of about 120 bytes each, with a wide margin."""
 
-MAX_NAMES = 256
-"""Members that a run ever had: a fourfold exchange of the largest membership."""
+MAX_TXS_PER_SLOT = 2
+"""Two different statements in a slot prove equivocation. A third would be spam."""
 
-MAX_RETIRED_KEYS = 1024
-"""Voting keys that were given up in a run, 100 bytes each: a rotation of everyone 16 times."""
-
-QUOTA = 2
-"""Different statements per slot: two show an equivocation, a third is spam (ROUND.md 17)."""
-
-REMEMBERED = 4
-"""States whose answers are kept: the current and the previous round, before and after a block."""
-
-CONVICTABLE = ("attest", "commit", "open")
-"""Slots in which a second, different statement convicts. Closings and roots never do."""
+CACHED_STATES = 4
+"""Entries of ``cache_by_identity``: the previous and current round, before and after a block."""
 
 
 class RoundPhase(StrEnum):
-    """What the ledger is collecting for the current round."""
+    """What the ledger is collecting for the current round, in chronological order."""
 
     READY = "ready"
     COMMIT = "commit"
     REVEAL = "open"
     ATTEST = "attest"
     ROOT = "root"
-    """Only after the last round or an early stop: the last root is still to be signed."""
+    """Only at the end of a run: the root of the last decided round is still unsigned."""
     FINISHED = "finished"
 
 
 class RoundVerdict(StrEnum):
+    """Whether a round has ended, and how."""
+
     PENDING = "pending"
-    FIXED = "fixed"
+    DECIDED = "fixed"
     VOID = "void"
 
 
 class RoundMember(Wire, frozen=True):
-    """A member as a round sees it, frozen at the round's opening."""
+    """A member's voting key, power and roles, frozen when a round opens."""
 
     name: Name
     voting: Bytes32
@@ -82,8 +70,22 @@ class RoundMember(Wire, frozen=True):
 
 
 class LedgerMember(Wire, frozen=True):
-    """A member and its standing, as of the last round that was fixed or void. Who left stays, with
-    no role: its name and keys are taken, and evidence against it is still good."""
+    """A member's record, as of the last round that ended.
+
+    A removed member keeps its record, without roles: its name and keys stay reserved, and evidence
+    against it stays valid.
+
+    Attributes:
+        since: The first round of the current voting key.
+        left: Whether the member was removed.
+        credit: The number of its accepted updates.
+        absent: The number of consecutive decided rounds without an accepted update from it.
+        inactive: Whether windows no longer wait for it. See ``liveness``.
+        inactive_count: How often it has been marked inactive.
+        recovery_rounds: Consecutive rounds in which it took part while inactive.
+        ledger_id: Its CometBFT node id, as in the run file.
+        ledger_port: Its CometBFT port, as in the run file.
+    """
 
     name: Name
     identity: Bytes32
@@ -94,25 +96,19 @@ class LedgerMember(Wire, frozen=True):
     host: str = ""
     port: Count = 0
     since: Count = 0
-    """First round of this voting key."""
     left: bool = False
     credit: Count = 0
-    """Accepted contributions."""
     absent: Count = 0
-    """Non-void rounds in a row without an accepted contribution."""
-    parked: bool = False
-    """Not waited for (ROUND.md 9)."""
-    spells: Count = 0
-    streak: Count = 0
-    """Rounds in a row in which its items reached the ledger, while parked."""
+    inactive: bool = False
+    inactive_count: Count = 0
+    recovery_rounds: Count = 0
     convicted: bool = False
     ledger_id: Hex20OrNone = ""
     ledger_port: Count = 0
-    """Where an ordering engine outside stands, as in the run file."""
 
 
 class RetiredKey(Wire, frozen=True):
-    """A voting key that its member used in the rounds ``first`` to ``last``, and no more."""
+    """A former voting key, in force from round ``first`` to round ``last`` inclusive."""
 
     name: Name
     voting: Bytes32
@@ -121,7 +117,12 @@ class RetiredKey(Wire, frozen=True):
 
 
 class Slot(Wire, frozen=True):
-    """What an author said in one slot: one transaction, or two that differ."""
+    """The transactions of one author in one slot: one, or two that differ.
+
+    Attributes:
+        kind: The name of the slot, ``Statement.slot``.
+        late: Whether the first transaction arrived after its window had closed.
+    """
 
     kind: str
     author: Name
@@ -129,12 +130,13 @@ class Slot(Wire, frozen=True):
     txs: tuple[bytes, ...]
 
     @property
-    def first(self) -> ParsedTx:
-        return parse(self.txs[0])
+    def statement(self) -> Statement:
+        """The first statement, which is the one that counts."""
+        return parse(self.txs[0]).statement
 
 
 class PayloadRef(Wire, frozen=True):
-    """A payload that counts: fetch it by its root and check its length."""
+    """Identifies a revealed payload. Peers fetch it by its root and check its length."""
 
     author: Name
     payload_root: Bytes32
@@ -143,7 +145,7 @@ class PayloadRef(Wire, frozen=True):
 
 
 class LedgerSummary(Wire, frozen=True):
-    """The ledger's part of ``AgreedState`` after a round, frozen at the block that fixed it."""
+    """The ledger's part of ``AgreedState`` after a round, frozen when the round is decided."""
 
     epoch: Count
     pass_index: Count
@@ -153,70 +155,110 @@ class LedgerSummary(Wire, frozen=True):
 
 
 class RoundState(Wire, frozen=True):
-    """One round: what was frozen at its opening, and what the ledger holds for it since."""
+    """One round: the parameters frozen when it opened, and what has been recorded since.
+
+    Attributes:
+        f: The number of Byzantine contributors tolerated.
+        m_min: The fewest accepted updates with which the round counts.
+        expected: The contributors that its windows wait for.
+        assignments: Each contributor's samples. Empty if members use private data.
+        slots: The recorded statements, sorted by slot name and author.
+        reached_reveal: Whether the commit window closed with enough commitments.
+        revealed: The payloads to attest. Set when the reveal window closes.
+        accepted: The payloads to aggregate. Set when the round is decided.
+        reason: Why the round is void. This text is part of the hashed state.
+        root: The signed root, once its certificate is on the ledger.
+        agreed: Set when the round is decided.
+        members_before: The member records before the decision, to roll back if votes void it.
+        banned: Members convicted while this round was current. Nobody waits for them.
+        proven_faulty: How many contributors transferable evidence excluded from ``accepted``.
+    """
 
     number: Count
     epoch: Count
     members: tuple[RoundMember, ...]
     f: Count
-    """Byzantine contributors that it withstands."""
     m_min: Count
-    waited: tuple[Name, ...]
-    shares: tuple[tuple[Name, Assignment], ...]
+    expected: tuple[Name, ...]
+    assignments: tuple[tuple[Name, Assignment], ...]
     slots: tuple[Slot, ...] = ()
     reached_reveal: bool = False
     revealed: tuple[PayloadRef, ...] = ()
-    """Openings that count, from the close of the opening window on."""
     accepted: tuple[PayloadRef, ...] = ()
     verdict: str = RoundVerdict.PENDING
     reason: str = ""
     root: bytes = b""
     agreed: LedgerSummary | None = None
-    """Set when the round is fixed."""
-    standing: tuple[LedgerMember, ...] = ()
-    """Members as they stood before this round was settled: restored if votes void it."""
+    members_before: tuple[LedgerMember, ...] = ()
     banned: tuple[Name, ...] = ()
-    """Convicted while this round was current: nothing more of theirs comes, or is waited for."""
-    proven: Count = 0
-    """Contributors that were proven to lie when the round was fixed: none of them is accepted."""
+    proven_faulty: Count = 0
 
     def member(self, name: str) -> RoundMember | None:
-        return next((seat for seat in self.members if seat.name == name), None)
+        """Return the member of this round with that name, if any."""
+        return next((member for member in self.members if member.name == name), None)
+
+    def members_at(self, bitmap: bytes) -> list[RoundMember]:
+        """Return the members that a bitmap selects, or none if it does not fit this round."""
+        return [self.members[index] for index in decode_bitmap(bitmap, len(self.members)) or ()]
 
     def slot(self, kind: str, author: str) -> Slot | None:
+        """Return an author's slot of that name, if it is filled."""
         return find_slot(self.slots, kind, author)
 
     def of_kind(self, kind: str) -> tuple[Slot, ...]:
+        """Return all filled slots of that name."""
         return tuple(slot for slot in self.slots if slot.kind == kind)
+
+    def authors(self, kind: str) -> set[str]:
+        """Return the members that filled a slot, on time or late."""
+        return {slot.author for slot in self.slots if slot.kind == kind}
+
+    def timely_authors(self, kind: str) -> set[str]:
+        """Return the members that filled a slot before its window closed."""
+        return {slot.author for slot in self.slots if slot.kind == kind and not slot.late}
+
+    def power(self, names: Set[str]) -> int:
+        """Return the combined voting power of these members."""
+        return sum(member.power for member in self.validators if member.name in names)
+
+    def is_quorum(self, names: Set[str]) -> bool:
+        """Return whether these members hold a quorum of the voting power."""
+        return self.power(names) >= self.voting.quorum
 
     @property
     def contributors(self) -> tuple[RoundMember, ...]:
-        return tuple(seat for seat in self.members if seat.contributor)
+        """The members that train."""
+        return tuple(member for member in self.members if member.contributor)
 
     @property
     def validators(self) -> tuple[RoundMember, ...]:
-        return tuple(seat for seat in self.members if seat.validator)
+        """The members that vote."""
+        return tuple(member for member in self.members if member.validator)
 
     @property
     def voting(self) -> FaultModel:
-        """Fault model of the validators, in units of power."""
+        """The validators' fault model, in units of voting power."""
         return _voting(self)
 
     @property
-    def f_accepted(self) -> int:
-        """How many liars may still be among the accepted: what the rule runs with."""
-        return max(self.f - self.proven, 0)
+    def contributor_quorum(self) -> int:
+        """The number of contributors, n - f, that can be relied on to take part."""
+        return max(len(self.contributors) - self.f, 1)
 
-    def power(self, names: set[str] | frozenset[str]) -> int:
-        return sum(seat.power for seat in self.validators if seat.name in names)
+    @property
+    def f_accepted(self) -> int:
+        """How many accepted updates may still be Byzantine: the f of the aggregation rule."""
+        return max(self.f - self.proven_faulty, 0)
 
     @property
     def awaits_root(self) -> bool:
-        """Whether this round was fixed and its root is neither signed nor voted void."""
-        return self.verdict == RoundVerdict.FIXED and not self.root
+        """Whether the round is decided and its root is neither signed nor voted void."""
+        return self.verdict == RoundVerdict.DECIDED and not self.root
 
 
 class MemberConfig(Wire, frozen=True):
+    """A founding member, as the run file lists it."""
+
     name: Name
     identity: Bytes32
     voting: Bytes32
@@ -230,20 +272,27 @@ class MemberConfig(Wire, frozen=True):
 
 
 class GenesisConfig(Wire, frozen=True):
-    """What the application starts from; every field comes from the signed run file."""
+    """The parameters that the application starts from. All come from the signed run file.
+
+    Attributes:
+        f: The number of Byzantine contributors to tolerate.
+        samples: The size of the dataset.
+        samples_per_slice: The number of samples that a contributor trains on per round.
+        assigned: Whether the ledger assigns samples, as opposed to members using private data.
+        rule: The aggregation rule, whose minimum input count membership changes must respect.
+            Empty disables that check.
+    """
 
     run_id: Bytes32
     genesis_seed: Bytes32
     members: tuple[MemberConfig, ...]
     f: Count
-    """Byzantine contributors to withstand."""
     m_min: Count
     samples: Count
     samples_per_slice: Count
     rounds: Count
     assigned: bool
     rule: str = ""
-    """The aggregation rule, whose need a change of the membership must leave met; empty: none."""
 
     @property
     def version(self) -> int:
@@ -259,7 +308,7 @@ class GenesisConfig(Wire, frozen=True):
 
     @classmethod
     def from_run(cls, run: RunSpec) -> GenesisConfig:
-        """The genesis of a checked run file."""
+        """Return the genesis of a validated run file."""
         training = run.training
         return GenesisConfig(
             run_id=run.run_id,
@@ -288,20 +337,21 @@ class GenesisConfig(Wire, frozen=True):
             rule=run.aggregation.rule,
         ).with_version(run.version)
 
-    def fault(self) -> str | None:
-        """Why no run can start from this, or None."""
+    def config_error(self) -> str | None:
+        """Return why no run can start from this genesis, or None."""
         names = [member.name for member in self.members]
-        contributors = sum(member.contributor for member in self.members)
-        power = sum(member.power for member in self.members if member.validator)
+        n = sum(member.contributor for member in self.members)
         if names != sorted(set(names)):
-            return "members are not in order of name, or share one"
-        if not 3 * self.f < contributors or not power:
-            return f"f={self.f} needs more than {3 * self.f} contributors, and voting power"
-        if not 1 <= self.m_min <= contributors - self.f:
-            return f"m_min={self.m_min} is not in 1..n−f={contributors - self.f}"
+            return f"member names must be unique and sorted, got {names}"
+        if n <= 3 * self.f:
+            return f"f={self.f} needs more than {3 * self.f} contributors, got {n}"
+        if not any(member.power for member in self.members if member.validator):
+            return "at least one validator must have voting power"
+        if not 1 <= self.m_min <= n - self.f:
+            return f"m_min must be between 1 and n - f = {n - self.f}, got {self.m_min}"
         if self.assigned and not (self.samples and self.samples_per_slice):
-            return "assigned data without samples"
-        return None if self.rounds else "a run of no rounds"
+            return "assigned data needs at least 1 sample in the dataset and per round, got 0"
+        return None if self.rounds else "rounds must be at least 1, got 0"
 
 
 class VersionedGenesis(GenesisConfig, frozen=True):
@@ -311,18 +361,34 @@ class VersionedGenesis(GenesisConfig, frozen=True):
 
     @property
     def version(self) -> int:
+        """The version of the run file, which selects the ledger's rules."""
         return self.run_version
 
 
 class SignedRoot(Wire, frozen=True):
-    """The newest agreed state whose root a quorum signed on the ledger."""
+    """The root of the model state after a round, signed by a quorum."""
 
     round: Count
     root: Bytes32
 
 
 class LedgerState(Wire, frozen=True):
-    """Everything that the reader knows. ``current`` is the round opened last."""
+    """The whole replicated state.
+
+    Attributes:
+        phase: The ``RoundPhase`` of the current round.
+        current: The most recently opened round.
+        previous: The round before it. Older rounds are not kept.
+        early: Statements for the next round that arrived before it opened.
+        beacons: The randomness of the current round and the next two. The last is empty until the
+            reveal window closes.
+        cursor: The next samples to assign.
+        requeue: Assignments whose update was not accepted, to be handed out again.
+        void_streak: The number of consecutive void rounds.
+        signed: The newest root with a certificate on the ledger. None means the initial state.
+        passed: Membership changes that reached a quorum, applied when the current round ends.
+        retired: Former voting keys.
+    """
 
     genesis: GenesisConfig
     phase: str
@@ -331,45 +397,70 @@ class LedgerState(Wire, frozen=True):
     current: RoundState
     previous: RoundState | None
     early: tuple[Slot, ...]
-    """Items for the next round that came before it opened."""
     beacons: tuple[bytes, bytes, bytes]
-    """Of the current round and the next two; the last is empty until openings close."""
     cursor: Cursor
     requeue: tuple[Assignment, ...]
     void_streak: Count
     signed: SignedRoot | None
-    """None until the first root is signed: the start state counts."""
     passed: tuple[Change, ...] = ()
-    """Changes that a quorum voted for: made when the current round is settled."""
     retired: tuple[RetiredKey, ...] = ()
 
     def digest(self) -> bytes:
-        """The application hash of this state."""
+        """Return the digest of the canonical encoding."""
         return state_digest(encode(self))
 
+    @property
+    def rounds(self) -> tuple[RoundState, ...]:
+        """The previous round, if there is one, and the current round."""
+        return (self.current,) if self.previous is None else (self.previous, self.current)
+
+    @property
+    def unsigned_round(self) -> RoundState | None:
+        """The decided round whose root certificate is not on the ledger yet, if any."""
+        return next((known for known in self.rounds if known.awaits_root), None)
+
     def round_of(self, number: int) -> RoundState | None:
-        """The current or the previous round of this number."""
+        """Return the round with this number if it is the current or the previous one."""
         if number == self.current.number:
             return self.current
         if self.previous is not None and number == self.previous.number:
             return self.previous
         return None
 
+    def with_round(self, updated: RoundState) -> LedgerState:
+        """Return the state with its current or previous round replaced."""
+        if updated.number == self.current.number:
+            return replace(self, current=updated)
+        return replace(self, previous=updated)
+
+    def epoch_of(self, number: int) -> int:
+        """Return the epoch that statements for a round must name."""
+        known = self.round_of(number)
+        return self.epoch if known is None else known.epoch
+
+    def slots_of(self, number: int) -> tuple[Slot, ...]:
+        """Return the recorded statements of the previous, current or next round."""
+        known = self.round_of(number)
+        return self.early if known is None else known.slots
+
+    def members_of(self, number: int) -> tuple[RoundMember, ...]:
+        """Return the members of the previous, current or next round, and none for any other.
+
+        The next round's members are provisional until it opens.
+        """
+        known = self.round_of(number)
+        if known is not None:
+            return known.members
+        return next_round_members(self.members) if number == self.current.number + 1 else ()
+
     def member(self, name: str) -> LedgerMember | None:
+        """Return the record of a present or former member."""
         return next((member for member in self.members if member.name == name), None)
 
     def keys_of(self, name: str) -> tuple[tuple[bytes, int, int | None], ...]:
-        """Voting keys that a member has or had, each with its first and its last round."""
+        """Return each voting key that a member has or had, with its first and last round."""
         now = [(m.voting, m.since, None) for m in self.members if m.name == name and not m.left]
         return (*now, *((k.voting, k.first, k.last) for k in self.retired if k.name == name))
-
-    @property
-    def unsigned_round(self) -> RoundState | None:
-        """The fixed round whose root the ledger still waits for."""
-        for candidate in (self.previous, self.current):
-            if candidate is not None and candidate.awaits_root:
-                return candidate
-        return None
 
 
 class CountedRounds(Wire, frozen=True, tag="counted"):
@@ -388,6 +479,7 @@ Extension = CountedRounds | StopVoters
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 
 _E = TypeVar("_E", bound=Extension)
+_R = TypeVar("_R")
 
 
 class ExtendedState(LedgerState, frozen=True):
@@ -409,16 +501,17 @@ def with_extension(state: LedgerState, value: Extension) -> LedgerState:
     assert isinstance(state, ExtendedState), "version 1 states have no extensions"
     others = [one for one in state.extensions if type(one) is not type(value)]
     ordered = sorted([*others, value], key=lambda one: str(one.__struct_config__.tag))
-    return changed(state, extensions=tuple(ordered))
+    return replace(state, extensions=tuple(ordered))
 
 
 def state_digest(encoded: bytes) -> bytes:
-    """``LedgerState.digest`` of an encoded state."""
+    """Return ``LedgerState.digest`` for a state that is already encoded."""
     return sha256("round/state", encoded)
 
 
 def find_slot(slots: tuple[Slot, ...], kind: str, author: str) -> Slot | None:
-    for slot in slots:  # a loop: this is asked more often than anything else
+    """Return an author's slot of that name, if it is filled."""
+    for slot in slots:  # Hot path: a plain loop is faster than a generator.
         if slot.author == author and slot.kind == kind:
             return slot
     return None
@@ -427,7 +520,7 @@ def find_slot(slots: tuple[Slot, ...], kind: str, author: str) -> Slot | None:
 def with_tx(
     slots: tuple[Slot, ...], kind: str, author: str, tx: bytes, late: bool
 ) -> tuple[Slot, ...]:
-    """The slots with one more transaction in its place; an old slot keeps its lateness."""
+    """Return the slots with a transaction added. A slot that was filled keeps its ``late`` flag."""
     old = find_slot(slots, kind, author)
     if old is not None:
         new = replace(old, txs=(*old.txs, tx))
@@ -436,91 +529,32 @@ def with_tx(
     return (*slots[:at], Slot(kind, author, late, (tx,)), *slots[at:])
 
 
-def equivocators(current: RoundState) -> frozenset[str]:
-    """Authors of two different commitments, openings or attestations in a round."""
-    return frozenset(
-        slot.author for slot in current.slots if slot.kind in CONVICTABLE and len(slot.txs) > 1
-    )
+def cache_by_identity(function: Callable[[RoundState], _R]) -> Callable[[RoundState], _R]:
+    """Cache a function of an immutable round for the most recent few objects.
 
-
-_S = TypeVar("_S")
-
-
-def _first(current: RoundState, kind: str, author: str, type_: type[_S]) -> _S | None:
-    slot = current.slot(kind, author)
-    statement = slot.first.statement if slot and not slot.late else None
-    return statement if isinstance(statement, type_) else None
-
-
-def opening_of(current: RoundState, author: str) -> Reveal | None:
-    """The author's first opening that came in time, fitting or not."""
-    return _first(current, "open", author, Reveal)
-
-
-def attestation_of(current: RoundState, author: str) -> Attestation | None:
-    return _first(current, "attest", author, Attestation)
-
-
-_R = TypeVar("_R")
-
-
-def remembered(function: Callable[[RoundState], _R]) -> Callable[[RoundState], _R]:
-    """Keep the last answers for the same (immutable) objects, which are asked about many times.
-
-    By identity: comparing or hashing a state costs more than most questions about it.
+    The cache is keyed by identity because hashing a round costs more than most queries.
     """
-    kept: deque[tuple[RoundState, _R]] = deque(maxlen=REMEMBERED)
+    cache: deque[tuple[RoundState, _R]] = deque(maxlen=CACHED_STATES)
 
     @wraps(function)
-    def ask(current: RoundState) -> _R:
-        for known, answer in kept:
-            if known is current:
-                return answer
-        answer = function(current)
-        kept.append((current, answer))
-        return answer
+    def cached(current: RoundState) -> _R:
+        for key, value in cache:
+            if key is current:
+                return value
+        value = function(current)
+        cache.append((current, value))
+        return value
 
-    return ask
-
-
-@remembered
-def committed_authors(current: RoundState) -> frozenset[str]:
-    """Contributors whose commitment counts: in time, and nothing convicts them in this round."""
-    cheats = equivocators(current)
-    in_time = {slot.author for slot in current.of_kind("commit") if not slot.late}
-    return frozenset(seat.name for seat in current.contributors if seat.name in in_time - cheats)
+    return cached
 
 
-def abstainers(current: RoundState) -> frozenset[str]:
-    """Return who abstained, however late. A commitment made in time overrides an abstention."""
-    in_time = {slot.author for slot in current.of_kind("commit") if not slot.late}
-    return frozenset(slot.author for slot in current.of_kind(ABSTAIN_SLOT)) - in_time
-
-
-def fits(current: RoundState, author: str) -> bool:
-    """Whether the author's opening opens its commitment."""
-    return author in _fitting(current)
-
-
-@remembered
-def _fitting(current: RoundState) -> frozenset[str]:
-    found = set()
-    for slot in current.of_kind("commit"):
-        opening = opening_of(current, slot.author)
-        if opening is None or slot.late:
-            continue
-        if getattr(slot.first.statement, "digest", b"") == commitment_digest(opening):
-            found.add(slot.author)
-    return frozenset(found)
-
-
-@remembered
+@cache_by_identity
 def _voting(current: RoundState) -> FaultModel:
-    return FaultModel(sum(seat.power for seat in current.validators))
+    return FaultModel(sum(member.power for member in current.validators))
 
 
-def ledger_fields(state: LedgerState) -> LedgerSummary:
-    """The ledger's fields of ``AgreedState`` as they stand now."""
+def ledger_summary(state: LedgerState) -> LedgerSummary:
+    """Compute the ledger's part of ``AgreedState`` from the present state."""
     roster = [
         (m.name, m.identity, m.voting, m.power, m.contributor, m.validator, m.convicted)
         for m in state.members
@@ -537,49 +571,34 @@ def ledger_fields(state: LedgerState) -> LedgerSummary:
 
 
 def genesis_state(genesis: GenesisConfig) -> LedgerState:
-    """The state before the first block."""
-    members = tuple(
-        LedgerMember(
-            m.name,
-            m.identity,
-            m.voting,
-            m.power,
-            m.contributor,
-            m.validator,
-            m.host,
-            m.port,
-            ledger_id=m.ledger_id,
-            ledger_port=m.ledger_port,
-        )
-        for m in genesis.members
-    )
-    first = genesis_beacon(genesis.genesis_seed, genesis.run_id)
-    second = sha256("round/beacon/fallback", first)
-    waiting = RoundState(0, 0, next_round_members(members), genesis.f, genesis.m_min, (), ())
-    cursor = Cursor(pass_key(first, genesis.run_id, 0), 0, 0)
-    kind: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
-    return kind(
-        genesis,
-        RoundPhase.READY,
-        0,
-        members,
-        waiting,
-        None,
-        (),
-        (first, second, b""),
-        cursor,
-        (),
-        0,
-        None,
+    """Return the state before the first block."""
+    members = tuple(LedgerMember(**asdict(member)) for member in genesis.members)
+    beacon = genesis_beacon(genesis.genesis_seed, genesis.run_id)
+    state_class: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
+    return state_class(
+        genesis=genesis,
+        phase=RoundPhase.READY,
+        epoch=0,
+        members=members,
+        current=RoundState(0, 0, next_round_members(members), genesis.f, genesis.m_min, (), ()),
+        previous=None,
+        early=(),
+        beacons=(beacon, sha256("round/beacon/fallback", beacon), b""),
+        cursor=Cursor(pass_key(beacon, genesis.run_id, 0), 0, 0),
+        requeue=(),
+        void_streak=0,
+        signed=None,
     )
 
 
 def next_round_members(members: tuple[LedgerMember, ...]) -> tuple[RoundMember, ...]:
-    """The members' seats in the next round. Convicts have none, unless all validators are convicted
-    (then they keep their votes: no engine runs without a validator)."""
-    voters = {m.name for m in members if m.validator and not m.convicted} or {
-        m.name for m in members if m.validator
-    }
+    """Return the members of a round that would open now.
+
+    Convicted members are left out. If all validators are convicted they keep their votes, because
+    no consensus engine can run without a validator.
+    """
+    validators = [m for m in members if m.validator]
+    voters = {m.name for m in validators if not m.convicted} or {m.name for m in validators}
     return tuple(
         RoundMember(m.name, m.voting, m.power, m.contributor and not m.convicted, m.name in voters)
         for m in members
@@ -588,7 +607,11 @@ def next_round_members(members: tuple[LedgerMember, ...]) -> tuple[RoundMember, 
 
 
 def decode_genesis(data: bytes) -> GenesisConfig:
-    """Decode a genesis of any version. Raises DecodeError."""
+    """Decode a genesis of any version.
+
+    Raises:
+        DecodeError: If the bytes are not a genesis.
+    """
     try:
         return decode(data, VersionedGenesis, limit=MAX_GENESIS_BYTES)
     except DecodeError:
@@ -596,19 +619,30 @@ def decode_genesis(data: bytes) -> GenesisConfig:
 
 
 def decode_state(data: bytes) -> LedgerState:
-    """A state of any version from a snapshot. Raises DecodeError."""
+    """Decode a ledger state of any version, as found in a snapshot.
+
+    Raises:
+        DecodeError: If the bytes are not a state, or its genesis or phase is invalid.
+    """
     try:
         state: LedgerState = decode(data, ExtendedState, limit=MAX_STATE_BYTES)
     except DecodeError:
         state = decode(data, LedgerState, limit=MAX_STATE_BYTES)
-    if state.genesis.fault() or state.phase not in set(RoundPhase):
-        raise DecodeError("a snapshot that no reader makes")
+    if state.genesis.config_error() or state.phase not in set(RoundPhase):
+        raise DecodeError("ledger state has an invalid genesis or phase")
     return state
 
 
-_M = TypeVar("_M", bound=Wire)
+# Old locations, until their last callers have moved to ``queries`` and ``msgspec``.
+changed = replace
 
 
-def changed(value: _M, **fields: object) -> _M:
-    """A copy with some fields changed."""
-    return replace(value, **fields)
+def equivocators(current: RoundState) -> frozenset[str]:
+    """Use ``queries.equivocators``."""
+    convictable = ("attest", "commit", "open")
+    return frozenset(s.author for s in current.slots if s.kind in convictable and len(s.txs) > 1)
+
+
+def committed_authors(current: RoundState) -> frozenset[str]:
+    """Use ``queries.committed_authors``."""
+    return frozenset(current.timely_authors("commit") - equivocators(current))

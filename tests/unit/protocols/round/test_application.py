@@ -13,14 +13,14 @@ from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import state as states
 from torchbft.protocols.round.application import (
-    MAX_UNCONVINCING,
+    MAX_INVALID_EVIDENCE,
     SNAPSHOTS_KEPT,
     TX_FRAME_BYTES,
     RoundApplication,
 )
 from torchbft.protocols.round.state import decode_state
-from torchbft.protocols.round.transition import CODE_REFUSED, record
-from torchbft.protocols.round.validation import UNCONVINCING, tx_error
+from torchbft.protocols.round.transition import CODE_REJECTED, record
+from torchbft.protocols.round.validation import INVALID_EVIDENCE, tx_error
 
 
 class Driven(World):
@@ -121,7 +121,7 @@ def test_round_17_a_third_statement_for_a_slot_spoils_a_block_in_any_order() -> 
         assert not world.application.process_proposal(2, rotated)
     result = world.block(*three)
     assert [r.code == 0 for r in result.tx_results] == [True, False, False]
-    assert result.tx_results[2].code == CODE_REFUSED
+    assert result.tx_results[2].code == CODE_REJECTED
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -155,7 +155,7 @@ def test_round_18_known_is_no_error_for_who_hands_it_in_again() -> None:
     tx = world.commit("peer-0", 0)
     world.block(tx)
     again = world.application.check_tx(tx)
-    assert (again.code, again.log) == (CODE_REFUSED, "already on the ledger")
+    assert (again.code, again.log) == (CODE_REJECTED, "already on the ledger")
 
 
 def test_round_17_a_flood_of_valid_statements_takes_nobody_elses_place() -> None:
@@ -196,15 +196,15 @@ def test_round_17_false_evidence_of_one_author_is_looked_at_a_few_times_between_
 
     assert {shown("peer-0", b"%d" % i, "peer-3") for i in range(9)} == {"not signed by peer-0"}
     said = [shown("peer-3", b"%d" % i) for i in range(50)]
-    assert said[:MAX_UNCONVINCING] == [UNCONVINCING] * MAX_UNCONVINCING
-    assert set(said[MAX_UNCONVINCING:]) == {"peer-3 has shown too much false evidence"}
-    assert len(looks) == MAX_UNCONVINCING
+    assert said[:MAX_INVALID_EVIDENCE] == [INVALID_EVIDENCE] * MAX_INVALID_EVIDENCE
+    assert set(said[MAX_INVALID_EVIDENCE:]) == {"peer-3 has shown too much false evidence"}
+    assert len(looks) == MAX_INVALID_EVIDENCE
     assert shown("peer-0", b"true") is None, "nobody else is concerned"
     assert application.mempool_error(world.commit("peer-3", 0)) is None
     true = m.EvidenceTx(
         *world.head("peer-3", 0), Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (b"true",))
     )
-    assert application.check_tx(world.sign(true)).code == CODE_REFUSED
+    assert application.check_tx(world.sign(true)).code == CODE_REJECTED
     assert application.process_proposal(2, [world.sign(true)]), "others did not see the flood"
     world.block(world.commit("peer-0", 0))
     assert shown("peer-3", b"true") is None, "the count begins anew"
@@ -213,13 +213,13 @@ def test_round_17_false_evidence_of_one_author_is_looked_at_a_few_times_between_
 def test_round_17_an_author_may_fill_no_more_than_its_share_of_what_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("torchbft.protocols.round.application.MAX_SEEN_OF_AUTHOR", 3)
+    monkeypatch.setattr("torchbft.protocols.round.application.MAX_PENDING_PER_AUTHOR", 3)
     world = Driven(4)
     world.start()
     many = [world.commit("peer-0", 0), world.open("peer-0", 0), world.attest("peer-0", 0)]
     assert [world.application.check_tx(tx).code for tx in many] == [0] * 3
     late = world.application.check_tx(world.closing("peer-0", 0, "commit", ()))
-    assert (late.code, late.log) == (CODE_REFUSED, "3 statements of this author wait already")
+    assert (late.code, late.log) == (CODE_REJECTED, "3 statements of this author wait already")
     assert world.application.check_tx(world.commit("peer-1", 0)).code == 0
 
 
@@ -249,7 +249,7 @@ def test_the_last_result_of_a_block_holds_the_digest_of_the_state_after_it() -> 
         assert result.tx_results[-1].data == world.state.digest()
         digests.append(world.state.digest())
     refused = world.block(b"junk").tx_results[-1]
-    assert (refused.code, refused.data) == (CODE_REFUSED, digests[-1])
+    assert (refused.code, refused.data) == (CODE_REJECTED, digests[-1])
     assert world.block().tx_results == ()
     assert digests[0] != digests[1] != world.hashes[0], "the application hash waits for the round"
     assert world.hashes == [world.hashes[0]] * 5
@@ -360,4 +360,4 @@ def test_a_refusal_of_what_is_too_large_is_not_kept() -> None:
     huge = bytes(MAX_ITEM_BYTES + 1)
     assert "more than" in str(application.validation_error(huge))
     assert "more than" in str(application.mempool_error(huge))
-    assert huge not in application._verdicts
+    assert huge not in application._validity

@@ -73,14 +73,14 @@ def dealt(rounds: int, *, samples: int, share: int, lost: frozenset[str] = froze
             NAMES,
             cursor,
             requeue,
-            share_size=share,
+            size=share,
             samples=samples,
             beacon=beacon,
             run_id=RUN,
         )
         cursor = given.cursor
-        requeue = given.requeue + tuple(s for n, s in given.shares if n in lost)
-        counted += [s for n, s in given.shares if n not in lost]
+        requeue = given.requeue + tuple(s for n, s in given.assignments if n in lost)
+        counted += [s for n, s in given.assignments if n not in lost]
     return counted, requeue
 
 
@@ -116,9 +116,9 @@ def test_a_pass_that_ends_inside_a_share_goes_on_in_the_next() -> None:
 def test_the_beacon_decides_who_gets_which_share() -> None:
     def first(beacon: bytes) -> str:
         given = assign_samples(
-            NAMES, start(), (), share_size=10, samples=500, beacon=beacon, run_id=RUN
+            NAMES, start(), (), size=10, samples=500, beacon=beacon, run_id=RUN
         )
-        return next(name for name, share in given.shares if share[0].start == 0)
+        return next(name for name, share in given.assignments if share[0].start == 0)
 
     assert {first(bytes([i]) * 32) for i in range(40)} == set(NAMES)
 

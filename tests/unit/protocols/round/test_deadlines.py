@@ -55,7 +55,7 @@ def test_a_withheld_large_payload_is_awaited_in_proportion_to_the_others() -> No
     deadlines.observe("attest", [0.0] * 4, 3, 0.0)
 
     def timeout(*arrivals: float) -> float:
-        return deadlines.timeout("attest", size=size, arrivals=arrivals, need=3) - 1.0
+        return deadlines.timeout("attest", size=size, arrivals=arrivals, quorum=3) - 1.0
 
     assert timeout(0.0, 60.0) == size / SLOWEST_LINK
     assert timeout(0.0, 60.0, 90.0) == TRANSFER_GRACE
@@ -89,8 +89,8 @@ def test_a_spell_is_forgotten() -> None:
 def test_before_anything_was_measured_the_first_n_minus_f_arrivals_set_it() -> None:
     deadlines = AdaptiveTimeouts(TIMING)
     assert deadlines.timeout("commit") == 60.0
-    assert deadlines.timeout("commit", arrivals=[5.0, 6.0], need=3) == 60.0
-    assert deadlines.timeout("commit", arrivals=[5.0, 6.0, 7.0], need=3) == 21.0
+    assert deadlines.timeout("commit", arrivals=[5.0, 6.0], quorum=3) == 60.0
+    assert deadlines.timeout("commit", arrivals=[5.0, 6.0, 7.0], quorum=3) == 21.0
     assert deadlines.timeout("open") == UNMEASURED * TIMING.open_floor
 
 

@@ -5,8 +5,8 @@ import pytest
 from round_adversaries import Absent, Liar, Withholder
 from round_swarm import TIMING, Peer, Swarm
 from torchbft.protocols.round import interface as io
-from torchbft.protocols.round.machine import MAX_NOTICE_GAP, SILENCE
-from torchbft.protocols.round.windows import STRAGGLER_FACTOR
+from torchbft.protocols.round.machine import MAX_NOTICE_GAP, SILENCE_LIMIT
+from torchbft.protocols.round.window_voter import STRAGGLER_FACTOR
 
 LONG = 1e6
 
@@ -86,8 +86,8 @@ def test_more_than_f_members_that_keep_pace_void_the_round_of_the_others() -> No
 
 def test_the_run_halts_and_names_a_majority_that_never_commits() -> None:
     swarm = swarm_of(Peer, *[pausing(LONG)] * 3)
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers), 2 * SILENCE)
-    assert swarm.now > SILENCE
+    swarm.run(lambda: all(peer.halted for peer in swarm.peers), 2 * SILENCE_LIMIT)
+    assert swarm.now > SILENCE_LIMIT
     assert "peer-1, peer-2, peer-3 in round 2" in swarm.peers[0].halted
 
 

@@ -439,7 +439,7 @@ def test_what_waits_for_a_block_is_not_withheld(waits: bool) -> None:
 
 
 def test_beyond_f_silent_validators_stop_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "SILENCE", 600.0)  # a day has too many steps for a test
+    monkeypatch.setattr(machines, "SILENCE_LIMIT", 600.0)  # a day has too many steps for a test
 
     class NoAttestations(Liar):
         def submit(self, tx: bytes) -> None:
@@ -447,8 +447,8 @@ def test_beyond_f_silent_validators_stop_the_run(monkeypatch: pytest.MonkeyPatch
                 super().submit(tx)
 
     swarm = among(NoAttestations, 4, 2).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=2 * machines.SILENCE)
-    assert swarm.now > machines.SILENCE, "a network partition might have healed until then"
+    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=2 * machines.SILENCE_LIMIT)
+    assert swarm.now > machines.SILENCE_LIMIT, "a network partition might have healed until then"
     expected = "no quorum of attestations in round 0: nothing by peer-2, peer-3"
     assert swarm.honest[0].halted == expected
 
@@ -519,7 +519,7 @@ def test_the_run_recovers_by_itself_after_most_honest_peers_missed_two_rounds(m_
     assert missed == {2, 3}
     for number in range(4, 8):
         assert swarm.fixed[number] == swarm.world.names
-    assert swarm.reference.state.current.waited == swarm.world.names
+    assert swarm.reference.state.current.expected == swarm.world.names
 
 
 def test_a_peer_that_starts_late_takes_the_signed_state_and_contributes_from_the_next_round() -> (
@@ -557,7 +557,7 @@ def test_a_parked_member_without_whom_a_round_would_be_void_is_waited_for() -> N
     """Three of four are needed; the one that comes back takes the place of one that goes."""
     swarm = Swarm(4, rounds=12, liars={2: SlowPayload}).start(but=(2,))
     swarm.run(lambda: 3 in swarm.fixed)
-    assert "peer-2" not in swarm.reference.state.current.waited
+    assert "peer-2" not in swarm.reference.state.current.expected
     swarm.at(0.0, swarm.peers[2].start)
     swarm.at(0.0, swarm.peers[3].crash)
     swarm.run(lambda: all(peer.finished for peer in swarm.peers[:3])).check()
@@ -626,7 +626,7 @@ def test_any_number_of_votes_for_changes_displaces_nobodys_commitment(
 ) -> None:
     """A liar has as many different ones as it likes; if they filled the memory of what was heard,
     closings would list nothing, and a leader could leave out whom it likes."""
-    monkeypatch.setattr(sightings, "MAX_HEARD", 8)
+    monkeypatch.setattr(sightings, "MAX_HELD_SLOTS", 8)
     world, application, machine = lone_machine()
     machine.start(0.0)
     machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)

@@ -22,7 +22,7 @@ from torchbft.protocols.round.application import (
 from torchbft.protocols.round.changes import Admit, Remove, describe_change
 from torchbft.protocols.round.membership import (
     bounds,
-    bounds_met,
+    feasible_bounds,
     is_in_force,
     spent_keys,
     validator_updates,
@@ -34,7 +34,7 @@ from torchbft.protocols.round.state import (
     RoundPhase,
     changed,
     decode_state,
-    ledger_fields,
+    ledger_summary,
     next_round_members,
 )
 from torchbft.protocols.round.transition import CODE_NO_EFFECT, apply_block
@@ -177,8 +177,8 @@ def test_round_04_contributors_change_at_the_next_opening_within_the_epoch() -> 
     assert (world.state.phase, world.state.epoch) == (RoundPhase.COMMIT, 0)
     assert names(world) == [*world.names, "peer-8"]
     assert any(isinstance(event, ev.RoundOpened) for event in applied.events)
-    assert "peer-8" in world.state.current.waited
-    assert dict(world.state.current.shares).keys() >= {"peer-8"}
+    assert "peer-8" in world.state.current.expected
+    assert dict(world.state.current.assignments).keys() >= {"peer-8"}
     world.play_round(1)
     assert [a.author for a in world.state.previous.accepted][-1] == "peer-8"
 
@@ -284,7 +284,7 @@ def test_the_agreed_states_membership_is_the_one_that_the_next_round_has() -> No
         world.play_round(0)
     assert (
         changed.state.previous.agreed.membership_digest
-        == ledger_fields(changed.state).membership_digest
+        == ledger_summary(changed.state).membership_digest
     )
     digests = {w.state.previous.agreed.membership_digest for w in (plain, changed)}
     assert len(digests) == 2
@@ -410,7 +410,7 @@ def test_f_and_m_min_follow_the_rounds_own_seats(
 ) -> None:
     """What the run file set at its most grows and falls with n; what it set lower stays."""
     found = bounds(World(n, f=f, m_min=m_min).genesis, seats)
-    assert (found.f, found.m_min, found.unmet) == (*expected, "")
+    assert (found.f, found.m_min, found.error) == (*expected, "")
 
 
 KRUM = "krum"
@@ -426,9 +426,9 @@ def test_a_change_that_leaves_the_rule_without_its_need_is_refused_with_the_reas
 
 def test_a_conviction_is_not_refused_and_lowers_f_until_the_rule_can_do_it() -> None:
     genesis = World(9, f=2, m_min=7, rule=KRUM).genesis
-    found = bounds_met(genesis, 8)
+    found = feasible_bounds(genesis, 8)
     assert (found.f, found.m_min) == (1, 7)
-    assert (bounds_met(genesis, 2).f, bounds_met(genesis, 2).m_min) == (0, 2)
+    assert (feasible_bounds(genesis, 2).f, feasible_bounds(genesis, 2).m_min) == (0, 2)
 
 
 # --- convictions ----------------------------------------------------------------------------------

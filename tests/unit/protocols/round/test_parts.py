@@ -11,8 +11,8 @@ from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.accusations import accusations, conviction, who_signed
-from torchbft.protocols.round.arrivals import MAX_HEARD, ArrivalLog
-from torchbft.protocols.round.liveness import LONGEST_STREAK, after_round, reconsidered, waited_for
+from torchbft.protocols.round.arrivals import MAX_HELD_SLOTS, ArrivalLog
+from torchbft.protocols.round.liveness import MAX_RECOVERY_ROUNDS, credit_round, update_inactive, expected_members
 from torchbft.protocols.round.messages import PayloadStatus
 from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed, payload_holders
 from torchbft.protocols.round.roots import RootVotes
@@ -215,7 +215,7 @@ def test_sightings_hold_two_items_of_a_slot() -> None:
         tx = world.commit("peer-0", 0, tag)
         seen.note_item(m.parse(tx), tx, 0.0)
     assert len(seen.items(0, "commit", "peer-0")) == 2
-    assert MAX_HEARD >= 64 * 2 * 7 * 2
+    assert MAX_HELD_SLOTS >= 64 * 2 * 7 * 2
 
 
 def test_a_payload_is_held_malformed_or_missing() -> None:
@@ -244,30 +244,30 @@ def members(**absent: int) -> tuple[LedgerMember, ...]:
 
 
 def test_round_09_the_longest_absent_are_parked_first_and_ties_go_by_id() -> None:
-    found = reconsidered(members(a=2, b=5, c=2, d=1, e=0), None, 2)
-    assert [m_.name for m_ in found if m_.parked] == ["a", "b"]
-    assert waited_for(found) == ("c", "d", "e")
-    assert [m_.name for m_ in reconsidered(members(a=2, b=2), None, 0) if m_.parked] == []
+    found = update_inactive(members(a=2, b=5, c=2, d=1, e=0), None, 2)
+    assert [m_.name for m_ in found if m_.inactive] == ["a", "b"]
+    assert expected_members(found) == ("c", "d", "e")
+    assert [m_.name for m_ in update_inactive(members(a=2, b=2), None, 0) if m_.inactive] == []
 
 
 def test_round_09_a_place_is_free_again_only_when_somebody_is_waited_for_again() -> None:
-    first = reconsidered(members(a=2, b=2, c=2), None, 1)
-    again = reconsidered(first, None, 1)
-    assert [m_.name for m_ in again if m_.parked] == ["a"]
-    assert again[0].spells == 1
+    first = update_inactive(members(a=2, b=2, c=2), None, 1)
+    again = update_inactive(first, None, 1)
+    assert [m_.name for m_ in again if m_.inactive] == ["a"]
+    assert again[0].inactive_count == 1
 
 
 def test_round_09_streaks_are_bounded() -> None:
-    tired = replace(members(a=9)[0], parked=True, spells=30, streak=LONGEST_STREAK - 1)
+    tired = replace(members(a=9)[0], inactive=True, inactive_count=30, recovery_rounds=MAX_RECOVERY_ROUNDS - 1)
     world = World(4, rounds=3).start()
     world.play_round(0)
     ended = world.state.previous
     member = replace(tired, name="peer-0")
-    assert not reconsidered((member,), ended, 1)[0].parked
+    assert not update_inactive((member,), ended, 1)[0].inactive
 
 
 def test_credit_and_absence_after_a_round() -> None:
-    found = after_round(members(a=1, b=1), frozenset({"a"}))
+    found = credit_round(members(a=1, b=1), frozenset({"a"}))
     assert [(m_.absent, m_.credit) for m_ in found] == [(0, 1), (2, 0)]
 
 
@@ -297,19 +297,19 @@ def test_the_genesis_of_a_run_file() -> None:
     )
     run = replace(run, data=replace(run.data, samples=1000))
     genesis = GenesisConfig.from_run(run)
-    assert genesis.fault() is None
+    assert genesis.config_error() is None
     assert (genesis.f, genesis.m_min, genesis.samples_per_slice, genesis.rounds) == (1, 3, 160, 9)
     assert genesis.run_id == run.run_id
     private = replace(run, data=replace(run.data, mode="private", samples=0))
     assert not GenesisConfig.from_run(private).assigned
-    assert GenesisConfig.from_run(private).fault() is None
+    assert GenesisConfig.from_run(private).config_error() is None
 
 
 def test_a_private_run_assigns_nothing() -> None:
     world = World(4, assigned=False, samples=0, samples_per_slice=0).start()
-    assert world.state.current.shares == ()
+    assert world.state.current.assignments == ()
     world.play_round(0)
-    assert world.state.current.shares == () == world.state.requeue
+    assert world.state.current.assignments == () == world.state.requeue
 
 
 def test_secrets_differ_by_purpose_round_run_and_seed() -> None:

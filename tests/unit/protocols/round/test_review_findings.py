@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from torchbft.protocols.round.accusations import lying_closings
-from torchbft.protocols.round.liveness import waited_for
+from torchbft.protocols.round.liveness import expected_members
 from torchbft.protocols.round.state import LedgerMember
 
 KEY = bytes(32)
@@ -15,9 +15,9 @@ def member(name: str, **fields: Any) -> LedgerMember:
 
 
 def test_after_a_void_round_a_parked_member_is_waited_for_but_no_convict() -> None:
-    members = (member("a"), member("b", parked=True), member("c", convicted=True))
-    assert waited_for(members) == ("a",)
-    assert waited_for(members, after_void=True) == ("a", "b")
+    members = (member("a"), member("b", inactive=True), member("c", convicted=True))
+    assert expected_members(members) == ("a",)
+    assert expected_members(members, after_void=True) == ("a", "b")
 
 
 def test_attestations_are_no_closings_that_could_lie() -> None:

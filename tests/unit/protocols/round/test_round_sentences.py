@@ -12,10 +12,10 @@ from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.application import is_proposal_complete
 from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.liveness import LONGEST_STREAK
+from torchbft.protocols.round.liveness import MAX_RECOVERY_ROUNDS
 from torchbft.protocols.round.messages import PayloadStatus, parse, sign
 from torchbft.protocols.round.state import RoundPhase, decode_state
-from torchbft.protocols.round.transition import CODE_NO_EFFECT, CODE_REFUSED
+from torchbft.protocols.round.transition import CODE_NO_EFFECT, CODE_REJECTED
 from torchbft.protocols.round.validation import tx_error
 
 
@@ -184,11 +184,11 @@ def test_round_03_what_a_round_goes_by_is_frozen_at_its_opening() -> None:
     frozen = world.state.current
     world.block(world.commit("peer-1", 0), world.commit("peer-1", 0, b"other"))
     now = world.state.current
-    assert (now.members, now.f, now.m_min, now.waited) == (
+    assert (now.members, now.f, now.m_min, now.expected) == (
         frozen.members,
         frozen.f,
         frozen.m_min,
-        frozen.waited,
+        frozen.expected,
     )
 
 
@@ -235,10 +235,10 @@ def test_round_05_it_is_judged_at_the_end_of_the_block() -> None:
 def test_round_05_it_needs_m_min_items_even_if_all_waited_for_are_there() -> None:
     world = started(4, m_min=3)
     parked = tuple(
-        replace(member, parked=member.name in ("peer-2", "peer-3"))
+        replace(member, inactive=member.name in ("peer-2", "peer-3"))
         for member in world.state.members
     )
-    current = replace(world.state.current, waited=("peer-0", "peer-1"))
+    current = replace(world.state.current, expected=("peer-0", "peer-1"))
     world.state = replace(world.state, members=parked, current=current)
     world.block(world.commit("peer-0", 0), world.commit("peer-1", 0))
     assert world.state.phase == RoundPhase.COMMIT
@@ -328,9 +328,9 @@ def absent_rounds(world: World, name: str, rounds: range) -> None:
 def test_round_09_two_absences_in_rounds_that_count_and_a_member_is_no_longer_waited_for() -> None:
     world = started(4, rounds=30)
     absent_rounds(world, "peer-2", range(0, 1))
-    assert "peer-2" in world.state.current.waited
+    assert "peer-2" in world.state.current.expected
     absent_rounds(world, "peer-2", range(1, 2))
-    assert world.state.current.waited == ("peer-0", "peer-1", "peer-3")
+    assert world.state.current.expected == ("peer-0", "peer-1", "peer-3")
     others = tuple(n for n in world.names if n != "peer-2")
     world.block(world.rooted("peer-0", 1), *(world.commit(name, 2) for name in others))
     assert world.state.phase == RoundPhase.REVEAL, "without a time-out"
@@ -341,7 +341,7 @@ def test_round_09_void_rounds_do_not_count_as_absence() -> None:
     for number in range(3):
         world.block(*(world.closing(name, number, "commit", ()) for name in world.names))
     assert len(world.told(ev.RoundVoid)) == 3
-    assert world.state.current.waited == world.names
+    assert world.state.current.expected == world.names
 
 
 def test_round_09_at_most_f_longest_absent_first_ties_by_id() -> None:
@@ -358,7 +358,7 @@ def test_round_09_at_most_f_longest_absent_first_ties_by_id() -> None:
         )
         world.block(*(world.open(name, number) for name in who))
         world.block(*(world.attest(name, number) for name in world.names))
-    parked = [member.name for member in world.state.members if member.parked]
+    parked = [member.name for member in world.state.members if member.inactive]
     assert parked == ["peer-5", "peer-6"], "f = 2; peer-4 was absent for a shorter time"
 
 
@@ -368,15 +368,15 @@ def test_round_09_after_its_jth_spell_it_must_show_up_in_2_to_the_j_rounds() -> 
     for spell, needed in ((1, 2), (2, 4)):
         absent_rounds(world, "peer-2", range(number, number + 2))
         number += 2
-        assert world.state.member("peer-2").parked
-        assert world.state.member("peer-2").spells == spell
+        assert world.state.member("peer-2").inactive
+        assert world.state.member("peer-2").inactive_count == spell
         shown = 0
-        while world.state.member("peer-2").parked:
+        while world.state.member("peer-2").inactive:
             world.play_round(number)
             number, shown = number + 1, shown + 1
         assert shown == needed + 1, "the round in which the last one was late enough to count"
-    assert "peer-2" in world.state.current.waited
-    assert LONGEST_STREAK == 64
+    assert "peer-2" in world.state.current.expected
+    assert MAX_RECOVERY_ROUNDS == 64
 
 
 def test_round_09_late_items_count_towards_showing_up() -> None:
@@ -387,7 +387,7 @@ def test_round_09_late_items_count_towards_showing_up() -> None:
         world.play_round(number, others)
         world.block(world.commit("peer-2", number), world.open("peer-2", number))
     world.play_round(5, others)
-    assert not world.state.member("peer-2").parked
+    assert not world.state.member("peer-2").inactive
 
 
 def test_round_09_convicts_are_not_waited_for() -> None:
@@ -514,7 +514,7 @@ def test_round_13_the_second_certificate_of_a_block_does_nothing() -> None:
     world = started()
     world.play_round(0)
     applied = world.block(world.rooted("peer-0", 0), world.rooted("peer-1", 0))
-    assert [result.code for result in applied.results] == [0, CODE_REFUSED]
+    assert [result.code for result in applied.results] == [0, CODE_REJECTED]
 
 
 def test_round_13_the_last_round_ends_with_its_root() -> None:
@@ -532,11 +532,11 @@ def test_round_14_certificate_or_void_the_first_on_the_ledger_decides() -> None:
     world.play_round(0)
     votes = [world.void(name, 0) for name in world.names[:3]]
     signed = World.block(world, world.rooted("peer-0", 0), *votes)
-    assert [r.code for r in signed.results] == [0, CODE_REFUSED, CODE_REFUSED, CODE_REFUSED]
+    assert [r.code for r in signed.results] == [0, CODE_REJECTED, CODE_REJECTED, CODE_REJECTED]
     world.play_round(1)
     votes = [world.void(name, 1) for name in world.names[:3]]
     voided = world.block(*votes, world.rooted("peer-0", 1))
-    assert [r.code for r in voided.results] == [0, 0, 0, CODE_REFUSED]
+    assert [r.code for r in voided.results] == [0, 0, 0, CODE_REJECTED]
 
 
 def test_round_14_a_voted_void_takes_the_round_that_started_from_it_along() -> None:
@@ -616,9 +616,9 @@ def test_round_15_a_false_secret_costs_its_author_nothing_but_its_say() -> None:
 
 def test_samples_of_contributions_that_did_not_count_are_assigned_again() -> None:
     world = started(4)
-    lost = dict(world.state.current.shares)["peer-2"]
+    lost = dict(world.state.current.assignments)["peer-2"]
     world.play_round(0, ("peer-0", "peer-1", "peer-3"))
-    shares = dict(world.state.current.shares).values()
+    shares = dict(world.state.current.assignments).values()
     assert lost in shares
     seen = [p for share in shares for part in share for p in sample_indices(part)]
     assert len(seen) == len(set(seen)) == 160

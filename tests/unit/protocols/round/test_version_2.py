@@ -146,7 +146,7 @@ def test_an_abstaining_member_is_neither_awaited_nor_accused_nor_parked() -> Non
     assert [swarm.outcomes[r][D].outcome for r in (1, 2, 3)] == [ContributionOutcome.ABSTAINED] * 3
     assert swarm.fixed[4] == NAMES
     assert not swarm.accused(named=False)
-    assert not any(member.spells for member in swarm.reference.state.members)
+    assert not any(member.inactive_count for member in swarm.reference.state.members)
     assert not any(kind.startswith("close") for peer in swarm.peers for _, kind in peer.said)
 
 

@@ -1,0 +1,123 @@
+"""The role that keeps this peer's model state in step with the ledger."""
+
+from __future__ import annotations
+
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round import interface as io
+from torchbft.protocols.round.context import RoundContext
+from torchbft.protocols.round.messages import PayloadStatus
+from torchbft.protocols.round.outcomes import payload_holders
+from torchbft.protocols.round.results import RoundResults
+from torchbft.protocols.round.root_certifier import RootCertifier
+from torchbft.protocols.round.state import LedgerState, RoundState, RoundVerdict, SignedRoot
+
+
+class StateFollower:
+    """Aggregates each decided round, or copies a signed state if this peer cannot.
+
+    Attributes:
+        applied: The model state that the host last reported. None before the first report, and
+            while the host rolls back a void round.
+    """
+
+    def __init__(self, ctx: RoundContext, roots: RootCertifier, results: RoundResults) -> None:
+        self._ctx, self._roots, self._results = ctx, roots, results
+        self.applied: io.StateAdvanced | None = None
+        self._copied_round: int | None = None
+        self._bases: dict[int, SignedRoot | None] = {}
+        """For each recent decided round, the state that its updates were trained from."""
+
+    @property
+    def computed(self) -> io.StateAdvanced | None:
+        """``applied``, unless it was copied. A peer votes only for roots that it computed."""
+        return None if self.applied and self.applied.round == self._copied_round else self.applied
+
+    def is_at(self, signed: SignedRoot | None) -> bool:
+        """Return whether this peer holds that state. None stands for the initial state."""
+        if self.applied is None:
+            return False
+        if signed is None:
+            return self.applied.round == io.GENESIS_ROUND
+        return (self.applied.round, self.applied.root) == (signed.round, signed.root)
+
+    def training_root(self, state: LedgerState) -> bytes | None:
+        """Return this peer's root if it is the newest signed one, the only one to train from."""
+        if self.applied is None or self._roots.is_waiting(state):
+            return None
+        return self.applied.root if self.is_at(self._roots.newest_root(state)) else None
+
+    def drop_round(self, number: Round, reason: str) -> io.DropRound:
+        """Discard a void round. If it was applied, wait for the host to report the rollback."""
+        if self.applied is not None and self.applied.round == number:
+            self.applied = None
+        self._results.record_void(number, reason)
+        return io.DropRound(number, reason)
+
+    def advance(self, state: LedgerState, now: float) -> list[Effect]:
+        """Take the next step towards the state after the newest decided round."""
+        applied = self.applied
+        if applied is None:
+            return []
+        if (reason := _void_reason(state, applied.round)) is not None:
+            return [self.drop_round(applied.round, reason)]
+        if (unsigned := state.unsigned_round) is not None and unsigned.number not in self._bases:
+            self._bases = {k: v for k, v in self._bases.items() if state.round_of(k) is not None}
+            self._bases[unsigned.number] = state.signed
+        newest = self._roots.newest_root(state)
+        if newest is not None and applied.round == newest.round and applied.root != newest.root:
+            return self._copy_state(state, newest, applied)
+        for known in state.rounds:
+            is_ahead = known.verdict == RoundVerdict.DECIDED and known.number > applied.round
+            if is_ahead and known.number in self._bases and self.is_at(self._bases[known.number]):
+                return self._aggregate(state, known, applied, now)
+        if newest is not None and applied.round < newest.round:
+            return self._copy_state(state, newest, applied)
+        return []
+
+    def _aggregate(
+        self, state: LedgerState, decided: RoundState, applied: io.StateAdvanced, now: float
+    ) -> list[Effect]:
+        """Aggregate once all accepted payloads are here. Copy the state if they take too long."""
+        ctx, number, accepted = self._ctx, Round(decided.number), decided.accepted
+        missing = [x for x in accepted if ctx.arrivals.status(number, x) != PayloadStatus.HELD]
+        if not missing:
+            if decided.agreed is None or not ctx.once("advance", number):
+                return []
+            return [io.Advance(number, accepted, decided.agreed, applied.root, decided.f_accepted)]
+        effects: list[Effect] = []
+        for item in missing:
+            if ctx.once("fetch-accepted", number, item.author):
+                holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
+                effects.append(io.FetchPayload.of(number, item, holders))
+        newest, quorum_at = self._roots.newest_root(state), self._roots.quorum_at
+        if newest is None or newest.round < number or quorum_at is None:
+            return effects
+        size = sum(item.payload_length for item in missing)
+        if ctx.wait_until(quorum_at + ctx.timeouts.timeout("attest", size=size), now):
+            return effects
+        return [*effects, *self._copy_state(state, newest, applied)]
+
+    def _copy_state(
+        self, state: LedgerState, newest: SignedRoot, applied: io.StateAdvanced
+    ) -> list[Effect]:
+        if not self._ctx.once("copy", newest.round):
+            return []
+        self._copied_round = newest.round
+        number, signers = Round(newest.round), self._roots.signers(state, newest)
+        if applied.round == newest.round:
+            return [io.Diverged(number, applied.root, newest.root, signers)]
+        return [io.CatchUp(number, newest.root, signers)]
+
+
+def _void_reason(state: LedgerState, number: int) -> str | None:
+    """Return why a round that this peer has applied is now void, or None if it stands.
+
+    The state holds only two rounds. An older round that is newer than the last signed root can only
+    have been voted void.
+    """
+    known = state.round_of(number)
+    if known is not None:
+        return known.reason if known.verdict == RoundVerdict.VOID else None
+    signed = state.signed.round if state.signed is not None else io.GENESIS_ROUND
+    return "voted void" if signed < number < state.current.number else None
