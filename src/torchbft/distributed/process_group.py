@@ -109,8 +109,15 @@ class GroupOptions:
             ``HaltError`` if one tries.
 
     Example:
+        A group of one rank. Under ``torchrun``, omit ``store``, ``rank`` and ``world_size``.
+
+        >>> import torch.distributed as dist
+        >>> from torchbft.distributed.process_group import GroupOptions
         >>> options = GroupOptions(mode="robust", rule="median", checks=0.3)
-        >>> dist.init_process_group("torchbft", pg_options=options)  # doctest: +SKIP
+        >>> dist.init_process_group(
+        ...     "torchbft", pg_options=options, store=dist.HashStore(), rank=0, world_size=1
+        ... )
+        >>> dist.destroy_process_group()
     """
 
     mode: Mode = "strict"
@@ -625,11 +632,15 @@ def all_reduce(
         HaltError: Too few ranks took part, or this rank made another call than the others.
 
     Example:
-        >>> import torchbft
-        >>> dist.init_process_group("torchbft")  # doctest: +SKIP
-        >>> loss = torch.tensor(0.7)
-        >>> print(torchbft.all_reduce(loss, dist.ReduceOp.AVG))  # doctest: +SKIP
-        all 4 ranks count
+        A group of one rank. Under ``torchrun``, omit ``store``, ``rank`` and ``world_size``.
+
+        >>> import torch, torch.distributed as dist, torchbft
+        >>> dist.init_process_group("torchbft", store=dist.HashStore(), rank=0, world_size=1)
+        >>> loss = torch.tensor(0.5)
+        >>> result = torchbft.all_reduce(loss, dist.ReduceOp.AVG)
+        >>> loss, result.ranks, result.excluded
+        (tensor(0.5000), (0,), {})
+        >>> dist.destroy_process_group()
     """
     bft = get_process_group(group)
     spec = bft.spec("all_reduce", _op_name(op), tensor, mode or "")

@@ -187,10 +187,15 @@ def vote_among_ranks(
         MisuseError: The group belongs to another backend.
 
     Example:
-        >>> dist.init_process_group("torchbft")  # doctest: +SKIP
-        >>> result = torchbft.vote_among_ranks(
-        ...     lambda: model(x), x.numpy().tobytes(), distance="relative_l2"
-        ... )  # doctest: +SKIP
+        A group of one rank. Under ``torchrun``, omit ``store``, ``rank`` and ``world_size``.
+
+        >>> import torch, torch.distributed as dist, torchbft
+        >>> dist.init_process_group("torchbft", store=dist.HashStore(), rank=0, world_size=1)
+        >>> x = torch.tensor([1.0, 2.0])
+        >>> request = x.numpy().tobytes()
+        >>> torchbft.vote_among_ranks(lambda: 2 * x, request, distance="relative_l2").answer
+        tensor([2., 4.])
+        >>> dist.destroy_process_group()
     """
     bft = get_process_group(group)
     names = bft.members.names

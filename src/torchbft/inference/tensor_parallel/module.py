@@ -751,7 +751,8 @@ def parallelize(
         MisuseError: The process group belongs to another backend.
 
     Example:
-        >>> import torchbft
+        >>> import torch, torchbft
+        >>> from torch import nn
         >>> from torchbft.inference.tensor_parallel.sharding import Column, Row
         >>> model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 8))
         >>> plan = {"*.0": Column(), "*.2": Row()}
