@@ -1,10 +1,12 @@
-"""Evidence that a member lied in a deterministic vote, for who knows the group's keys.
+"""Evidence of a wrong answer in a deterministic vote, verifiable with the group's public keys.
 
-A vote's rows say to which request they are and that honest answers have equal bits; the openings of
-collective calls are signed and name the digest of a row. So f+1 members who signed one row, of whom
-one is honest, convict whoever signed another row on the same subject. An honest member never signs
-such a row, as long as its execution is deterministic, which is what it says of itself by *exact*:
-no model of floats may.
+Each row of a vote names its request and declares whether honest answers are bitwise identical. Each
+reveal of a collective call is signed and contains the digest of a row. If f+1 members signed one
+row, at least one of them is honest, so a member that signed a different row for the same request is
+provably faulty.
+
+An honest member is never convicted as long as its computation is deterministic, which it declares
+with the ``EXACT`` flag. Floating-point models must not set that flag.
 """
 
 from __future__ import annotations
@@ -20,39 +22,39 @@ from torchbft.protocols.redundancy.members import EXACT, SUBJECT_BYTES
 
 
 def find_outlier_evidence(decided: VoteResult, group: Group) -> dict[PeerId, Evidence]:
-    """Against each outlier of a deterministic vote; nobody else's is evidence."""
+    """Return evidence against each outlier of a vote. It is empty unless the vote was exact."""
     agreeing = decided.agreeing[: group.faults.one_honest]
     found = {}
     for accused in decided.outliers if agreeing else ():
-        (row, opening), (truth, _) = decided.signed[accused], decided.signed[agreeing[0]]
+        (row, reveal), (agreed, _) = decided.signed[accused], decided.signed[agreeing[0]]
         others = (decided.signed[peer][1] for peer in agreeing)
-        call = parse(opening)[0].call
-        shown = Evidence(Fault.OUTVOTED, accused, call, (row, opening, truth, *others))
-        if check(shown, group):
-            found[accused] = shown
+        call = parse(reveal)[0].call
+        evidence = Evidence(Fault.OUTVOTED, accused, call, (row, reveal, agreed, *others))
+        if is_outlier_proof(evidence, group):
+            found[accused] = evidence
     return found
 
 
-def check(shown: Evidence, group: Group) -> bool:
-    """Whether it proves what it says of the accused. Total."""
-    if shown.fault != Fault.OUTVOTED or len(shown.statements) < 3 + group.faults.one_honest:
+def is_outlier_proof(evidence: Evidence, group: Group) -> bool:
+    """Return whether the evidence proves that the accused answered incorrectly. Never raises."""
+    if evidence.fault != Fault.OUTVOTED or len(evidence.statements) < 3 + group.faults.one_honest:
         return False
-    row, opening, truth, *others = shown.statements
-    if row == truth or row[:SUBJECT_BYTES] != truth[:SUBJECT_BYTES] or not row.startswith(EXACT):
+    accused, (row, reveal, agreed, *others) = evidence.accused, evidence.statements
+    if row == agreed or not row.startswith(EXACT) or row[:SUBJECT_BYTES] != agreed[:SUBJECT_BYTES]:
         return False
-    by = {_author(other, truth, group) for other in others} - {None, PeerId(shown.accused)}
-    return len(by) >= group.faults.one_honest and _author(opening, row, group) == shown.accused
+    signers = {_signer(other, agreed, group) for other in others} - {None, PeerId(accused)}
+    return len(signers) >= group.faults.one_honest and _signer(reveal, row, group) == accused
 
 
-def _author(data: bytes, row: bytes, group: Group) -> PeerId | None:
-    """Who signed this opening of a contribution that is this row; None if nobody did."""
+def _signer(data: bytes, row: bytes, group: Group) -> PeerId | None:
+    """Return the member that validly signed this reveal of exactly this row, or None."""
     try:
-        opening, _, _ = parse(data)
+        reveal = parse(data)[0]
     except DecodeError:
         return None
-    author = PeerId(opening.author)
-    if not isinstance(opening, CallReveal) or opening.group != group.id:
+    author = PeerId(reveal.author)
+    if not isinstance(reveal, CallReveal) or reveal.group != group.id:
         return None
     if author not in group.publics or not is_signed(data, group.publics[author]):
         return None
-    return author if opening.leaves == part_digest(group.id, opening.call, 0, row) else None
+    return author if reveal.leaves == part_digest(group.id, reveal.call, 0, row) else None

@@ -1,13 +1,16 @@
-"""Makes chains as CometBFT would, without it: blocks of given transactions, signed by given keys.
+"""Builds CometBFT chains without CometBFT, from given transactions and keys.
 
-For tests of everything that reads such chains (verifier, follower, evidence), and of what liars who
-hold keys may do to one. The order of time is fixed: a block a second, votes a millisecond apart.
+It is used to test code that reads such chains (the verifier, block follower and evidence checks),
+including chains that Byzantine validators have tampered with. Timestamps are fixed: one block per
+second, with votes one millisecond apart.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 import msgspec
 from nacl import bindings
@@ -18,7 +21,6 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.cometbft.checks import (
     BLOCK_VERSION,
-    ExpectedHeader,
     Genesis,
     expected_after,
     expected_at_start,
@@ -50,15 +52,17 @@ from torchbft.protocols.cometbft.messages import (
 MILLISECOND = 1_000_000
 _ORDER = 2**252 + 27742317777372353535851937790883648493
 _ORDER_8 = bytes.fromhex("26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05")
-"""A point whose eighth multiple is the first to be zero (RFC 8032's curve)."""
+"""A point of order 8 on the Ed25519 curve (RFC 8032)."""
 
 
 def crafted_signature(key: SigningKey, message: bytes) -> bytes:
-    """A signature as only the key's holder can make it, with a point of order 8 added to R: the
-    engine and ZIP-215 accept it, and no check without the cofactor does."""
-    spread = hashlib.sha512(key.seed()).digest()
-    secret = int.from_bytes(spread[:32], "little") & (2**254 - 8) | 2**254
-    nonce = int.from_bytes(hashlib.sha512(spread[32:] + message).digest(), "little") % _ORDER
+    """Sign with a point of order 8 added to R, which only the key's owner can do.
+
+    CometBFT and ZIP-215 accept the signature, but cofactorless verifiers reject it.
+    """
+    expanded = hashlib.sha512(key.seed()).digest()
+    secret = int.from_bytes(expanded[:32], "little") & (2**254 - 8) | 2**254
+    nonce = int.from_bytes(hashlib.sha512(expanded[32:] + message).digest(), "little") % _ORDER
     point = bindings.crypto_scalarmult_ed25519_base_noclamp(nonce.to_bytes(32, "little"))
     shifted = bytes(bindings.crypto_core_ed25519_add(point, _ORDER_8))
     digest = hashlib.sha512(shifted + key.public + message).digest()
@@ -67,7 +71,12 @@ def crafted_signature(key: SigningKey, message: bytes) -> bytes:
 
 
 class ChainBuilder:
-    """Makes one record after another, in ``records``, with the voting keys that it is given."""
+    """Builds a chain one block at a time, signing with the given voting keys.
+
+    Attributes:
+        records: The blocks so far.
+        sign: Replaces the signing function of individual public keys.
+    """
 
     def __init__(self, genesis: Genesis, keys: Iterable[SigningKey]) -> None:
         self.genesis = genesis
@@ -76,7 +85,6 @@ class ChainBuilder:
         self.validators = self.expected.next_validators
         self.records: list[ChainRecord] = []
         self.sign: dict[bytes, Callable[[SigningKey, bytes], bytes]] = {}
-        """How a public key's holder signs, where not honestly."""
 
     def block(
         self,
@@ -87,28 +95,30 @@ class ChainBuilder:
         nil: Collection[int] = (),
         **header: object,
     ) -> ChainRecord:
-        """The next block. ``absent`` and ``nil`` are places in the set; ``header`` sets fields of
-        the header to what no honest proposer would write."""
-        made = msgspec.structs.replace(self._header(txs, evidence), **header)
-        commit = self.commit(made, self.validators, absent=absent, nil=nil)
+        """Append and return the next block.
+
+        ``absent`` and ``nil`` are the indices of validators that do not vote or vote nil. Other
+        keyword arguments override header fields.
+        """
+        built = msgspec.structs.replace(self._header(txs, evidence), **header)
+        commit = self.commit(built, self.validators, absent=absent, nil=nil)
         last = self.records[-1].commit if self.records else None
-        record = ChainRecord(made, tuple(txs), tuple(evidence), last, commit, self.validators)
+        record = ChainRecord(built, tuple(txs), tuple(evidence), last, commit, self.validators)
         self.records.append(record)
         self.validators = self.expected.next_validators
         return record
 
     def drive(self, application: Application, blocks: Iterable[Sequence[bytes]]) -> None:
-        """One block after another through an application, whose hashes the headers carry."""
+        """Append blocks and execute them in an application, so that headers carry its hashes."""
         for txs in blocks:
             record = self.block(txs)
             result = application.finalize_block(Height(record.header.height), txs)
             application.commit()
             self.expected = expected_after(self.expected, result)
 
-    def expect(self, **fields: object) -> None:
-        """Set what the next header carries for the application."""
-        told = {name: getattr(self.expected, name) for name in ExpectedHeader.__slots__}
-        self.expected = ExpectedHeader(**(told | fields))
+    def expect(self, **fields: Any) -> None:
+        """Override the application-determined fields of the next header."""
+        self.expected = replace(self.expected, **fields)
 
     def _header(self, txs: Sequence[bytes], evidence: Sequence[DuplicateVote]) -> BlockHeader:
         before = self.records[-1] if self.records else None
@@ -141,19 +151,19 @@ class ChainBuilder:
         nil: Collection[int] = (),
         round_: int = 0,
     ) -> Commit:
-        """The commit of a header by these validators, as far as their keys are known."""
+        """Build a commit for a header. Validators whose keys are unknown are marked absent."""
         hash_ = header_hash(header)
         id_ = BlockId(hash_, 1, sha256("sim/parts", hash_))
-        places = []
-        for place, validator in enumerate(validators):
-            if place in absent or validator.public not in self.keys:
-                places.append(CommitSig(BlockIdFlag.ABSENT, b"", NO_TIME, b""))
+        entries = []
+        for index, validator in enumerate(validators):
+            if index in absent or validator.public not in self.keys:
+                entries.append(CommitSig(BlockIdFlag.ABSENT, b"", NO_TIME, b""))
                 continue
-            flag = BlockIdFlag.NIL if place in nil else BlockIdFlag.COMMIT
-            time = Timestamp(header.time.seconds + 1, (place + 1) * MILLISECOND)
-            vote = self.vote(validator, header.height, round_, None if place in nil else id_, time)
-            places.append(CommitSig(flag, validator.address, time, vote.signature))
-        return Commit(header.height, round_, id_, tuple(places))
+            flag = BlockIdFlag.NIL if index in nil else BlockIdFlag.COMMIT
+            time = Timestamp(header.time.seconds + 1, (index + 1) * MILLISECOND)
+            vote = self.vote(validator, header.height, round_, None if index in nil else id_, time)
+            entries.append(CommitSig(flag, validator.address, time, vote.signature))
+        return Commit(header.height, round_, id_, tuple(entries))
 
     def vote(
         self,
@@ -164,14 +174,14 @@ class ChainBuilder:
         time: Timestamp,
         kind: SignedMsgType = SignedMsgType.PRECOMMIT,
     ) -> CometVote:
-        """A signed vote of a validator whose key is known."""
-        text = sign_bytes(self.genesis.chain_id, kind, height, round_, id_, time)
+        """Sign a vote as a validator whose key is known."""
+        message = sign_bytes(self.genesis.chain_id, kind, height, round_, id_, time)
         sign = self.sign.get(validator.public, SigningKey.sign_foreign)
-        signature = sign(self.keys[validator.public], text)
+        signature = sign(self.keys[validator.public], message)
         return CometVote(kind, height, round_, id_, time, validator.address, 0, signature)
 
     def double_vote(self, validator: CometValidator, height: int) -> DuplicateVote:
-        """Evidence that a validator signed two prevotes in round 0 of a height that is made."""
+        """Build evidence of two conflicting prevotes in round 0 of an existing height."""
         at = self.records[height - 1]
         ids = [BlockId(bytes([k]) * 32, 1, bytes([k]) * 32) for k in (1, 2)]
         one, two = (

@@ -14,8 +14,7 @@ from torchbft.protocols.cometbft.hashes import (
     data_hash,
     evidence_hash,
     header_hash,
-    integer,
-    merkle,
+    merkle_root,
     results_hash,
     sign_bytes,
     validators_hash,
@@ -66,9 +65,10 @@ def test_varints_are_protobufs(number: int, hexadecimal: str) -> None:
     assert encode_varint(number).hex() == hexadecimal
 
 
-def test_a_zero_field_is_not_written() -> None:
-    assert integer(1, 0) == b""
-    assert integer(1, -1) == b"\x08" + bytes.fromhex("ffffffffffffffffff01")
+def test_zero_fields() -> None:
+    assert consensus_hash(0, 0) == hashlib.sha256(b"").digest()
+    minus_one = b"\x08" + bytes.fromhex("ffffffffffffffffff01")
+    assert consensus_hash(-1, 0) == hashlib.sha256(minus_one).digest()
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_merkle_roots_are_those_of_certificate_transparency(leaves: int, root: s
     """The reference inputs of RFC 6962's implementation."""
     texts = ["", "00", "10", "2021", "3031", "40414243"]
     texts += ["5051525354555657", "606162636465666768696a6b6c6d6e6f"]
-    assert merkle([bytes.fromhex(text) for text in texts[:leaves]]).hex() == root
+    assert merkle_root([bytes.fromhex(text) for text in texts[:leaves]]).hex() == root
 
 
 def told(recorded: dict[str, Any], height: int, method: str) -> Any:

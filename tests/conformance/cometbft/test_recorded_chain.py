@@ -93,7 +93,7 @@ def test_a_genesis_with_a_member_less_is_another_chain(genesis: Genesis, chain: 
     other = Genesis(**told | {"validators": genesis.validators[1:]})
     assert "validators" in str(first_block_error(chain[0], other))
     wrong = application_error(chain[0], expected_at_start(other))
-    assert wrong == "announces other validators than the application named"
+    assert "next validators" in str(wrong)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -128,12 +128,12 @@ def test_a_signature_of_another_height(chain: Chain) -> None:
 
     wrong = chain_fault(edited_commit(chain, 3, swap))
     assert wrong is not None
-    assert wrong.startswith("block 3: the signature of")
+    assert wrong.startswith("block 3: invalid signature")
 
 
 def test_a_whole_commit_of_another_height(chain: Chain) -> None:
     wrong = chain_fault(edited(chain, 3, commit=chain[1].commit))
-    assert wrong == "block 3: the commit is of height 2"
+    assert wrong == "block 3: the commit is for height 2"
     lifted = replace(chain[1].commit, height=3)
     assert chain_fault(edited(chain, 3, commit=lifted)) == (
         "block 3: the commit is for another block"
@@ -144,12 +144,12 @@ def test_two_votes_in_each_others_places(chain: Chain) -> None:
     def swap(places: list[CommitSig]) -> None:
         places[0], places[1] = places[1], places[0]
 
-    assert "stands in the place of" in str(chain_fault(edited_commit(chain, 4, swap)))
+    assert "is at the index of" in str(chain_fault(edited_commit(chain, 4, swap)))
 
 
 def test_a_vote_more_than_there_are_validators(chain: Chain) -> None:
     wrong = chain_fault(edited_commit(chain, 4, lambda places: places.append(places[0])))
-    assert wrong == "block 4: 5 places in the commit of 4 validators"
+    assert wrong == "block 4: the commit has 5 entries for 4 validators"
 
 
 def test_a_swapped_member(chain: Chain) -> None:
@@ -168,10 +168,10 @@ def test_a_removed_block(chain: Chain, height: int) -> None:
     if height == len(chain):
         assert chain_fault(rest) is None, "an end that was cut off cleanly cannot be seen here"
     elif height == 1:
-        assert "no first block" in str(first_block_error(rest[0], Genesis("", rest[0].header.time, (),
+        assert "not a first block" in str(first_block_error(rest[0], Genesis("", rest[0].header.time, (),
                                                                     bytes(32), b"")))  # fmt: skip
     else:
-        says = f"block {height + 1}: block {height + 1} comes after block {height - 1}"
+        says = f"block {height + 1}: expected height {height}, got {height + 1}"
         assert chain_fault(rest) == says
 
 
@@ -179,7 +179,7 @@ def test_reordered_transactions(chain: Chain) -> None:
     txs = chain[4].txs
     assert len(set(txs)) == 5
     wrong = chain_fault(edited(chain, 5, txs=(txs[1], txs[0], *txs[2:])))
-    assert wrong == "block 5: its transactions do not fit their hash in the header"
+    assert wrong == "block 5: transactions hash does not match the header"
 
 
 def test_evidence_taken_out_or_changed(chain: Chain) -> None:
@@ -188,20 +188,20 @@ def test_evidence_taken_out_or_changed(chain: Chain) -> None:
     unsigned = replace(evidence, first=replace(evidence.first, extension=b"x"))
     for other in ((), (turned,), (unsigned,), (evidence, evidence)):
         wrong = chain_fault(edited(chain, 14, evidence=other))
-        assert wrong == "block 14: its evidence do not fit their hash in the header"
+        assert wrong == "block 14: evidence hash does not match the header"
 
 
 def test_the_evidence_is_exact(chain: Chain) -> None:
     (evidence,) = chain[13].evidence
     at = chain[evidence.first.height - 1]
     assert duplicate_vote_error(evidence, at) is None
-    assert "contradicting" in str(duplicate_vote_error(evidence, chain[5]))
+    assert "conflicting" in str(duplicate_vote_error(evidence, chain[5]))
     for field, value in (("power", 11), ("total_power", 41), ("time", chain[5].header.time)):
-        assert "false" in str(duplicate_vote_error(replace(evidence, **{field: value}), at))
+        assert "power or time" in str(duplicate_vote_error(replace(evidence, **{field: value}), at))
     forged = replace(evidence, first=replace(evidence.first, time=at.header.time))
-    assert duplicate_vote_error(forged, at) == "holds a vote with a false signature"
+    assert duplicate_vote_error(forged, at) == "a vote has an invalid signature"
     same = replace(evidence, second=evidence.first)
-    assert "contradicting" in str(duplicate_vote_error(same, at))
+    assert "conflicting" in str(duplicate_vote_error(same, at))
 
 
 def test_a_last_commit_of_which_a_vote_was_dropped(chain: Chain) -> None:
@@ -212,7 +212,7 @@ def test_a_last_commit_of_which_a_vote_was_dropped(chain: Chain) -> None:
     places[present] = places[2]
     shorter = replace(last, signatures=tuple(places))
     wrong = chain_fault(edited(chain, 10, last_commit=shorter))
-    assert wrong == "block 10: its last commit do not fit their hash in the header"
+    assert wrong == "block 10: last commit hash does not match the header"
 
 
 def test_the_validators_follow_what_was_announced(chain: Chain) -> None:
@@ -226,7 +226,7 @@ def test_the_validators_follow_what_was_announced(chain: Chain) -> None:
     for height in changes:
         stale = chain[height - 2].validators
         wrong = chain_fault(edited(chain, height, validators=stale))
-        assert wrong == f"block {height}: its validators do not fit their hash in the header"
+        assert wrong == f"block {height}: validators hash does not match the header"
 
 
 def test_a_powers_change_is_what_the_application_named(chain: Chain) -> None:
@@ -243,7 +243,7 @@ def test_a_powers_change_is_what_the_application_named(chain: Chain) -> None:
     told = ExpectedHeader(announced.app_hash, announced.last_results_hash, after)
     assert application_error(chain[18], told) is None
     held = ExpectedHeader(announced.app_hash, announced.last_results_hash, before)
-    assert "other validators" in str(application_error(chain[18], held))
+    assert "next validators" in str(application_error(chain[18], held))
 
 
 @pytest.mark.parametrize("field", ["app_hash", "last_results_hash"])
@@ -271,7 +271,7 @@ def test_a_record_is_a_commit_with_a_place_for_each(chain: Chain) -> None:
     assert isinstance(chain[0].commit, Commit)
     empty = replace(chain[2].commit, signatures=())
     assert chain_fault(edited(chain, 3, commit=empty)) == (
-        "block 3: 0 places in the commit of 4 validators"
+        "block 3: the commit has 0 entries for 4 validators"
     )
 
 

@@ -1,1 +1,1 @@
-"""All-reduce among peers that do not trust each other; ``machine.py`` is its specification."""
+"""Byzantine-tolerant collective calls. The header of ``machine.py`` specifies the protocol."""

@@ -1,129 +1,106 @@
-"""The group's ledger as an application with the calls of ABCI 2.0, under any ordering engine.
+"""The application that a group's ledger replicates.
 
-State is a function of the transactions, so the application hash is a chain of their digests.
-A group lives as long as its processes: there are no snapshots, and nothing is resumed.
+The state is a function of the transactions, so the application hash is a hash chain over them. A
+group lasts only as long as its processes, so there are no snapshots and nothing is resumed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
-from torchbft.primitives.abci import AppInfo, FinalizeResult, Misbehaviour, Snapshot, TxResult
+from torchbft.primitives.abci import AppInfo, FinalizeResult, TxResult
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import Height, PeerId
+from torchbft.protocols.allreduce.decisions import expected_members
 from torchbft.protocols.allreduce.interface import CallsAdvanced
-from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, CallItem, parse
+from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, CallItem, Statement, parse
 from torchbft.protocols.allreduce.state import Group, GroupState
-from torchbft.protocols.allreduce.transition import apply_block, expected, refusal
+from torchbft.protocols.allreduce.transition import apply_block, tx_error
 
-VERDICT_BYTES = 16 * 1024 * 1024
-"""Of transactions whose judgement is remembered between two blocks."""
+CACHE_BYTES = 16 * 1024 * 1024
+"""The total size of the transactions whose validity is cached between two blocks."""
 
 
 class CollectiveApplication:
-    """``abci.Application`` of one group; ``state`` is what the last finalized block left."""
+    """One group's application for PBFT. ``state`` reflects the last finalized block."""
 
     def __init__(self, group: Group) -> None:
         self.state = GroupState(group)
         self._height = Height(0)
-        self._verdicts: dict[bytes, str | None] = {}
-        self._remembered = 0
+        self._errors: dict[bytes, str | None] = {}
+        self._cached_bytes = 0
 
     def info(self) -> AppInfo:
+        """Return the last committed height and application hash."""
         return AppInfo(self._height, self.state.digest)
 
-    def init_chain(self, genesis: bytes) -> bytes:
-        return self.state.digest
-
-    def refusal(self, tx: bytes) -> str | None:
-        """``reader.refusal`` against the committed state, remembered until the next block, but for
-        what is too large to be kept."""
+    def tx_error(self, tx: bytes) -> str | None:
+        """Return ``transition.tx_error`` for the committed state, cached until the next block."""
         if len(tx) > MAX_STATEMENT_BYTES:
-            return refusal(self.state, tx)
-        if tx not in self._verdicts:
-            self._remembered += len(tx)
-            if self._remembered > VERDICT_BYTES:
-                self._forget()
-            self._verdicts[tx] = refusal(self.state, tx)
-        return self._verdicts[tx]
+            return tx_error(self.state, tx)
+        if tx not in self._errors:
+            self._cached_bytes += len(tx)
+            if self._cached_bytes > CACHE_BYTES:
+                self._clear_cache()
+            self._errors[tx] = tx_error(self.state, tx)
+        return self._errors[tx]
 
-    def _forget(self) -> None:
-        self._verdicts.clear()
-        self._remembered = 0
+    def _clear_cache(self) -> None:
+        self._errors.clear()
+        self._cached_bytes = 0
 
     def check_tx(self, tx: bytes) -> TxResult:
-        reason = self.refusal(tx)
+        """Decide whether a transaction may enter the mempool."""
+        reason = self.tx_error(tx)
         return TxResult() if reason is None else TxResult(1, reason)
 
     def prepare_proposal(self, height: Height, txs: Sequence[bytes], max_bytes: int) -> list[bytes]:
+        """Choose the distinct, valid transactions that fit in a block."""
         chosen: list[bytes] = []
         for tx in _distinct(txs):
-            if self.refusal(tx) is None and len(tx) <= max_bytes:
+            if self.tx_error(tx) is None and len(tx) <= max_bytes:
                 max_bytes -= len(tx)
                 chosen.append(tx)
         return chosen
 
     def process_proposal(self, height: Height, txs: Sequence[bytes]) -> bool:
-        return _distinct(txs) == list(txs) and all(self.refusal(tx) is None for tx in txs)
+        """Return whether all transactions of a proposed block are distinct and valid."""
+        return _distinct(txs) == list(txs) and all(self.tx_error(tx) is None for tx in txs)
 
-    def finalize_block(
-        self, height: Height, txs: Sequence[bytes], misbehaviour: Sequence[Misbehaviour] = ()
-    ) -> FinalizeResult:
+    def finalize_block(self, height: Height, txs: Sequence[bytes]) -> FinalizeResult:
+        """Execute a finalized block and emit ``CallsAdvanced``."""
         results = tuple(self.check_tx(tx) for tx in txs)
         convicted = apply_block(self.state, txs)
         self._height = height
-        self._forget()
+        self._clear_cache()
         return FinalizeResult(results, self.state.digest, (), (CallsAdvanced(tuple(convicted)),))
 
     def completes_window(self, pending: Sequence[bytes]) -> bool:
-        """The ledger's gate: whether the current window of some call needs nothing more than what
-        is pending."""
+        """Return whether the pending transactions complete the current window of some call."""
         waiting: dict[int, set[PeerId]] = {}
-        for tx in pending:
-            place = _place(tx)
-            if place is None:
-                continue
-            number, window, author = place
-            call = self.state.call(number)
-            if window == call.index and not call.over:
-                waiting.setdefault(number, expected(self.state, call)).discard(author)
+        for item, _, _ in _parse_all(pending):
+            call = self.state.call(item.call)
+            if isinstance(item, CallItem) and item.window == call.index and not call.over:
+                missing = expected_members(self.state, call) - call.authors(call.index)
+                waiting.setdefault(item.call, missing).discard(PeerId(item.author))
         return any(not missing for missing in waiting.values())
 
     def commit(self) -> Height:
+        """Return the committed height. There is nothing to persist."""
         return self._height
 
-    def query(self, path: str, data: bytes) -> bytes:
-        return b""
 
-    def list_snapshots(self) -> list[Snapshot]:
-        return []
-
-    def load_snapshot_chunk(self, height: Height, chunk: int) -> bytes:
-        return b""
-
-    def offer_snapshot(self, snapshot: Snapshot, app_hash: bytes) -> bool:
-        return False
-
-    def apply_snapshot_chunk(self, chunk: int, data: bytes) -> bool:
-        return False
-
-
-def _place(tx: bytes) -> tuple[int, int, PeerId] | None:
-    try:
-        statement, _, _ = parse(tx)
-    except DecodeError:
-        return None
-    if not isinstance(statement, CallItem):
-        return None
-    return statement.call, statement.window, PeerId(statement.author)
+def _parse_all(txs: Sequence[bytes]) -> Iterator[tuple[Statement, bytes, bytes]]:
+    """Yield (statement, statement bytes, transaction) for each well-formed transaction."""
+    for tx in txs:
+        with suppress(DecodeError):
+            yield *parse(tx)[:2], tx
 
 
 def _distinct(txs: Sequence[bytes]) -> list[bytes]:
-    """One transaction for each statement."""
-    seen: dict[bytes, bytes] = {}
-    for tx in txs:
-        try:
-            seen.setdefault(parse(tx)[1], tx)
-        except DecodeError:
-            continue
-    return list(seen.values())
+    """Keep the first transaction for each statement, and drop malformed ones."""
+    first: dict[bytes, bytes] = {}
+    for _, body, tx in _parse_all(txs):
+        first.setdefault(body, tx)
+    return list(first.values())

@@ -1,10 +1,11 @@
-"""What is done with the tensors of a call: pure functions, with the same bits on every CPU.
+"""Splitting, hashing and combining the tensors of a call, with bitwise identical results on any
+CPU.
 
-Additions run in the order of the rows, elementwise, each correctly rounded (IEEE 754): float16 and
-bfloat16 in float32 and rounded once at the end, float32 and float64 in their own precision,
-integers exactly. Nothing here decides who counts.
+Rows are added elementwise and in order, with IEEE 754 rounding at each step. float16 and bfloat16
+are accumulated in float32 and rounded once at the end, float32 and float64 use their own precision,
+and integers are exact.
 
-Shapes: N rows (contributions), D elements, B elements of one part.
+Shapes: N rows (contributions), D elements per tensor, B elements per part.
 """
 
 from __future__ import annotations
@@ -41,71 +42,76 @@ DTYPES = {
 }
 
 COLUMNS = 1 << 16
-"""Elements combined at once: a row of them stays in a core's second-level cache."""
+"""Elements combined per block, chosen so that one row of a block stays in the L2 cache."""
 
 
 def dtype_name(dtype: torch.dtype) -> str:
-    """The name of a supported dtype. Raises PreconditionError."""
+    """Return the wire name of a dtype, or raise PreconditionError if it is unsupported."""
     name = str(dtype).removeprefix("torch.")
-    if name not in DTYPES:
-        raise PreconditionError(
-            f"tensors of {dtype} cannot be exchanged", hint=f"one of {', '.join(DTYPES)}"
-        )
+    _lookup_dtype(name)
     return name
 
 
+def _lookup_dtype(name: str) -> torch.dtype:
+    if name not in DTYPES:
+        what, hint = f"collective calls do not support {name}", f"use one of {', '.join(DTYPES)}"
+        raise PreconditionError(what, hint=hint, code="unsupported-dtype")
+    return DTYPES[name]
+
+
 def check_spec(spec: CallSpec, members: int) -> None:
-    """Raise PreconditionError unless the operation has a meaning for dtype, mode and group."""
-    dtype = DTYPES.get(spec.dtype)
-    if dtype is None:
-        raise PreconditionError(f"unknown dtype {spec.dtype!r}")
+    """Raise PreconditionError unless the operation is valid for its dtype, mode and group size."""
+    dtype = _lookup_dtype(spec.dtype)
     if spec.op == "mean" and not dtype.is_floating_point:
-        raise PreconditionError(f"a mean of {spec.dtype} is no {spec.dtype}", hint="use sum")
+        raise PreconditionError(
+            f"cannot average {spec.dtype}", hint="use sum", code="unsupported-op"
+        )
     if spec.op == "sum" and dtype is torch.bool:
-        raise PreconditionError("a sum of bool is no bool", hint="use max")
+        raise PreconditionError("cannot sum bool tensors", hint="use max", code="unsupported-op")
     if spec.mode in SLICED:
-        reduction.check(spec, members)
+        reduction.check_sliced_spec(spec, members)
     replicas = spec.logical_parts * FaultModel(members).one_honest
     if spec.mode == "replicated" and not 0 < replicas <= members:
-        raise PreconditionError(f"{spec.logical_parts} parts need f+1 members each, of {members}")
-
-
-def numel(spec: CallSpec) -> int:
-    """Elements of the tensor."""
-    return math.prod(spec.shape)
+        what = f"cannot give {spec.logical_parts} parts f+1 replicas each with {members} members"
+        raise PreconditionError(what, code="too-few-replicas")
 
 
 def part_bounds(elements: int, parts: int) -> list[slice]:
-    """The parts of a flat tensor: consecutive, and as equal as whole elements allow."""
+    """Split a range of elements into consecutive parts whose sizes differ by at most one.
+
+    Example:
+        >>> [(part.start, part.stop) for part in part_bounds(10, 3)]
+        [(0, 3), (3, 6), (6, 10)]
+    """
     ends = [elements * (part + 1) // parts for part in range(parts)]
     return [slice(start, end) for start, end in zip([0, *ends], ends, strict=False)]
 
 
 def part_bytes(spec: CallSpec, parts: int, part: int) -> int:
-    """Bytes of one part."""
-    span = part_bounds(numel(spec), parts)[part]
+    """Return the size of one part in bytes."""
+    span = part_bounds(math.prod(spec.shape), parts)[part]
     return int(span.stop - span.start) * DTYPES[spec.dtype].itemsize
 
 
 def flatten_to_cpu(tensor: Tensor) -> Tensor:
-    """The elements in order, detached, on the CPU: (D,); shares memory where it can."""
+    """Return the tensor detached, on the CPU and with shape (D,), without copying if possible."""
     return tensor.detach().to("cpu").contiguous().reshape(-1)
 
 
 def split_parts(vector_D: Tensor, parts: int) -> list[Tensor]:
-    """Views of the parts."""
+    """Return views of the parts of a flat tensor."""
     return [vector_D[span] for span in part_bounds(len(vector_D), parts)]
 
 
 def as_bytes(vector: Tensor) -> memoryview:
-    """The bytes of a flat contiguous tensor, without a copy."""
+    """Return a zero-copy byte view of a flat, contiguous tensor."""
     if not len(vector):
         return memoryview(b"")
     return vector.view(torch.uint8).numpy().data.cast("B")
 
 
 def tensor_from_bytes(data: Buffer, spec: CallSpec) -> Tensor:
-    """Elements from bytes, sharing memory where they are writable."""
+    """Return a flat tensor over the bytes. They are copied only if they are read-only."""
     dtype = DTYPES[spec.dtype]
     if not memoryview(data).nbytes:
         return torch.empty(0, dtype=dtype)
@@ -114,23 +120,28 @@ def tensor_from_bytes(data: Buffer, spec: CallSpec) -> Tensor:
 
 
 def part_digest(group: bytes, call: int, part: int, data: Buffer) -> bytes:
-    """A leaf. It names the call, so that bytes of one call are never taken for another's, and it
-    ends with the part's number: no part can be claimed for another, whose bytes have another
-    length."""
-    place = group + call.to_bytes(8, "big") + part.to_bytes(4, "big")
-    return blake3_digest("allreduce/part", place, data)[:-1] + bytes([part])
+    """Return the digest (leaf) of one part.
+
+    It covers the group and call, so bytes from one call cannot be reused in another. Its last byte
+    is the part's index, so a leaf cannot be passed off as that of a part with a different length.
+    """
+    position = group + call.to_bytes(8, "big") + part.to_bytes(4, "big")
+    return blake3_digest("allreduce/part", position, data)[:-1] + bytes([part])
 
 
 def part_digests(group: bytes, call: int, pieces: Sequence[Tensor]) -> bytes:
-    """The digests of a contribution's parts, in order."""
+    """Return the concatenated digests of a contribution's parts."""
     return b"".join(
         part_digest(group, call, part, as_bytes(piece)) for part, piece in enumerate(pieces)
     )
 
 
 def is_invalid_part(spec: CallSpec, piece_B: Tensor) -> bool:
-    """Whether a part may not enter a sum: a NaN or an infinity would be everybody's. Nor may a
-    float64 whose square overflows meet a rule."""
+    """Return whether a part must be kept out of a sum or mean.
+
+    A NaN or Inf would spread to every member's result. The sliced modes also reject float64 values
+    whose squares overflow.
+    """
     if spec.op not in ("sum", "mean") or not piece_B.is_floating_point() or not len(piece_B):
         return False
     if spec.mode in SLICED and piece_B.dtype == torch.float64:
@@ -141,11 +152,21 @@ def is_invalid_part(spec: CallSpec, piece_B: Tensor) -> bool:
 def combine(
     spec: CallSpec, rows: Sequence[Tensor], members: int, out_B: Tensor | None = None
 ) -> Tensor:
-    """One part of the result from the same part of each contribution in S, in order.
+    """Combine the same part of each accepted contribution, in order.
 
-    rows: N >= 1 tensors (B,). members: P. A sum of floats is (P/N)·Σ and a mean Σ/N; a sum of
-    integers is the plain Σ, whoever is missing; so is one of replicated parts. Written to ``out_B``
-    if that is given.
+    A floating-point sum is scaled by ``members`` / N to make up for missing contributions, and a
+    mean is the sum divided by N. Sums of integers and of replicated parts are never scaled.
+
+    Args:
+        spec: The operation.
+        rows: N >= 1 tensors of shape (B,).
+        members: The size of the group.
+        out_B: An optional output buffer.
+
+    Example:
+        >>> spec = CallSpec("all_reduce", "commitment", "sum", "float32", (2,))
+        >>> combine(spec, [torch.ones(2)] * 3, members=4)
+        tensor([4., 4.])
     """
     members = len(rows) if spec.mode == "replicated" else members
     result_B = pooled_empty(len(rows[0]), rows[0]) if out_B is None else out_B
@@ -154,14 +175,14 @@ def combine(
         block = rows[0][span].to(wide, copy=wide != result_B.dtype)
         total = block if wide != result_B.dtype else result_B[span].copy_(block)
         for row in rows[1:]:
-            _join(spec.op, total, row[span].to(wide))
+            _accumulate(spec.op, total, row[span].to(wide))
         _scale(spec.op, total, len(rows), members)
         if wide != result_B.dtype:
             result_B[span].copy_(total)
     return result_B
 
 
-def _join(op: str, total: Tensor, row: Tensor) -> None:
+def _accumulate(op: str, total: Tensor, row: Tensor) -> None:
     if op == "min":
         torch.minimum(total, row, out=total)
     elif op == "max":

@@ -1,6 +1,6 @@
-"""Who holds which contribution: what *hold* windows say, and why somebody does not count.
+"""Interprets hold windows: who holds which contribution, and why one is excluded.
 
-Pure functions of what is on the ledger, for all modes.
+These are pure functions of the ledger state, shared by all modes.
 """
 
 from __future__ import annotations
@@ -10,93 +10,98 @@ from collections.abc import Sequence
 
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce.messages import HoldStatus
-from torchbft.protocols.allreduce.state import Call, GroupState, Pair, WindowKind
+from torchbft.protocols.allreduce.state import Call, GroupState, PartId, WindowKind
 
-ABSENT = "absent: no commitment in time"
+ABSENT = "absent: did not commit in time"
 EQUIVOCATED = "equivocated: signed two different statements for one slot"
-WITHHELD = "withheld: committed, and did not deliver what it committed to"
-UNFIT = "not finite: a NaN or an infinity in a sum"
-BAD_OPENING = "bad opening: it does not fit the commitment"
+WITHHELD = "withheld: committed to a tensor but did not deliver it"
+NOT_FINITE = "not finite: its tensor contains NaN or Inf"
+BAD_REVEAL = "bad reveal: does not match its commitment"
+OTHER_OPERATION = "called another operation"
 
 _STATUS = tuple(HoldStatus)
 
 
 def contributors(call: Call) -> tuple[PeerId, ...]:
-    """Whose contributions may count."""
-    if call.spec is not None and call.spec.root:
-        return tuple(peer for peer in call.commits if peer == call.spec.root)
-    if call.spec is not None and call.spec.authors:
-        return tuple(peer for peer in call.commits if peer in call.spec.authors)
-    return tuple(call.commits)
+    """Return the committed members that contribute a tensor to this operation."""
+    if call.spec is None:
+        return ()
+    named = (call.spec.root,) if call.spec.root else call.spec.authors
+    return tuple(peer for peer in call.commits if not named or peer in named)
 
 
-def words(state: GroupState, call: Call, index: int, places: int) -> dict[PeerId, list[HoldStatus]]:
-    """By observer, what it said of each place in a hold window; a malformed word says nothing."""
+def hold_reports(
+    state: GroupState, call: Call, index: int, length: int
+) -> dict[PeerId, list[HoldStatus]]:
+    """Return each observer's list of statuses in a hold window, ignoring malformed reports."""
     return {
         observer: [_STATUS[byte] for byte in body]
         for observer, body in call.bodies(index).items()
-        if observer not in state.convicted and len(body) == places and max(body) < len(_STATUS)
+        if observer not in state.convicted and len(body) == length and max(body) < len(_STATUS)
     }
 
 
-def statuses(state: GroupState, call: Call, index: int) -> dict[PeerId, dict[PeerId, HoldStatus]]:
-    """By observer and author, what was said in a hold window that is about authors."""
+def reports_by_author(
+    state: GroupState, call: Call, index: int
+) -> dict[PeerId, dict[PeerId, HoldStatus]]:
+    """Return the statuses by observer and author, for a hold window that covers all authors."""
     names = state.group.names
-    said = words(state, call, index, len(names))
-    return {observer: dict(zip(names, word, strict=True)) for observer, word in said.items()}
+    reports = hold_reports(state, call, index, len(names))
+    return {observer: dict(zip(names, report, strict=True)) for observer, report in reports.items()}
 
 
-def reason(state: GroupState, said: Sequence[HoldStatus]) -> str:
-    """Why a contribution does not count, from what observers said of it."""
-    word, enough = Counter(said), state.group.faults.one_honest
-    seen = {HoldStatus.BAD: BAD_OPENING, HoldStatus.UNFIT: UNFIT}
-    return next((why for status, why in seen.items() if word[status] >= enough), WITHHELD)
+def exclusion_reason(state: GroupState, statuses: Sequence[HoldStatus]) -> str:
+    """Return the fault that f+1 observers report about a contribution, or else ``WITHHELD``."""
+    counts, enough = Counter(statuses), state.group.faults.one_honest
+    faults = {HoldStatus.BAD_REVEAL: BAD_REVEAL, HoldStatus.INVALID: NOT_FINITE}
+    return next((why for status, why in faults.items() if counts[status] >= enough), WITHHELD)
 
 
-def accept(state: GroupState, call: Call) -> None:
-    """Fix S: who is not excluded. Fewer than n − f contributions give no result, unless only some
-    were asked for."""
-    spec, quorum = call.spec, state.group.faults.quorum
-    assert spec is not None
+def update_accepted(state: GroupState, call: Call) -> None:
+    """Set S to the contributors that are not excluded.
+
+    The call fails with fewer than n−f contributions, unless it names its contributors.
+    """
+    spec, quorum = call.agreed_spec, state.group.faults.quorum
     held = [peer for peer in contributors(call) if peer not in call.excluded]
-    again = [peer for peer in state.withheld if peer not in held]
+    earlier = [peer for peer in state.withheld if peer not in held]
     withheld = [peer for peer, why in sorted(call.excluded.items()) if why == WITHHELD]
-    state.withheld = list(dict.fromkeys([*again, *withheld]))
+    state.withheld = list(dict.fromkeys([*earlier, *withheld]))
     if held != list(call.accepted):
-        call.accepted = state.group.in_order(held)
-        call.f = max(0, state.group.faults.f - len(state.out() - set(held)))
+        call.accepted = tuple(sorted(held))
+        call.f = max(0, state.group.faults.f - len(state.expelled() - set(held)))
     if spec.root:
         if not held:
-            call.fail(f"{spec.root}, root of the broadcast: {call.excluded[PeerId(spec.root)]}")
+            call.fail(
+                f"the broadcast root {spec.root} is excluded: {call.excluded[PeerId(spec.root)]}"
+            )
     elif len(held) < quorum and not spec.authors:
-        why = "; ".join(f"{peer}: {told}" for peer, told in sorted(call.excluded.items()))
-        call.fail(f"{len(held)} contributions where {quorum} are needed ({why})")
+        why = "; ".join(f"{peer}: {reason}" for peer, reason in sorted(call.excluded.items()))
+        call.fail(f"only {len(held)} of the required {quorum} contributions arrived ({why})")
 
 
-def same_part(call: Call, author: PeerId) -> tuple[PeerId, ...]:
-    """Replicated mode: who computed the same."""
-    part = call.commits[author].logical_part
-    return tuple(peer for peer in call.accepted if call.commits[peer].logical_part == part)
+def holders(state: GroupState, call: Call, part_id: PartId) -> tuple[PeerId, ...]:
+    """Return who may hold a part: its author, and members that reported it in a closed window.
 
-
-def holders(state: GroupState, call: Call, pair: Pair) -> tuple[PeerId, ...]:
-    """Who may have a part: its author, and who said so in a window that has ended."""
-    author, part = pair
+    In the replicated mode, these are the accepted replicas of the same logical part.
+    """
+    author, part = part_id
     found = [author]
-    if call.spec is not None and call.spec.mode == "replicated":
-        return same_part(call, author)
-    for index, window in enumerate(call.windows if call.over else call.windows[:-1]):
+    if call.agreed_spec.mode == "replicated":
+        logical = call.commits[author].logical_part
+        return tuple(peer for peer in call.accepted if call.commits[peer].logical_part == logical)
+    for index, window in enumerate(call.closed_windows):
         if window.kind is not WindowKind.HOLD:
             continue
-        if pair in window.pairs:
-            said = words(state, call, index, len(window.pairs))
-            place = window.pairs.index(pair)
-            found += [peer for peer, each in said.items() if each[place] is HoldStatus.HELD]
-        elif not window.pairs:
+        if part_id in window.shared_parts:
+            reports = hold_reports(state, call, index, len(window.shared_parts))
+            position = window.shared_parts.index(part_id)
+            found += [peer for peer, each in reports.items() if each[position] is HoldStatus.HELD]
+        elif not window.shared_parts:
             duties = window.duties
             found += [
                 peer
-                for peer, each in sorted(statuses(state, call, index).items())
+                for peer, each in sorted(reports_by_author(state, call, index).items())
                 if each[author] is HoldStatus.HELD and (not duties or part in duties.get(peer, ()))
             ]
     return tuple(dict.fromkeys(found))

@@ -1,7 +1,7 @@
-"""What follows when a window of a call closes: pure functions of what is on the ledger.
+"""What happens when a window closes, as pure functions of the ledger state.
 
-One function per kind of window. The mode of a call decides which window follows; those of the
-sliced modes are in ``slices.py``.
+The mode of a call determines which window comes next. The windows of the sliced modes are handled
+in ``slices.py``, and those of the replicated mode in ``replicas.py``.
 """
 
 from __future__ import annotations
@@ -14,119 +14,120 @@ from torchbft.protocols.allreduce import replicas, slices
 from torchbft.protocols.allreduce.availability import (
     ABSENT,
     EQUIVOCATED,
-    accept,
+    OTHER_OPERATION,
     contributors,
-    reason,
-    statuses,
+    exclusion_reason,
+    reports_by_author,
+    update_accepted,
 )
 from torchbft.protocols.allreduce.messages import SLICED, CallSpec, HoldStatus, decode_commitment
-from torchbft.protocols.allreduce.state import Call, GroupState, Window, WindowKind
+from torchbft.protocols.allreduce.state import Call, CallWindow, GroupState, WindowKind
 
 
 def ends_by_quorum(call: Call) -> bool:
-    """Whether a quorum of items ends the current window: one in which all do the same."""
+    """Return whether any quorum of items closes the window, because all do the same work."""
     return (
         call.window.kind in (WindowKind.HOLD, WindowKind.GRAM, WindowKind.RESULT)
         and not call.window.duties
     )
 
 
-def needed(state: GroupState, call: Call) -> set[PeerId]:
-    """Members whose items end the current window when all are there."""
+def expected_members(state: GroupState, call: Call) -> set[PeerId]:
+    """Return the members whose items, once all finalized, close the current window."""
     waited = state.waited_for() - call.silent
-    if call.window.kind is WindowKind.OPEN:
+    if call.window.kind is WindowKind.REVEAL:
         return waited & set(call.commits)
     if call.window.kind is WindowKind.VERDICT:
-        return waited - set(state.idle)
+        return waited - set(state.suspended)
     return waited & set(call.window.duties) if call.window.duties else waited
 
 
-def decide(state: GroupState, call: Call) -> None:
-    """The current window is complete: draw the consequence, and open the next one if any."""
+def close_window(state: GroupState, call: Call) -> None:
+    """Apply the outcome of the current window, then open the next one or end the call."""
     if call.index == 0:
         _after_commit(state, call)
         return
     if not ends_by_quorum(call):
-        silent = needed(state, call) - call.authors(call.index)
+        silent = expected_members(state, call) - call.authors(call.index)
         call.silent |= silent
         for peer in sorted(silent):
             state.dispute_with_all(peer)
     if call.spec is not None and call.spec.mode in SLICED:
-        slices.decide(state, call)
-    elif call.window.kind is WindowKind.OPEN:
-        replicas.after_open(state, call)
+        slices.close_window(state, call)
+    elif call.window.kind is WindowKind.REVEAL:
+        replicas.after_reveal(state, call)
     else:
         _after_hold(state, call)
 
 
 def _after_commit(state: GroupState, call: Call) -> None:
-    out, found = state.out(), {}
+    expelled, commits = state.expelled(), {}
     for author, body in sorted(call.bodies(0).items()):
         commit = decode_commitment(body)
         if commit is None:
             call.exclude(author, "malformed commitment")
-        elif author not in out:
-            found[author] = commit
+        elif author not in expelled:
+            commits[author] = commit
             state.done[author] = max(commit.done, state.done.get(author, 0))
     for peer in state.group.names:
-        if peer in out:
+        if peer in expelled:
             call.exclude(peer, state.banned.get(peer, EQUIVOCATED))
         elif (0, peer) not in call.items:
             call.exclude(peer, ABSENT)
             if peer not in state.absent:
                 state.absent.append(peer)
-    spec = _agreed_spec(state, call, [commit.spec for commit in found.values()])
+    spec = _agreed_spec(state, call, [commit.spec for commit in commits.values()])
     if spec is None:
         return
-    for author, commit in found.items():
+    for author, commit in commits.items():
         if commit.spec == spec:
             call.commits[author] = commit
         else:
-            call.exclude(author, f"called another operation: {commit.spec}")
-    call.spec = spec
+            call.exclude(author, f"{OTHER_OPERATION}: {commit.spec}")
+    call.spec, call.parts = spec, num_parts(spec, len(state.group.names))
     _begin(state, call, spec)
 
 
 def _agreed_spec(state: GroupState, call: Call, specs: list[CallSpec]) -> CallSpec | None:
-    """What a quorum called, so that honest peers that agree are never outvoted."""
+    """Return the operation that a quorum called, so that honest members are never outvoted."""
     counted = Counter(encode(spec) for spec in specs)
     quorum = state.group.faults.quorum
     for spec in specs:
         if counted[encode(spec)] >= quorum:
             return spec
-    told = sorted({str(spec) for spec in specs})
-    called = f"called: {'; '.join(told)}" if len(told) > 1 else f"{len(specs)} called"
-    call.fail(f"no {quorum} members called the same operation ({called})")
+    distinct = sorted({str(spec) for spec in specs})
+    called = f"called: {'; '.join(distinct)}" if len(distinct) > 1 else f"{len(specs)} called"
+    call.fail(f"fewer than {quorum} members called the same operation ({called})")
     return None
 
 
 def _begin(state: GroupState, call: Call, spec: CallSpec) -> None:
     if spec.collective == "barrier":
-        call.accepted, call.over = state.group.in_order(call.commits), True
+        call.accepted, call.over = tuple(sorted(call.commits)), True
     elif spec.root and PeerId(spec.root) not in call.commits:
-        why = call.excluded.get(PeerId(spec.root), "no member")
-        call.fail(f"{spec.root}, root of the broadcast, does not take part: {why}")
+        why = call.excluded.get(PeerId(spec.root), "not a member")
+        call.fail(f"the broadcast root {spec.root} is excluded: {why}")
     elif spec.mode in SLICED:
         slices.begin(state, call)
     elif spec.mode == "replicated":
-        call.windows.append(Window(WindowKind.OPEN))
+        call.windows.append(CallWindow(WindowKind.REVEAL))
     else:
-        call.windows.append(Window(WindowKind.HOLD))
+        call.windows.append(CallWindow(WindowKind.HOLD))
 
 
 def _after_hold(state: GroupState, call: Call) -> None:
-    """A contribution counts if an honest peer holds it, who then serves the others."""
-    said = statuses(state, call, call.index)
+    """Accept each contribution that f+1 members hold, since an honest one will then serve it."""
+    reports = reports_by_author(state, call, call.index)
     for author in contributors(call):
-        word = [each[author] for each in said.values()]
+        statuses = [each[author] for each in reports.values()]
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
-        elif word.count(HoldStatus.HELD) < state.group.faults.one_honest:
-            call.exclude(author, reason(state, word))
-    accept(state, call)
+        elif statuses.count(HoldStatus.HELD) < state.group.faults.one_honest:
+            call.exclude(author, exclusion_reason(state, statuses))
+    update_accepted(state, call)
     call.over = True
 
 
 def num_parts(spec: CallSpec, members: int) -> int:
-    """How many parts a contribution has."""
+    """Return the number of parts into which a contribution is split."""
     return members if spec.mode in SLICED else 1

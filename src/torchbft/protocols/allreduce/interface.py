@@ -1,4 +1,4 @@
-"""Inputs and apply effects of the all-reduce machine, beside those of ``primitives.effects``."""
+"""Inputs and effects of ``AllReduceMachine``, in addition to those in ``primitives.effects``."""
 
 from __future__ import annotations
 
@@ -13,48 +13,62 @@ from torchbft.protocols.allreduce.state import WindowKind
 
 @dataclass(frozen=True, slots=True)
 class BeginCall:
-    """Input: the caller makes its call number ``call``. ``leaves``: digests of its parts in order;
-    empty for who contributes nothing (a barrier, a broadcast by another)."""
+    """Input: the local caller makes a collective call.
+
+    Attributes:
+        call: The sequence number of the call.
+        spec: The operation.
+        leaves: The concatenated digests of the local parts. Empty if this member contributes
+            nothing, as in a barrier or another member's broadcast.
+        valid: For each local part, whether it may enter the result (see ``PartStored``).
+        logical_part: Replicated mode: the index of the value that this member computed.
+    """
 
     call: int
     spec: CallSpec
     leaves: bytes
-    fit: tuple[bool, ...]
-    """Of each own part: see ``PartStored``."""
+    valid: tuple[bool, ...]
     logical_part: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class CallTxReceived:
-    """Input: a transaction came over the control channel. The ledger has it as well."""
+    """Input: another member gossiped a transaction. The mempool receives it too."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class CallsAdvanced:
-    """Input: the ledger moved; the state that the machine reads is new."""
+    """Input: a block was executed. ``convicted`` lists the members that it proved faulty."""
 
     convicted: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class PartStored:
-    """Input: the part of this digest is held now. ``fit``: it may enter the result; a NaN in a sum
-    may not. Every peer that looks at the same bytes says the same."""
+    """Input: the host now holds the part with this digest.
+
+    ``is_valid`` is false if the part must not enter the result, such as a NaN in a sum. It depends
+    only on the bytes and the operation, so all members agree on it.
+    """
 
     call: int
     digest: bytes
-    fit: bool = True
+    is_valid: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class ReduceSlice:
-    """Effect: work on a slice of which all rows are held. Ends with ``SliceReduced``.
+    """Effect: compute one slice with ``reduction.compute_slice`` and reply with ``SliceReduced``.
 
-    ``rows``: digests of the slice of each contribution in S, in order. ``kind``: *gram* wants the
-    packed matrix, *result* the digest of the result, whose bytes the host then holds; for that
-    ``matrices`` are those of all slices. See ``reduction``."""
+    Attributes:
+        kind: ``GRAM`` asks for the packed Gram matrix. ``RESULT`` asks for the digest of the result
+            slice, which the host must then keep and serve.
+        rows: The digests of this slice of each accepted contribution, in order. All are stored.
+        matrices: For ``RESULT``, the packed Gram matrices of all slices.
+        f: For ``RESULT``, how many of the rows may be Byzantine.
+    """
 
     call: int
     kind: WindowKind
@@ -66,7 +80,7 @@ class ReduceSlice:
 
 @dataclass(frozen=True, slots=True)
 class SliceReduced:
-    """Input: what came of a ``ReduceSlice``."""
+    """Input: the host's answer to a ``ReduceSlice``."""
 
     order: ReduceSlice
     body: bytes
@@ -74,16 +88,19 @@ class SliceReduced:
 
 @dataclass(frozen=True, slots=True)
 class SubmitCallTx:
-    """Effect: hand this transaction to the ledger and to all members. Repeated until final."""
+    """Effect: give a transaction to the local mempool and all members. Repeated until final."""
 
     tx: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class FetchPart:
-    """Effect: get the bytes of a part, whose length the spec gives, from any of these holders.
-    Repeated when more holders are known. Ends with ``PartStored``, or with the call. ``seconds``: of
-    the window in which they are needed."""
+    """Effect: fetch a part from any of these holders, then report ``PartStored``.
+
+    The call's spec determines the part's length. The effect is repeated when more holders become
+    known, and lapses when the call ends. ``seconds`` is the length of the window that needs the
+    part.
+    """
 
     call: int
     part: int
@@ -94,14 +111,14 @@ class FetchPart:
 
 @dataclass(frozen=True, slots=True)
 class CallAccusation:
-    """Effect: evidence that ``evidence.check`` accepts; the accused is named."""
+    """Effect: evidence against a member, which ``evidence.is_call_fault_proof`` accepts."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
 class CallSuspicion:
-    """Effect: a peer sent what no honest one sends, but which proves nothing to others."""
+    """Effect: a peer sent something that no honest peer sends, but this cannot be proved."""
 
     peer: PeerId
     reason: str
@@ -109,14 +126,18 @@ class CallSuspicion:
 
 @dataclass(frozen=True, slots=True)
 class CallDecided:
-    """Effect: the call is over, and everything that its result is made of is held.
+    """Effect: the call is over, and the host holds everything that the result consists of.
 
-    ``leaves``: for each contribution that counts, in order, the digests of its parts; not in the
-    sliced modes, where ``result`` has the digest of each slice of the result that is held.
-    ``risk``: the probability that a lie of a reducer, if there was one, went unnoticed.
-    ``disputed``: in the replicated mode, logical parts that are missing in the result, because too
-    few replicas are equal. ``leaves`` then has one member for each other part, in order of parts.
-    ``excluded``: everybody else, and why. ``failure``: why there is no result, or empty.
+    Attributes:
+        accepted: The members whose contributions count.
+        leaves: The part digests of each contribution to combine, in order. In the replicated mode
+            there is one entry per undisputed logical part. Empty in the sliced modes.
+        excluded: The reason for each member whose contribution does not count.
+        failure: Why there is no result, or empty on success.
+        result: Sliced modes: the digest of each result slice that this member receives.
+        risk: The probability that an incorrect slice, if there is one, went undetected.
+        disputed: Replicated mode: logical parts left out because too few replicas were equal.
+        reveals: The signed reveals behind ``leaves``, which prove who contributed what.
     """
 
     call: int
@@ -128,7 +149,6 @@ class CallDecided:
     risk: float = 0.0
     disputed: tuple[int, ...] = ()
     reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
-    """Signed, of those in ``leaves``: they show a third party who contributed what."""
 
 
 Input = BeginCall | CallTxReceived | CallsAdvanced | PartStored | SliceReduced

@@ -1,11 +1,12 @@
-"""Statements of an all-reduce: what peers sign, what the ledger orders, what goes beside it.
+"""The signed statements of collective calls.
 
-``CallItem`` and ``CallWindowTimeout`` are transactions; ``CallReveal`` and ``RevealRequest`` go over the control channel.
-Every statement begins with (kind, version, group, call, author), so that no signature can be shown
-in another place. Two transactions over equal statement bytes are one statement.
+``CallItem`` and ``CallWindowTimeout`` are ledger transactions. ``CallReveal`` and ``RevealRequest``
+are sent directly between members. Every statement starts with (tag, version, group, call, author),
+so a signature cannot be replayed in another context. Two transactions with the same statement bytes
+count as one, even if their signatures differ.
 
-A tensor is cut into *parts* (one for each member in the sliced modes, one in all others); the
-digests of a contribution's parts are its leaves.
+A tensor is split into *parts*: one per member in the sliced modes, otherwise just one. The digests
+of a contribution's parts are its *leaves*.
 """
 
 from __future__ import annotations
@@ -33,30 +34,33 @@ from torchbft.primitives.wire import (
 SIGN_DOMAIN = "allreduce/statement"
 
 MAX_MEMBERS = 64
-"""As in a run: a status per member and a leaf per part stay small beside the tensors."""
+"""The same limit as in a training run. It keeps per-member statuses and leaves small."""
 
 MAX_BODY_BYTES = 60 * 1024
-"""The Gram matrices of f+1 slices of 32 members (11 · 4.5 KB); below a transaction's 64 KiB."""
+"""Fits the Gram matrices of f+1 slices at 32 members (11 × 4.5 KB) in a 64 KiB transaction."""
 
 MAX_STATEMENT_BYTES = MAX_BODY_BYTES + 1024
 
 MAX_DIMENSIONS = 32
 PARSE_CACHE = 1024
 
-MapOf = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
-"""A bit per member in order of peer id; bit 0 is the lowest bit of the first byte."""
+MemberBitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
+"""One bit per member, in order of name. Member 0 is the lowest bit of the first byte."""
 
 Mode = Literal["commitment", "robust", "strict", "replicated"]
 Collective = Literal["all_reduce", "reduce_scatter", "all_gather", "broadcast", "barrier"]
 Op = Literal["sum", "mean", "min", "max", "gather"]
 
 SLICED = frozenset({"robust", "strict"})
-"""Modes in which a contribution has a part for each member, who reduces it."""
+"""The modes in which a contribution is split into one part per member."""
 
 
 class CallSpec(Wire, frozen=True):
-    """What all callers of one call must agree on. Part of each commitment, so that ranks with other
-    shapes, dtypes or orders of calls are told apart before any tensor moves."""
+    """The operation of a call, on which all callers must agree.
+
+    It is part of each commitment, so a mismatch in shape, dtype or call order is detected before
+    any tensor is transferred.
+    """
 
     collective: Collective
     mode: Mode
@@ -64,117 +68,129 @@ class CallSpec(Wire, frozen=True):
     dtype: Annotated[str, msgspec.Meta(max_length=16)]
     shape: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_DIMENSIONS)]
     rule: Annotated[str, msgspec.Meta(max_length=200)] = ""
-    """Aggregation rule of the robust modes."""
+    """The aggregation rule of the sliced modes."""
     root: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """Who alone contributes to a broadcast."""
+    """The only contributor to a broadcast."""
     checks_per_mille: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
-    """Robust mode: a lie in a slice is to be found with this probability."""
+    """Robust mode: the probability of detecting an incorrect slice, in thousandths."""
     logical_parts: Annotated[int, msgspec.Meta(ge=0, le=MAX_MEMBERS)] = 0
-    """Replicated mode: how many values are summed, each computed by several peers."""
+    """Replicated mode: the number of values to combine, each computed by several members."""
     authors: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_MEMBERS)] = ()
-    """Who alone contributes to a gather; empty: everybody."""
+    """The only contributors to a gather. Empty means all members."""
 
     def __str__(self) -> str:
-        told = f"{self.collective} {self.op} of {self.dtype} {tuple(self.shape)}, {self.mode}"
-        return f"{told}, {self.rule}" if self.rule else told
+        text = f"{self.collective} {self.op} of {self.dtype} {tuple(self.shape)}, {self.mode}"
+        return f"{text}, {self.rule}" if self.rule else text
 
 
-class _Head(Wire, frozen=True):
+class _CallStatement(Wire, frozen=True):
     version: Count
     group: Bytes32
     call: Count
     author: Name
 
 
-class CallItem(_Head, frozen=True, tag="allreduce.item"):
-    """An author's word in one window of a call; the window's kind says how the body reads."""
+class CallItem(_CallStatement, frozen=True, tag="allreduce.item"):
+    """A member's submission to one window. The kind of the window determines the body's format."""
 
     window: Count
     body: Annotated[bytes, msgspec.Meta(max_length=MAX_BODY_BYTES)]
 
 
-class CallWindowTimeout(_Head, frozen=True, tag="allreduce.close"):
-    """At its time-out a peer lists the authors whose items of a window it holds."""
+class CallWindowTimeout(_CallStatement, frozen=True, tag="allreduce.close"):
+    """A member's vote to close a window on timeout. It lists the authors whose items it holds."""
 
     window: Count
-    authors: MapOf
+    authors: MemberBitmap
 
 
-class CallReveal(_Head, frozen=True, tag="allreduce.open"):
-    """Opens the author's commitment. Control channel only; signed, so that a bad one convinces."""
+class CallReveal(_CallStatement, frozen=True, tag="allreduce.open"):
+    """The preimage of a commitment. It is signed, so that a mismatch is transferable evidence."""
 
     salt: Bytes32
     leaves: Annotated[bytes, msgspec.Meta(max_length=MAX_MEMBERS * DIGEST_BYTES)]
 
-
-class RevealRequest(_Head, frozen=True, tag="allreduce.ask"):
-    """Whoever holds openings of these authors sends them again. Control channel only."""
-
-    authors: MapOf
+    def matches(self, digest: bytes) -> bool:
+        """Return whether this is the preimage of the given commitment."""
+        return commitment(self.group, self.call, self.author, self.salt, self.leaves) == digest
 
 
-Statement = CallItem | CallWindowTimeout | CallReveal | RevealRequest
+class RevealRequest(_CallStatement, frozen=True, tag="allreduce.ask"):
+    """Asks any member that holds the reveals of these authors to relay them."""
+
+    authors: MemberBitmap
+
+
+CallTx = CallItem | CallWindowTimeout
+Statement = CallTx | CallReveal | RevealRequest
 
 
 class SignedCallStatement(Wire, frozen=True):
-    """A statement's canonical bytes under its author's signature."""
+    """A statement's canonical encoding and its author's signature."""
 
     statement: Annotated[bytes, msgspec.Meta(max_length=MAX_STATEMENT_BYTES)]
     signature: Bytes64
 
 
 class CallCommitment(Wire, frozen=True):
-    """Body of an item in a *commit* window."""
+    """The body of an item in a commit window."""
 
     spec: CallSpec
     digest: Bytes32
     logical_part: Count = 0
-    """Replicated mode: which value this is a replica of."""
+    """Replicated mode: the index of the value that this contribution is a replica of."""
     done: Count = 0
-    """The author's calls up to this number are over: it asks nobody for their bytes any more."""
+    """The author has finished all calls up to this one and will not fetch their tensors again."""
 
 
 class HoldStatus(IntEnum):
-    """What a peer says of a member's contribution in a *hold* window: one byte each."""
+    """What a member reports about one contribution in a hold window, as one byte."""
 
     NOTHING = 0
-    OPENED = 1
-    """The opening fits; parts for which this peer is responsible are missing."""
+    REVEALED = 1
+    """The reveal is valid, but parts that this member is responsible for are missing."""
     HELD = 2
-    BAD = 3
-    """The opening does not fit the commitment."""
-    UNFIT = 4
-    """Held, and not finite."""
+    BAD_REVEAL = 3
+    """The reveal does not match the commitment."""
+    INVALID = 4
+    """The parts arrived but contain NaN or Inf."""
 
 
 class SliceVerdict(IntEnum):
-    """What a peer says of a slice's result in a *verdict* window: one byte each."""
+    """What a member reports about one slice of the result in a verdict window, as one byte."""
 
-    FINE = 0
+    OK = 0
     MISSING = 1
-    """This peer did not get the result, or what it is made of."""
+    """The member did not receive the slice, or the inputs needed to check it."""
     WRONG = 2
-    """It recomputed the slice and found something else."""
+    """The member recomputed the slice and got a different value."""
 
 
 def sign(statement: Statement, key: SigningKey) -> bytes:
-    """The canonical bytes of a statement under its author's signature."""
+    """Sign a statement and return the encoded ``SignedCallStatement``."""
     body = encode(statement)
     return encode(SignedCallStatement(body, key.sign(SIGN_DOMAIN, body)))
 
 
 @lru_cache(maxsize=PARSE_CACHE)
 def parse(data: bytes) -> tuple[Statement, bytes, bytes]:
-    """Statement, its bytes and the signature, not yet verified. Raises DecodeError."""
+    """Decode a signed statement without verifying it.
+
+    Returns:
+        The statement, its encoding and the signature.
+
+    Raises:
+        DecodeError: If the data is malformed or has another wire version.
+    """
     signed = decode(data, SignedCallStatement, limit=MAX_STATEMENT_BYTES + 256)
     statement: Statement = decode(signed.statement, Statement, limit=MAX_STATEMENT_BYTES)  # type: ignore[arg-type]
     if statement.version != WIRE_VERSION:
-        raise DecodeError(f"version {statement.version} of a statement")
+        raise DecodeError(f"statement has wire version {statement.version}, not {WIRE_VERSION}")
     return statement, signed.statement, signed.signature
 
 
 def is_signed(data: bytes, public: bytes) -> bool:
-    """Whether the statement's signature is this key's. Total."""
+    """Return whether the data is a statement with a valid signature by this key. Never raises."""
     try:
         _, body, signature = parse(data)
     except DecodeError:
@@ -183,38 +199,34 @@ def is_signed(data: bytes, public: bytes) -> bool:
 
 
 def decode_commitment(body: bytes) -> CallCommitment | None:
-    """The body of an item in a commit window, or None."""
+    """Decode the body of an item in a commit window, or return None if it is malformed."""
     try:
         return decode(body, CallCommitment, limit=MAX_BODY_BYTES)
     except DecodeError:
         return None
 
 
-def leaves_root(leaves: bytes) -> bytes:
-    """h_p: the digest of a contribution, from the digests of its parts."""
-    return sha256("allreduce/leaves", leaves)
-
-
 def commitment(group: bytes, call: int, author: str, salt: bytes, leaves: bytes) -> bytes:
-    """H(domain ‖ group ‖ call ‖ peer ‖ salt ‖ h_p), hiding as long as the salt is secret."""
-    parts = (group, call.to_bytes(8, "big"), author.encode(), salt, leaves_root(leaves))
+    """Return H(domain ‖ group ‖ call ‖ peer ‖ salt ‖ H(leaves)). The secret salt hides it."""
+    root = sha256("allreduce/leaves", leaves)
+    parts = (group, call.to_bytes(8, "big"), author.encode(), salt, root)
     return sha256("allreduce/commitment", *parts)
 
 
 def split_leaves(leaves: bytes) -> list[bytes]:
-    """The digests of the parts in order; a torn one at the end is dropped."""
+    """Split concatenated digests, dropping an incomplete one at the end."""
     whole = len(leaves) - len(leaves) % DIGEST_BYTES
     return [leaves[at : at + DIGEST_BYTES] for at in range(0, whole, DIGEST_BYTES)]
 
 
-def to_map(chosen: set[int] | frozenset[int], size: int) -> bytes:
-    """A bitmap of ``size`` bits."""
+def to_bitmap(chosen: set[int] | frozenset[int], size: int) -> bytes:
+    """Encode a set of indices as a bitmap of ``size`` bits."""
     bits = sum(1 << index for index in chosen)
     return bits.to_bytes(max(1, -(-size // 8)), "little")
 
 
-def from_map(data: bytes, size: int) -> frozenset[int] | None:
-    """The bits set, or None if it is not a bitmap of this size."""
+def from_bitmap(data: bytes, size: int) -> frozenset[int] | None:
+    """Decode a bitmap of ``size`` bits, or return None if it is malformed."""
     if len(data) != max(1, -(-size // 8)):
         return None
     bits = int.from_bytes(data, "little")

@@ -1,7 +1,6 @@
-"""The replicated mode on the ledger: equal replicas of a logical part are the truth.
+"""Ledger logic of the replicated mode: f+1 equal replicas determine the value of a logical part.
 
-Pure functions of what is on the ledger. Members open there what they committed to, so that replicas
-are compared by digest before any of them moves.
+Members reveal on the ledger, so replicas are compared by digest before any tensor is transferred.
 """
 
 from __future__ import annotations
@@ -10,16 +9,16 @@ from collections import Counter
 
 from torchbft.primitives.digests import DIGEST_BYTES
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce.availability import BAD_OPENING, EQUIVOCATED, WITHHELD
+from torchbft.protocols.allreduce.availability import BAD_REVEAL, EQUIVOCATED, WITHHELD
 from torchbft.protocols.allreduce.messages import commitment
 from torchbft.protocols.allreduce.state import Call, GroupState
 
-DIFFERENT = "another result than more than f members that computed the same"
-ALONE = "too few members found the same for its part"
+OUTVOTED = "outvoted: more than f replicas of its part agree on a different value"
+UNCONFIRMED = "unconfirmed: too few replicas of its part agree"
 
 
-def opened(state: GroupState, call: Call) -> dict[PeerId, bytes]:
-    """By author, the digest of its replica, as far as it fits the commitment."""
+def revealed(state: GroupState, call: Call) -> dict[PeerId, bytes]:
+    """Return the digest of each replica whose reveal matches its commitment."""
     found = {}
     for author, body in sorted(call.bodies(1).items()):
         salt, leaf = body[:DIGEST_BYTES], body[DIGEST_BYTES:]
@@ -31,31 +30,30 @@ def opened(state: GroupState, call: Call) -> dict[PeerId, bytes]:
     return found
 
 
-def after_open(state: GroupState, call: Call) -> None:
-    """f+1 equal replicas of a part hold an honest member's. Parts without so many are disputed."""
-    assert call.spec is not None
-    leaves = opened(state, call)
-    truth: dict[int, bytes] = {}
-    said = Counter((call.commits[author].logical_part, leaf) for author, leaf in leaves.items())
-    for (part, leaf), count in said.items():
-        if count >= state.group.faults.one_honest and part < call.spec.logical_parts:
-            truth[part] = leaf
+def after_reveal(state: GroupState, call: Call) -> None:
+    """Accept the replicas that f+1 members agree on, and mark the other parts as disputed."""
+    leaves, parts = revealed(state, call), call.agreed_spec.logical_parts
+    agreed: dict[int, bytes] = {}
+    counts = Counter((call.commits[author].logical_part, leaf) for author, leaf in leaves.items())
+    for (part, leaf), count in counts.items():
+        if count >= state.group.faults.one_honest and part < parts:
+            agreed[part] = leaf
     for author, commit in call.commits.items():
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
         elif author not in leaves:
-            call.exclude(author, BAD_OPENING if (1, author) in call.items else WITHHELD)
-        elif commit.logical_part not in truth:
-            call.exclude(author, ALONE)
-        elif leaves[author] != truth[commit.logical_part]:
-            call.exclude(author, DIFFERENT)
-    call.accepted = state.group.in_order(set(call.commits) - set(call.excluded))
-    call.disputed = tuple(part for part in range(call.spec.logical_parts) if part not in truth)
+            call.exclude(author, BAD_REVEAL if (1, author) in call.items else WITHHELD)
+        elif commit.logical_part not in agreed:
+            call.exclude(author, UNCONFIRMED)
+        elif leaves[author] != agreed[commit.logical_part]:
+            call.exclude(author, OUTVOTED)
+    call.accepted = tuple(sorted(set(call.commits) - set(call.excluded)))
+    call.disputed = tuple(part for part in range(parts) if part not in agreed)
     call.over = True
 
 
 def representatives(call: Call) -> tuple[PeerId, ...]:
-    """For each part in order the first member whose replica counts: what is added."""
+    """Return one accepted replica per logical part, in order of part: the tensors to combine."""
     by_part: dict[int, PeerId] = {}
     for author in call.accepted:
         by_part.setdefault(call.commits[author].logical_part, author)

@@ -1,1 +1,1 @@
-"""A chain that CometBFT ordered, checked without CometBFT. Read ``checks.py`` first."""
+"""Offline verification of a CometBFT chain, without CometBFT. Start with ``checks.py``."""

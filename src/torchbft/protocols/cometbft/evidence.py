@@ -1,15 +1,16 @@
-"""Double votes under CometBFT as our ``Evidence``: two signatures of one key for one slot.
+"""Converts CometBFT double votes to and from torchbft's ``Evidence``.
 
-A slot is a kind of vote, a height and a round of one chain; two votes in it contradict each other
-when they name different blocks, one of which may be none. Times do not count: an honest validator
-that restarts may sign the same vote with another time. What the engine calls amnesia (votes in
-different rounds) and lunatic attacks (a false header that a third signed) name nobody by two
-signatures for one slot, so they convict nobody here.
+A *slot* is a vote type, height and round on one chain. Two votes in a slot conflict if they are for
+different blocks, where nil counts as a block. Timestamps are ignored, because an honest validator
+that restarts may sign the same vote again with a new time.
+
+Amnesia attacks (votes in different rounds) and lunatic attacks (an invalid header signed by a third
+of the power) leave no two signatures in one slot, so they convict no one here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
@@ -33,26 +34,28 @@ from torchbft.protocols.cometbft.messages import (
 
 
 class CometSignedVote(Wire, frozen=True):
-    """A vote with the chain it counts on: one statement of an ``Evidence``. What is not signed
-    (``index``, extensions) is blank, so that equal votes are equal bytes."""
+    """A vote with its chain id: one of the two statements in double-vote evidence.
+
+    The unsigned fields (``index`` and extensions) are cleared, so equal votes have equal encodings.
+    """
 
     chain_id: ChainId
     vote: CometVote
 
 
-def _bare(vote: CometVote) -> CometVote:
+def _strip_unsigned(vote: CometVote) -> CometVote:
     return msgspec.structs.replace(vote, index=0, extension=b"", extension_signature=b"")
 
 
 def vote_is_signed(vote: CometVote, public: bytes, chain_id: str) -> bool:
-    """Whether the key signed this vote on this chain, by the engine's rule (ZIP-215)."""
+    """Return whether the key signed this vote on this chain, under CometBFT's rules (ZIP-215)."""
     kind = SignedMsgType(vote.kind)
     text = sign_bytes(chain_id, kind, vote.height, vote.round, vote.block_id, vote.time)
     return verify_zip215(public, text, vote.signature)
 
 
-def contradict(one: CometVote, two: CometVote) -> bool:
-    """Whether these fill one slot of one validator with different blocks."""
+def are_conflicting(one: CometVote, two: CometVote) -> bool:
+    """Return whether one validator cast these votes in one slot for different blocks."""
     slots = [(vote.address, vote.kind, vote.height, vote.round) for vote in (one, two)]
     return slots[0] == slots[1] and one.block_id != two.block_id
 
@@ -60,13 +63,15 @@ def contradict(one: CometVote, two: CometVote) -> bool:
 def double_vote_evidence(
     chain_id: str, accused: PeerId, one: CometVote, two: CometVote
 ) -> Evidence:
-    """Evidence of two contradicting votes, in the one order that all finders write."""
-    statements = sorted(encode(CometSignedVote(chain_id, _bare(vote))) for vote in (one, two))
+    """Build evidence from two conflicting votes. The result does not depend on their order."""
+    statements = sorted(
+        encode(CometSignedVote(chain_id, _strip_unsigned(vote))) for vote in (one, two)
+    )
     return Evidence(Fault.DOUBLE_VOTE, accused, one.height, tuple(statements))
 
 
 def is_double_vote_proof(evidence: Evidence, public: bytes, chain_id: str) -> bool:
-    """Whether this proves that the key signed two votes of one slot on this chain. Total."""
+    """Return whether the evidence proves that the key double-voted on this chain. Never raises."""
     if evidence.fault != Fault.DOUBLE_VOTE or len(evidence.statements) != 2:
         return False
     try:
@@ -77,30 +82,34 @@ def is_double_vote_proof(evidence: Evidence, public: bytes, chain_id: str) -> bo
         one.chain_id == two.chain_id == chain_id
         and one.vote.address == address_of(public)
         and one.vote.height == evidence.round
-        and contradict(one.vote, two.vote)
-        and all(said.vote == _bare(said.vote) for said in (one, two))
-        and all(vote_is_signed(said.vote, public, chain_id) for said in (one, two))
+        and are_conflicting(one.vote, two.vote)
+        and all(signed.vote == _strip_unsigned(signed.vote) for signed in (one, two))
+        and all(vote_is_signed(signed.vote, public, chain_id) for signed in (one, two))
     )
 
 
 def duplicate_vote_error(duplicate: DuplicateVote, at: ChainRecord) -> str | None:
-    """Why evidence in a block is not two votes of one slot, exactly as it says. ``at``: the checked
-    record of the height of these votes."""
+    """Return why the duplicate-vote evidence in a block is invalid, or None.
+
+    ``at`` is the verified record at the height of the two votes.
+    """
     one, two = duplicate.first, duplicate.second
-    public = {v.address: v for v in at.validators}.get(one.address)
-    if public is None or one.height != at.header.height or not contradict(one, two):
-        return "is not two contradicting votes of a validator in one slot"
-    if not all(vote_is_signed(vote, public.public, at.header.chain_id) for vote in (one, two)):
-        return "holds a vote with a false signature"
+    validator = {v.address: v for v in at.validators}.get(one.address)
+    if validator is None or one.height != at.header.height or not are_conflicting(one, two):
+        return "the votes are not conflicting votes of one validator in one slot"
+    if not all(vote_is_signed(vote, validator.public, at.header.chain_id) for vote in (one, two)):
+        return "a vote has an invalid signature"
     total = sum(v.power for v in at.validators)
-    told = (duplicate.power, duplicate.total_power, duplicate.time)
-    exact = told == (public.power, total, at.header.time)
-    return None if exact else "names false powers or a false time"
+    claimed = (duplicate.power, duplicate.total_power, duplicate.time)
+    exact = claimed == (validator.power, total, at.header.time)
+    return None if exact else "wrong voting power or time"
 
 
 def evidence_in(record: ChainRecord, names: Mapping[bytes, PeerId]) -> list[Evidence]:
-    """The double votes in a block as evidence of ours, against members that ``names`` knows by the
-    address of their key. To be checked like any other (``is_double_vote_proof``)."""
+    """Convert a block's double votes to ``Evidence``, for the members in ``names`` (by address).
+
+    The result is unverified: check it with ``is_double_vote_proof``.
+    """
     return [
         double_vote_evidence(
             record.header.chain_id, names[one.first.address], one.first, one.second
@@ -111,8 +120,10 @@ def evidence_in(record: ChainRecord, names: Mapping[bytes, PeerId]) -> list[Evid
 
 
 def misbehaviour_in(record: ChainRecord, keys: Mapping[bytes, bytes]) -> tuple[Misbehaviour, ...]:
-    """What the engine reports to the application with a block: double votes of the keys that
-    ``keys`` gives by address."""
+    """Return the misbehaviour that CometBFT reports to the application along with this block.
+
+    ``keys`` maps validator addresses to public keys. Other addresses are skipped.
+    """
     return tuple(
         Misbehaviour(keys[one.first.address], Height(one.first.height))
         for one in record.evidence
@@ -121,7 +132,7 @@ def misbehaviour_in(record: ChainRecord, keys: Mapping[bytes, bytes]) -> tuple[M
 
 
 def votes_of(commit: Commit) -> list[CometVote]:
-    """The votes that a commit holds, those for no block included."""
+    """Return the votes in a commit, including nil votes."""
     return [
         CometVote(
             SignedMsgType.PRECOMMIT,
@@ -141,21 +152,15 @@ def votes_of(commit: Commit) -> list[CometVote]:
 def find_fork_evidence(
     first: ChainRecord, second: ChainRecord, names: Mapping[bytes, PeerId]
 ) -> list[Evidence]:
-    """Evidence from two checked records of one height that differ. Commits of one round convict
-    f+1 of power by themselves; of commits in different rounds nobody is convicted (amnesia)."""
-    return _contradictions(votes_of(first.commit), votes_of(second.commit), first, names)
+    """Extract evidence from two different verified records at one height.
 
-
-def _contradictions(
-    some: Iterable[CometVote],
-    others: Iterable[CometVote],
-    at: ChainRecord,
-    names: Mapping[bytes, PeerId],
-) -> list[Evidence]:
-    theirs = {vote.address: vote for vote in others}
+    Commits from the same round convict at least f+1 voting power. Commits from different rounds
+    (amnesia) convict no one.
+    """
+    theirs = {vote.address: vote for vote in votes_of(second.commit)}
     found = []
-    for vote in some:
+    for vote in votes_of(first.commit):
         other, name = theirs.get(vote.address), names.get(vote.address)
-        if other is not None and name is not None and contradict(vote, other):
-            found.append(double_vote_evidence(at.header.chain_id, name, vote, other))
+        if other is not None and name is not None and are_conflicting(vote, other):
+            found.append(double_vote_evidence(first.header.chain_id, name, vote, other))
     return found

@@ -1,9 +1,10 @@
-"""The bytes that CometBFT hashes and signs: protobuf in its one canonical form, and Merkle roots.
+"""The bytes that CometBFT hashes and signs: canonical protobuf encodings and Merkle roots.
 
-Only writing is needed: a verifier encodes what it holds and compares digests, so no protobuf from
-outside is ever parsed. Fields are written in order of their number; a zero is left out unless
-its message is declared non-nullable (gogoproto), as CometBFT's code writes it.
-Source: CometBFT v0.40.0, ``proto/tendermint``, ``types/canonical.go``, ``crypto/merkle``.
+Only encoding is implemented. A verifier encodes the values that it holds and compares digests, so
+untrusted protobuf is never parsed. As in CometBFT, fields are written in order of their numbers,
+and a zero value is omitted unless the field is non-nullable (gogoproto).
+
+Reference: CometBFT v0.40.0, ``proto/tendermint``, ``types/canonical.go`` and ``crypto/merkle``.
 """
 
 from __future__ import annotations
@@ -28,127 +29,134 @@ from torchbft.protocols.cometbft.varint import encode_varint
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
 
 
-def integer(field: int, number: int) -> bytes:
+def _int(field: int, number: int) -> bytes:
     return encode_varint(field << 3 | _VARINT) + encode_varint(number) if number else b""
 
 
-def fixed(field: int, number: int) -> bytes:
+def _fixed64(field: int, number: int) -> bytes:
     return encode_varint(field << 3 | _FIXED64) + number.to_bytes(8, "little") if number else b""
 
 
-def message(field: int, body: bytes) -> bytes:
-    """A message or bytes that is written even when it is empty."""
+def _message(field: int, body: bytes) -> bytes:
+    """Encode a length-delimited field, even if it is empty."""
     return encode_varint(field << 3 | _LENGTH) + encode_varint(len(body)) + body
 
 
-def some(field: int, body: bytes) -> bytes:
-    """Bytes that are left out when empty."""
-    return message(field, body) if body else b""
+def _bytes(field: int, body: bytes) -> bytes:
+    """Encode a length-delimited field, or omit it if it is empty."""
+    return _message(field, body) if body else b""
 
 
-def merkle(leaves: Sequence[bytes]) -> bytes:
-    """The root of RFC 6962 over sha256: the left half is the largest power of two below all."""
+def merkle_root(leaves: Sequence[bytes]) -> bytes:
+    """Return the RFC 6962 Merkle root. The left subtree has the largest power of two below n."""
     if not leaves:
         return hashlib.sha256(b"").digest()
     if len(leaves) == 1:
         return hashlib.sha256(b"\x00" + leaves[0]).digest()
     half = 1 << (len(leaves) - 1).bit_length() - 1
-    return hashlib.sha256(b"\x01" + merkle(leaves[:half]) + merkle(leaves[half:])).digest()
+    return hashlib.sha256(
+        b"\x01" + merkle_root(leaves[:half]) + merkle_root(leaves[half:])
+    ).digest()
 
 
-def timestamp(time: Timestamp) -> bytes:
-    return integer(1, time.seconds) + integer(2, time.nanos)
+def _timestamp(time: Timestamp) -> bytes:
+    return _int(1, time.seconds) + _int(2, time.nanos)
 
 
-def block_id(id_: BlockId | None) -> bytes:
+def _block_id(id_: BlockId | None) -> bytes:
     if id_ is None:
-        return message(2, b"")
-    return some(1, id_.hash) + message(2, integer(1, id_.parts) + some(2, id_.parts_hash))
+        return _message(2, b"")
+    return _bytes(1, id_.hash) + _message(2, _int(1, id_.parts) + _bytes(2, id_.parts_hash))
 
 
 def header_hash(header: BlockHeader) -> bytes:
-    """The hash of a block: the root of its header's fields, each as a protobuf value."""
+    """Return the block hash: the Merkle root of the protobuf-encoded header fields."""
     h = header
-    return merkle(
+    return merkle_root(
         [
-            integer(1, h.block_version) + integer(2, h.app_version),
-            some(1, h.chain_id.encode()),
-            integer(1, h.height),
-            timestamp(h.time),
-            block_id(h.last_block_id),
-            some(1, h.last_commit_hash),
-            some(1, h.data_hash),
-            some(1, h.validators_hash),
-            some(1, h.next_validators_hash),
-            some(1, h.consensus_hash),
-            some(1, h.app_hash),
-            some(1, h.last_results_hash),
-            some(1, h.evidence_hash),
-            some(1, h.proposer),
+            _int(1, h.block_version) + _int(2, h.app_version),
+            _bytes(1, h.chain_id.encode()),
+            _int(1, h.height),
+            _timestamp(h.time),
+            _block_id(h.last_block_id),
+            _bytes(1, h.last_commit_hash),
+            _bytes(1, h.data_hash),
+            _bytes(1, h.validators_hash),
+            _bytes(1, h.next_validators_hash),
+            _bytes(1, h.consensus_hash),
+            _bytes(1, h.app_hash),
+            _bytes(1, h.last_results_hash),
+            _bytes(1, h.evidence_hash),
+            _bytes(1, h.proposer),
         ]
     )
 
 
 def commit_hash(commit: Commit | None) -> bytes:
-    """``last_commit_hash``; None stands for the empty commit of the first block."""
-    return merkle([_commit_sig(one) for one in commit.signatures] if commit else [])
+    """Return ``last_commit_hash``. None stands for the empty commit in the first block."""
+    return merkle_root([_commit_sig(one) for one in commit.signatures] if commit else [])
 
 
 def _commit_sig(one: CommitSig) -> bytes:
     return (
-        integer(1, one.flag)
-        + some(2, one.address)
-        + message(3, timestamp(one.time))
-        + some(4, one.signature)
+        _int(1, one.flag)
+        + _bytes(2, one.address)
+        + _message(3, _timestamp(one.time))
+        + _bytes(4, one.signature)
     )
 
 
 def validators_hash(validators: Sequence[CometValidator]) -> bytes:
-    return merkle([message(1, some(1, v.public)) + integer(2, v.power) for v in validators])
+    """Return the hash of a validator set that is in CometBFT's order."""
+    return merkle_root([_message(1, _bytes(1, v.public)) + _int(2, v.power) for v in validators])
 
 
 def data_hash(txs: Sequence[bytes]) -> bytes:
-    return merkle([hashlib.sha256(tx).digest() for tx in txs])
+    """Return the hash of a block's transactions."""
+    return merkle_root([hashlib.sha256(tx).digest() for tx in txs])
 
 
 def evidence_hash(evidence: Sequence[DuplicateVote]) -> bytes:
-    return merkle([_duplicate(one) for one in evidence])
+    """Return the hash of a block's evidence."""
+    return merkle_root([_duplicate(one) for one in evidence])
 
 
 def _duplicate(evidence: DuplicateVote) -> bytes:
     return (
-        message(1, _vote(evidence.first))
-        + message(2, _vote(evidence.second))
-        + integer(3, evidence.total_power)
-        + integer(4, evidence.power)
-        + message(5, timestamp(evidence.time))
+        _message(1, _vote(evidence.first))
+        + _message(2, _vote(evidence.second))
+        + _int(3, evidence.total_power)
+        + _int(4, evidence.power)
+        + _message(5, _timestamp(evidence.time))
     )
 
 
 def _vote(vote: CometVote) -> bytes:
     return (
-        integer(1, vote.kind)
-        + integer(2, vote.height)
-        + integer(3, vote.round)
-        + message(4, block_id(vote.block_id))
-        + message(5, timestamp(vote.time))
-        + some(6, vote.address)
-        + integer(7, vote.index)
-        + some(8, vote.signature)
-        + some(9, vote.extension)
-        + some(10, vote.extension_signature)
+        _int(1, vote.kind)
+        + _int(2, vote.height)
+        + _int(3, vote.round)
+        + _message(4, _block_id(vote.block_id))
+        + _message(5, _timestamp(vote.time))
+        + _bytes(6, vote.address)
+        + _int(7, vote.index)
+        + _bytes(8, vote.signature)
+        + _bytes(9, vote.extension)
+        + _bytes(10, vote.extension_signature)
     )
 
 
 def results_hash(results: Sequence[TxResult]) -> bytes:
-    """``last_results_hash`` of the next block: code and data of each result. We use no gas, and
-    logs, info and events are not deterministic to the engine."""
-    return merkle([integer(1, one.code) + some(2, one.data) for one in results])
+    """Return the next block's ``last_results_hash``, from each result's code and data.
+
+    CometBFT does not hash logs or events, and torchbft leaves the gas fields at zero.
+    """
+    return merkle_root([_int(1, one.code) + _bytes(2, one.data) for one in results])
 
 
 def consensus_hash(max_bytes: int, max_gas: int) -> bytes:
-    """The hash of the consensus parameters: of these two (``HashedParams``), and no others."""
-    return hashlib.sha256(integer(1, max_bytes) + integer(2, max_gas)).digest()
+    """Return the hash of the consensus parameters. It covers only these two (``HashedParams``)."""
+    return hashlib.sha256(_int(1, max_bytes) + _int(2, max_gas)).digest()
 
 
 def sign_bytes(
@@ -159,14 +167,13 @@ def sign_bytes(
     id_: BlockId | None,
     time: Timestamp,
 ) -> bytes:
-    """What a validator signs to vote: a length-delimited ``CanonicalVote``. A vote for no block has
-    no block ID at all."""
+    """Return the length-prefixed ``CanonicalVote`` that a validator signs. Nil has no block id."""
     body = (
-        integer(1, kind)
-        + fixed(2, height)
-        + fixed(3, round_)
-        + (message(4, block_id(id_)) if id_ else b"")
-        + message(5, timestamp(time))
-        + some(6, chain_id.encode())
+        _int(1, kind)
+        + _fixed64(2, height)
+        + _fixed64(3, round_)
+        + (_message(4, _block_id(id_)) if id_ else b"")
+        + _message(5, _timestamp(time))
+        + _bytes(6, chain_id.encode())
     )
     return encode_varint(len(body)) + body

@@ -1,8 +1,10 @@
-"""What CometBFT signs and hashes, as canonical values of ours: a block, its commit, its validators.
+"""CometBFT's blocks, commits and validators in torchbft's canonical encoding.
 
-Every field is covered by a hash or a signature, so that no byte of a record can change unnoticed;
-what the engine's own answers hold beside these (names of parts, priorities, sizes) is left out.
-Source: CometBFT v0.40.0, ``spec/core/data_structures.md`` and ``proto/tendermint/types``.
+Every field is covered by a hash or a signature, so no byte of a record can change undetected.
+Fields of CometBFT's RPC responses that are not covered, such as proposer priorities and sizes, are
+omitted.
+
+Reference: CometBFT v0.40.0, ``spec/core/data_structures.md`` and ``proto/tendermint/types``.
 """
 
 from __future__ import annotations
@@ -18,38 +20,39 @@ from torchbft.primitives.wire import Bytes32, Count, Wire, decode
 
 ADDRESS_BYTES = 20
 MAX_CHAIN_ID = 50
-"""The engine's own limit (``types.MaxChainIDLen``)."""
+"""CometBFT's limit (``types.MaxChainIDLen``)."""
 CHAIN_ID_DIGITS = 40
 MAX_RECORD_BYTES = 8 * 1024 * 1024
-"""A block of 1 MiB of transactions and one of evidence, two commits and the validators: with room
-for a block limit that is raised later."""
+"""Fits 1 MiB each of transactions and evidence, two commits and the validator set, with headroom
+for a larger block limit.
+"""
 MAX_TXS = 16_384
 MAX_EVIDENCE = 1024
 MAX_POWER = 2**60
-"""The engine's limit on the power of a set (an eighth of 2^63)."""
+"""CometBFT's limit on the total voting power: 2^63 / 8."""
 FIRST_SECOND, LAST_SECOND = -62_135_596_800, 253_402_300_799
-"""The years 1 and 9999: the span of protobuf's Timestamp."""
+"""The range of a protobuf ``Timestamp``: years 1 to 9999."""
 
 Address = Annotated[bytes, msgspec.Meta(min_length=ADDRESS_BYTES, max_length=ADDRESS_BYTES)]
 ChainId = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_CHAIN_ID)]
 Power = Annotated[int, msgspec.Meta(ge=1, le=MAX_POWER)]
 Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
 AppHash = Annotated[bytes, msgspec.Meta(max_length=64)]
-"""The engine leaves its length to the application; ours is of 32 bytes."""
+"""CometBFT leaves the length to the application. torchbft uses 32 bytes."""
 
 
 def chain_id_of(run_id: bytes) -> str:
-    """The chain of a run: 40 hexadecimal digits, as many as fit the engine's limit with room."""
+    """Return a run's chain id: the first 40 hex digits of the run id, within CometBFT's limit."""
     return run_id.hex()[:CHAIN_ID_DIGITS]
 
 
 def address_of(public: bytes) -> bytes:
-    """How the engine names a validator's key: 20 bytes of its sha256."""
+    """Return a validator's address: the first 20 bytes of the SHA-256 of its public key."""
     return hashlib.sha256(public).digest()[:ADDRESS_BYTES]
 
 
 class BlockIdFlag(IntEnum):
-    """What a validator's place in a commit holds (``BlockIDFlag``)."""
+    """Whether a validator's entry in a commit is absent, for the block, or nil."""
 
     ABSENT = 1
     COMMIT = 2
@@ -57,25 +60,25 @@ class BlockIdFlag(IntEnum):
 
 
 class SignedMsgType(IntEnum):
-    """The kinds of votes (``SignedMsgType``)."""
+    """The type of a vote."""
 
     PREVOTE = 1
     PRECOMMIT = 2
 
 
 class Timestamp(Wire, frozen=True, order=True):
-    """Seconds since 1970 and nanoseconds after them."""
+    """Seconds since the Unix epoch, plus nanoseconds."""
 
     seconds: Annotated[int, msgspec.Meta(ge=FIRST_SECOND, le=LAST_SECOND)]
     nanos: Annotated[int, msgspec.Meta(ge=0, le=999_999_999)]
 
 
 NO_TIME = Timestamp(FIRST_SECOND, 0)
-"""Go's zero time: what stands at an absent vote."""
+"""Go's zero time, which is the timestamp of an absent vote."""
 
 
 class BlockId(Wire, frozen=True):
-    """The hash of a header, and of the parts in which the block travelled. None: no block."""
+    """The hash of a block's header, and the size and hash of the part set used to gossip it."""
 
     hash: Bytes32
     parts: Annotated[int, msgspec.Meta(ge=1, le=2**32 - 1)]
@@ -83,7 +86,7 @@ class BlockId(Wire, frozen=True):
 
 
 class BlockHeader(Wire, frozen=True):
-    """The header of a block; its hash is signed by the commit."""
+    """A block header. The commit signs its hash."""
 
     block_version: Count
     app_version: Count
@@ -103,7 +106,7 @@ class BlockHeader(Wire, frozen=True):
 
 
 class CommitSig(Wire, frozen=True):
-    """One validator's place in a commit. Absent: no address, no time, no signature."""
+    """One validator's entry in a commit. An absent entry has no address, time or signature."""
 
     flag: Annotated[int, msgspec.Meta(ge=1, le=3)]
     address: Annotated[bytes, msgspec.Meta(max_length=ADDRESS_BYTES)]
@@ -112,7 +115,7 @@ class CommitSig(Wire, frozen=True):
 
 
 class Commit(Wire, frozen=True):
-    """The precommits of one round for one block, a place for each validator, in the set's order."""
+    """The precommits of one round for one block, with one entry per validator in set order."""
 
     height: Count
     round: Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
@@ -121,20 +124,23 @@ class Commit(Wire, frozen=True):
 
 
 class CometValidator(Wire, frozen=True):
-    """An Ed25519 key and its power."""
+    """An Ed25519 public key and its voting power."""
 
     public: Bytes32
     power: Power
 
     @property
     def address(self) -> bytes:
-        """How commits and evidence name it."""
+        """The address by which commits and evidence identify this validator."""
         return address_of(self.public)
 
 
 class CometVote(Wire, frozen=True):
-    """A signed vote as evidence holds it. ``index`` and what comes after ``signature`` are not
-    signed; they stand here because the hash of the evidence covers them."""
+    """A signed vote as it appears in evidence.
+
+    ``index`` and the extension fields are not signed. They are kept because the evidence hash
+    covers them.
+    """
 
     kind: Annotated[int, msgspec.Meta(ge=1, le=2)]
     height: Count
@@ -149,9 +155,11 @@ class CometVote(Wire, frozen=True):
 
 
 class DuplicateVote(Wire, frozen=True):
-    """Evidence in a block: two votes of one key in one slot. Powers are of the votes' height,
-    ``time`` is that of its header. The engine's other kind, an attack on light clients, takes more
-    than f liars; no record can hold it."""
+    """Evidence in a block: two votes by one key in one slot.
+
+    The powers and ``time`` are those at the votes' height. CometBFT's other kind of evidence, a
+    light client attack, requires more than f Byzantine validators and cannot be represented.
+    """
 
     first: CometVote
     second: CometVote
@@ -161,11 +169,11 @@ class DuplicateVote(Wire, frozen=True):
 
 
 class ChainRecord(Wire, frozen=True):
-    """A height of the chain: one record of the log ``chain``.
+    """One height of the chain: a record of the ``chain`` log.
 
-    ``last_commit`` stands in the block (None in the first); ``commit`` is the one for this block
-    that the engine held when the record was written: both are good, and may differ in whose votes
-    had come in time.
+    ``last_commit`` is part of the block (None in the first). ``commit`` is the commit for this
+    block that CometBFT held when the record was written. It may contain different votes than the
+    next block's ``last_commit``; both are valid.
     """
 
     header: BlockHeader
@@ -179,5 +187,5 @@ class ChainRecord(Wire, frozen=True):
 
 
 def decode_record(data: bytes) -> ChainRecord:
-    """A record of the log, or DecodeError. Total; its memory is bounded by the record's size."""
+    """Decode a log record or raise DecodeError. Memory use is bounded by the record's size."""
     return decode(data, ChainRecord, limit=MAX_RECORD_BYTES)

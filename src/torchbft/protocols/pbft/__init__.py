@@ -1,1 +1,1 @@
-"""The embedded ledger; ``machine.py`` begins with its specification."""
+"""The embedded consensus engine, a PBFT variant. The header of ``machine.py`` specifies it."""

@@ -1,4 +1,7 @@
-"""Validator sets, certificates and evidence: pure checks that an outsider can repeat offline."""
+"""Validator sets, certificates and double-vote evidence.
+
+All checks are pure functions, so a third party can repeat them offline.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +23,19 @@ from torchbft.protocols.pbft.messages import (
     Certificate,
     FinalizedBlock,
     SignedVote,
+    Timeout,
     TimeoutCertificate,
     Vote,
     VoteKind,
     block_digest,
     vote_is_signed,
 )
-from torchbft.protocols.pbft.safety import contradict
+from torchbft.protocols.pbft.safety import are_conflicting
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Validator:
-    """A name, its Ed25519 voting key (32 bytes) and its power (≥ 1)."""
+    """A validator's name, 32-byte Ed25519 voting key and voting power (at least 1)."""
 
     name: PeerId
     public: bytes
@@ -39,9 +43,12 @@ class Validator:
 
 
 class ValidatorSet:
-    """The validators of a height, sorted by name; counts are sums of power.
+    """The validators of a height, sorted by name. Quorums are counted in voting power.
 
-    ``faults`` may be given to test what a wrong quorum does; the default is the only sound one.
+    Args:
+        validators: The members, with distinct names and keys.
+        faults: Overrides the quorum rule, so that the simulator can show that a wrong quorum is
+            detected. Only the default is safe.
     """
 
     def __init__(self, validators: Iterable[Validator], faults: FaultModel | None = None) -> None:
@@ -51,99 +58,99 @@ class ValidatorSet:
         self.powers = {v.name: v.power for v in self.validators}
         count = len(self.validators)
         if count != len(self.publics) or count != len(set(self.publics.values())):
-            raise PreconditionError("two validators share a name or a key")
+            what = f"validator names and keys must be distinct, got {', '.join(self.names)}"
+            raise PreconditionError(what, code="invalid-validator-set")
         if count > MAX_VALIDATORS or any(v.power < 1 for v in self.validators):
-            raise PreconditionError(f"1 to {MAX_VALIDATORS} validators with power ≥ 1 are needed")
+            what = f"expected 1 to {MAX_VALIDATORS} validators with power >= 1, got {self.powers}"
+            raise PreconditionError(what, code="invalid-validator-set")
         self.faults = faults or FaultModel(sum(self.powers.values()))
-        self.digest = sha256("ledger/validators", encode(self._fields()))
-
-    def _fields(self) -> list[tuple[str, bytes, int]]:
-        return [(v.name, v.public, v.power) for v in self.validators]
+        fields = [(v.name, v.public, v.power) for v in self.validators]
+        self.digest = sha256("ledger/validators", encode(fields))
 
     def __repr__(self) -> str:
         return f"ValidatorSet({', '.join(self.names)}; quorum {self.faults.quorum})"
 
     def power_of(self, names: Iterable[str]) -> int:
-        """Sum of the power of these names; strangers have none."""
+        """Return the total voting power of these names. Unknown names have none."""
         return sum(self.powers.get(PeerId(name), 0) for name in names)
+
+    def is_quorum(self, names: Iterable[str]) -> bool:
+        """Return whether these validators together hold at least n−f of the voting power."""
+        return self.power_of(names) >= self.faults.quorum
 
     def updated(
         self, updates: Sequence[ValidatorUpdate], names: Mapping[bytes, PeerId]
     ) -> ValidatorSet:
-        """The set after an application's updates; ``names`` gives new keys their peer names."""
+        """Return the set after an application's updates. ``names`` maps new keys to peer names."""
         if not updates:
             return self
-        now = {v.public: v for v in self.validators}
+        by_key = {v.public: v for v in self.validators}
         for update in updates:
-            known = now.pop(update.public, None)
+            known = by_key.pop(update.public, None)
             if update.power > 0:
-                stranger = PeerId("key-" + update.public.hex()[:28])
-                name = known.name if known else names.get(update.public, stranger)
-                now[update.public] = Validator(name, update.public, update.power)
-        return ValidatorSet(now.values())
+                fallback = PeerId("key-" + update.public.hex()[:28])
+                name = known.name if known else names.get(update.public, fallback)
+                by_key[update.public] = Validator(name, update.public, update.power)
+        return ValidatorSet(by_key.values())
 
 
 def make_certificate(votes: Mapping[PeerId, Vote], validators: ValidatorSet) -> Certificate:
-    """The certificate of equal, checked votes of a quorum."""
-    chosen = [(i, votes[name]) for i, name in enumerate(validators.names) if name in votes]
-    first = chosen[0][1]
-    return Certificate(
-        first.kind,
-        first.height,
-        first.view,
-        first.digest,
-        tuple(i for i, _ in chosen),
-        tuple(vote.signature for _, vote in chosen),
-    )
+    """Build a certificate from a quorum of verified, matching votes."""
+    signers, ordered = _in_set_order(votes, validators)
+    first, signatures = ordered[0], tuple(vote.signature for vote in ordered)
+    return Certificate(first.kind, first.height, first.view, first.digest, signers, signatures)
 
 
 def make_timeout_certificate(
     votes: Mapping[PeerId, Vote], validators: ValidatorSet, high: Certificate | None
 ) -> TimeoutCertificate:
-    """The certificate of checked time-outs of a quorum. ``high``: a prepare certificate at least as
-    high as any of them speaks of."""
-    chosen = [(i, votes[name]) for i, name in enumerate(validators.names) if name in votes]
-    return TimeoutCertificate(
-        chosen[0][1].height,
-        chosen[0][1].view,
-        tuple(i for i, _ in chosen),
-        tuple(vote.high for _, vote in chosen),
-        tuple(vote.signature for _, vote in chosen),
-        high,
-    )
+    """Build a certificate from a quorum of verified timeouts.
+
+    ``high`` must be a prepare certificate at least as high as any that the timeouts refer to.
+    """
+    signers, ordered = _in_set_order(votes, validators)
+    highs, signatures = tuple(v.high for v in ordered), tuple(v.signature for v in ordered)
+    return TimeoutCertificate(ordered[0].height, ordered[0].view, signers, highs, signatures, high)
 
 
-def _wrong_signers(signers: Sequence[int], validators: ValidatorSet) -> str | None:
+def _in_set_order(
+    votes: Mapping[PeerId, Vote], validators: ValidatorSet
+) -> tuple[tuple[int, ...], list[Vote]]:
+    signers = tuple(i for i, name in enumerate(validators.names) if name in votes)
+    return signers, [votes[validators.names[i]] for i in signers]
+
+
+def _signers_error(signers: Sequence[int], validators: ValidatorSet) -> str | None:
     if any(a >= b for a, b in pairwise(signers)):
         return "signers are not in increasing order"
     if signers and signers[-1] >= len(validators.names):
         return "a signer is not a validator"
-    if validators.power_of(validators.names[i] for i in signers) < validators.faults.quorum:
-        return "fewer votes than a quorum"
+    if not validators.is_quorum(validators.names[i] for i in signers):
+        return "signers hold less than a quorum"
     return None
 
 
-def _unsigned(votes: Iterable[Vote], validators: ValidatorSet, run_id: bytes) -> str | None:
+def _signature_error(votes: Iterable[Vote], validators: ValidatorSet, run_id: bytes) -> str | None:
     for vote in votes:
         if not vote_is_signed(validators.publics[PeerId(vote.author)], run_id, vote):
-            return f"the signature of {vote.author} is false"
+            return f"invalid signature from {vote.author}"
     return None
 
 
 def certificate_error(
     certificate: Certificate, kind: VoteKind, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
-    """Why this is not a quorum's certificate of this kind; None if it is."""
+    """Return why this is not a valid certificate of the given kind, or None."""
     if certificate.kind is not kind:
         return f"expected a {kind.name} certificate"
     if len(certificate.signers) != len(certificate.signatures):
         return "signers and signatures differ in number"
-    wrong = _wrong_signers(certificate.signers, validators)
-    return wrong or _unsigned(votes_of(certificate, validators), validators, run_id)
+    error = _signers_error(certificate.signers, validators)
+    return error or _signature_error(votes_of(certificate, validators), validators, run_id)
 
 
 def votes_of(certificate: Certificate, validators: ValidatorSet) -> list[Vote]:
-    """The votes that a certificate holds, each with its author's name."""
+    """Return the votes in a certificate."""
     c = certificate
     return [
         Vote(c.kind, c.height, c.view, View(0), c.digest, validators.names[i], signature)
@@ -152,7 +159,7 @@ def votes_of(certificate: Certificate, validators: ValidatorSet) -> list[Vote]:
 
 
 def timeouts_of(certificate: TimeoutCertificate, validators: ValidatorSet) -> list[Vote]:
-    """The time-out votes that a certificate holds."""
+    """Return the timeout votes in a timeout certificate."""
     c = certificate
     return [
         Vote(VoteKind.TIME_OUT, c.height, c.view, high, NO_DIGEST, validators.names[i], signature)
@@ -160,70 +167,63 @@ def timeouts_of(certificate: TimeoutCertificate, validators: ValidatorSet) -> li
     ]
 
 
-def check_high(
-    height: Height,
-    view: View,
-    high: View,
-    prepared: Certificate | None,
-    validators: ValidatorSet,
-    run_id: bytes,
+def lock_error(
+    message: Timeout | TimeoutCertificate, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
-    """Why a prepare certificate is not at least as high as time-outs of this view say."""
-    if prepared is None:
-        return None if high == 0 else "lacks the prepare certificate it speaks of"
-    if prepared.height != height or not high <= prepared.view + 1 <= view + 1:
-        return "carries a lower prepare certificate than it speaks of, or one of another height"
+    """Return why a message lacks a valid prepare certificate as high as it claims, or None."""
+    timeout = message.vote if isinstance(message, Timeout) else message
+    high = timeout.high if isinstance(timeout, Vote) else max(timeout.highs)
+    if (prepared := message.prepared) is None:
+        return None if high == 0 else "the prepare certificate that it refers to is missing"
+    if prepared.height != timeout.height or not high <= prepared.view + 1 <= timeout.view + 1:
+        return "its prepare certificate is for the wrong view or height"
     return certificate_error(prepared, VoteKind.PREPARE, validators, run_id)
 
 
 def timeout_certificate_error(
     certificate: TimeoutCertificate, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
-    """Why this is not a quorum's time-outs with their highest prepare certificate."""
+    """Return why a timeout certificate, or the prepare certificate in it, is invalid, or None."""
     c = certificate
     if not len(c.signers) == len(c.signatures) == len(c.highs):
         return "signers, highs and signatures differ in number"
-    wrong = _wrong_signers(c.signers, validators)
-    if wrong:
-        return wrong
-    wrong = check_high(c.height, c.view, max(c.highs), c.prepared, validators, run_id)
-    return wrong or _unsigned(timeouts_of(c, validators), validators, run_id)
+    error = _signers_error(c.signers, validators) or lock_error(c, validators, run_id)
+    return error or _signature_error(timeouts_of(c, validators), validators, run_id)
 
 
-def check_block(block: Block, run_id: bytes, height: Height) -> str | None:
-    """Why a block cannot be one of this run and height, whatever its predecessor."""
+def block_error(block: Block, run_id: bytes, height: Height) -> str | None:
+    """Return why a block does not belong to this run and height, or None."""
     if block.version != WIRE_VERSION or block.run_id != run_id:
-        return "of another run or version"
-    return None if block.height == height else f"of height {block.height}, not {height}"
+        return "wrong run id or wire version"
+    return None if block.height == height else f"expected height {height}, got {block.height}"
 
 
 def finalized_block_error(
     finalized: FinalizedBlock, validators: ValidatorSet, run_id: bytes
 ) -> str | None:
-    """Why a quorum did not finalize this block; None if it did. Pure: used offline.
+    """Return why a block's certificate does not prove it final, or None.
 
-    ``validators``: the set of the block's height. The chain (``previous``, ``app_hash``) is for
-    the caller to check, who has the blocks before.
+    ``validators`` must be the set of the block's height. Checking ``previous`` and ``app_hash``
+    requires the preceding blocks and is left to the caller.
     """
     block, certificate = finalized.block, finalized.certificate
-    wrong = check_block(block, run_id, certificate.height)
-    if wrong:
-        return wrong
+    if error := block_error(block, run_id, certificate.height):
+        return error
     if certificate.digest != block_digest(block):
         return "the certificate is for another block"
     return certificate_error(certificate, VoteKind.FINALIZE, validators, run_id)
 
 
 def double_vote_evidence(run_id: bytes, first: Vote, second: Vote) -> Evidence:
-    """Evidence of two contradicting votes, in the one order that both finders write."""
+    """Build evidence from two conflicting votes. The result does not depend on their order."""
     statements = sorted(encode(SignedVote(run_id, vote)) for vote in (first, second))
     return Evidence(Fault.DOUBLE_VOTE, first.author, first.height, tuple(statements))
 
 
 def is_double_vote_proof(evidence: Evidence, public: bytes, run_id: bytes | None = None) -> bool:
-    """Whether this proves that the key signed two votes that contradict each other. Total.
+    """Return whether the evidence proves that this key signed two conflicting votes. Never raises.
 
-    ``run_id``: the run it must be of; None accepts any run, the same in both votes.
+    If ``run_id`` is None, any run is accepted as long as both votes belong to it.
     """
     if evidence.fault != Fault.DOUBLE_VOTE or len(evidence.statements) != 2:
         return False
@@ -236,7 +236,7 @@ def is_double_vote_proof(evidence: Evidence, public: bytes, run_id: bytes | None
     named = first.vote.author == evidence.accused and first.vote.height == evidence.round
     return (
         named
-        and contradict(first.vote, second.vote)
+        and are_conflicting(first.vote, second.vote)
         and all(vote_is_signed(public, s.run_id, s.vote) for s in (first, second))
     )
 
@@ -248,12 +248,12 @@ def find_fork_evidence(
     validators: ValidatorSet,
     run_id: bytes,
 ) -> list[Evidence]:
-    """Evidence against at least f+1 power, from two finalized blocks of one height that differ.
+    """Extract evidence against at least f+1 voting power from two finalized blocks at one height.
 
-    Certificates of one view convict by themselves (quorums intersect in f+1). For views v < w the
-    time-outs of the views from v on, as found in the proposals of the later views (log ``votes``),
-    are needed too: who signed FINALIZE in v and then denied its prepare certificate is convicted
-    (Sheng, Wang, Nayak, Kannan and Viswanath 2021, forensic support of PBFT).
+    Two certificates from the same view suffice, because quorums intersect in f+1. For views v < w,
+    ``timeouts`` must hold the timeout certificates from view v on, which the proposals in the
+    ``votes`` log carry. They expose validators that voted to finalize in v and then hid the prepare
+    certificate (Sheng, Wang, Nayak, Kannan and Viswanath 2021, on forensic support for PBFT).
     """
     votes = [v for f in (first, second) for v in votes_of(f.certificate, validators)]
     votes += [v for t in timeouts for v in timeouts_of(t, validators)]
@@ -261,12 +261,7 @@ def find_fork_evidence(
     votes += [v for certificate in prepared for v in votes_of(certificate, validators)]
     found: dict[str, Evidence] = {}
     for i, one in enumerate(votes):
-        other = next((o for o in votes[i + 1 :] if contradict(one, o)), None)
+        other = next((o for o in votes[i + 1 :] if are_conflicting(one, o)), None)
         if other is not None and one.author not in found:
             found[one.author] = double_vote_evidence(run_id, one, other)
     return [found[name] for name in sorted(found)]
-
-
-def encoded_finalized(block: Block, certificate: Certificate) -> bytes:
-    """The record of log ``blocks``."""
-    return encode(FinalizedBlock(block, certificate))

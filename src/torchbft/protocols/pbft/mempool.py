@@ -1,70 +1,133 @@
-"""Transactions that wait for a block: bounded, in order of arrival, each once."""
+"""Pending transactions, and the leader's policy for turning them into a block."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from torchbft.primitives.abci import CODE_OK, Application
-from torchbft.primitives.ids import PeerId
-from torchbft.protocols.pbft.messages import MAX_TX_BYTES
+from torchbft.primitives.abci import CODE_OK
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.ids import PeerId, View
+from torchbft.protocols.pbft.chain import BlockApplication
+from torchbft.protocols.pbft.messages import MAX_BLOCK_TXS, MAX_TX_BYTES, Block
+from torchbft.protocols.pbft.state import PbftConfig, Tip
 
 MAX_PENDING_TXS = 4096
-"""One full block; whatever does not fit is sent again by its author."""
+"""One full block. Authors resend transactions that did not fit."""
 
 MAX_PENDING_BYTES = 8 * 1024 * 1024
 """Eight full blocks."""
 
-MAX_PENDING_OF_SENDER = 512
-"""An eighth of the whole, so that one peer cannot crowd out the others of a swarm of eight."""
+MAX_PENDING_PER_SENDER = 512
+"""One eighth of the mempool, so that no peer can crowd out the others in a run of eight."""
+
+Gate = Callable[[Sequence[bytes]], bool]
+"""Returns whether the pending transactions are all that the application is waiting for."""
 
 
 class Mempool:
-    """Pending transactions of one validator. Not durable: authors send again (ROUND.md, 18)."""
+    """A bounded, deduplicated FIFO queue of transactions.
 
-    def __init__(self, application: Application) -> None:
+    It is not persisted, because authors resend a transaction until it is finalized.
+
+    Attributes:
+        version: The number of insertions so far. If it is unchanged, nothing new has arrived.
+    """
+
+    def __init__(self, application: BlockApplication) -> None:
         self._application = application
         self._pending: dict[bytes, PeerId | None] = {}
-        self._of_sender: Counter[PeerId | None] = Counter()
-        self._bytes = 0
-        self.version = 0
-        """Counts insertions: the same version holds nothing new."""
+        self._per_sender: Counter[PeerId | None] = Counter()
+        self._bytes = self.version = 0
 
     def __len__(self) -> int:
         return len(self._pending)
 
     def pending(self) -> Sequence[bytes]:
-        """All pending transactions, oldest first."""
+        """Return all pending transactions, oldest first."""
         return tuple(self._pending)
 
     def add(self, tx: bytes, sender: PeerId | None) -> bool:
-        """Insert a transaction that the application admits; whether it is new and was taken."""
-        if tx in self._pending or not self._has_room(tx, sender):
+        """Insert a transaction if it is new, fits and is valid. Return whether it was inserted."""
+        if tx in self._pending or not self._has_capacity(tx, sender):
             return False
         if self._application.check_tx(tx).code != CODE_OK:
             return False
         self._pending[tx] = sender
-        self._of_sender[sender] += 1
+        self._per_sender[sender] += 1
         self._bytes += len(tx)
         self.version += 1
         return True
 
-    def _has_room(self, tx: bytes, sender: PeerId | None) -> bool:
+    def _has_capacity(self, tx: bytes, sender: PeerId | None) -> bool:
         return (
             0 < len(tx) <= MAX_TX_BYTES
             and len(self._pending) < MAX_PENDING_TXS
             and self._bytes + len(tx) <= MAX_PENDING_BYTES
-            and (sender is None or self._of_sender[sender] < MAX_PENDING_OF_SENDER)
+            and (sender is None or self._per_sender[sender] < MAX_PENDING_PER_SENDER)
         )
 
     def remove(self, txs: Iterable[bytes]) -> None:
-        """Drop transactions that a finalized block holds."""
+        """Remove those of the given transactions that are pending."""
         for tx in txs:
             if tx in self._pending:
-                self._of_sender[self._pending.pop(tx)] -= 1
+                self._per_sender[self._pending.pop(tx)] -= 1
                 self._bytes -= len(tx)
 
     def recheck(self) -> None:
-        """Drop what the application no longer admits, after its state moved."""
+        """Evict transactions that the application no longer accepts."""
         check = self._application.check_tx
         self.remove([tx for tx in self._pending if check(tx).code != CODE_OK])
+
+
+class BlockBuilder:
+    """Decides when a leader stops waiting for more transactions, and builds the block.
+
+    Attributes:
+        propose_at: When to propose even if the gate is still closed, or None if not waiting.
+    """
+
+    def __init__(
+        self, config: PbftConfig, mempool: Mempool, application: BlockApplication, gate: Gate
+    ) -> None:
+        self._config, self._mempool = config, mempool
+        self._application, self._gate = application, gate
+        self.reset()
+
+    def reset(self) -> None:
+        """Start a new height."""
+        self.propose_at: float | None = None
+        self._wait_ends: float | None = None
+        self._last_attempt: tuple[View, int, bool] | None = None
+
+    def start_wait(self, now: float) -> None:
+        """Start ``proposal_wait`` at the first pending transaction of the height."""
+        if self._wait_ends is None:
+            self._wait_ends = now + self._config.proposal_wait
+
+    def expire_wait(self, now: float) -> None:
+        """Clear ``propose_at`` once it has passed."""
+        if self.propose_at is not None and now >= self.propose_at:
+            self.propose_at = None
+
+    def build(self, tip: Tip, view: View, now: float) -> Block | None:
+        """Return a block on ``tip``, or None if it is too early or there is nothing to propose."""
+        if self._wait_ends is None or not len(self._mempool):
+            return None
+        waited = view > 0 or now >= self._wait_ends
+        attempt = (view, self._mempool.version, waited)
+        if attempt == self._last_attempt:
+            return None
+        self._last_attempt = attempt
+        pending, limit = self._mempool.pending(), self._config.max_block_bytes
+        if not waited and not self._gate(pending):
+            self.propose_at = self._wait_ends
+            return None
+        self.propose_at = None
+        txs = self._application.prepare_proposal(tip.next_height, pending, limit)
+        if not txs:
+            self._mempool.recheck()
+            return None
+        if (size := sum(map(len, txs))) > limit or len(txs) > MAX_BLOCK_TXS:
+            raise MisuseError(f"{len(txs)} proposed transactions ({size} bytes) exceed a block")
+        return tip.make_block(self._config.run_id, self._config.me, txs)

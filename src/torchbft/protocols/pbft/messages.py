@@ -1,7 +1,7 @@
-"""Messages of the embedded ledger: every field bounded, one decoder, one byte string per value.
+"""Wire messages and log records of PBFT. Every field is bounded and the encoding is canonical.
 
-A *vote* is the only signed thing: a leader's proposal, a prepare or finalize vote and a time-out
-are votes of four kinds, so "two different votes of one author in one slot" is one rule.
+Only votes are signed. Proposals, prepare votes, finalize votes and timeouts are four kinds of
+``Vote``, so a single rule detects equivocation: one author signed two different votes in one slot.
 """
 
 from __future__ import annotations
@@ -28,42 +28,43 @@ from torchbft.primitives.wire import (
 )
 
 MAX_VALIDATORS = 128
-"""Members of one ledger; a certificate then stays below 10 KiB."""
+"""Keeps a certificate below 10 KiB."""
 
 MAX_BLOCK_TXS = 4096
-"""Transactions of a block: 64 members with 64 items each."""
+"""Enough for 64 members with 64 transactions each."""
 
 MAX_BLOCK_BYTES = 1024 * 1024
-"""Bytes of all transactions of a block; a phase of a round at 64 members needs 256 KiB."""
+"""The limit on a block's transactions in total. One phase of a round with 64 members needs 256 KiB.
+"""
 
 MAX_TX_BYTES = 64 * 1024
-"""One transaction: a statement or evidence (16 KiB) with room."""
+"""The limit on one transaction, well above the largest round statement or evidence (16 KiB)."""
 
 BATCH_BLOCKS = 64
-"""Finalized blocks in one answer to a laggard: a second of catching up between two requests."""
+"""Finalized blocks per catch-up response, about one second of work for the receiver."""
 
 BATCH_BYTES = 2 * MAX_BLOCK_BYTES
-"""Bytes in one answer: at least one full block, well below ``MAX_CONTROL_BYTES``."""
+"""Bytes per catch-up response: at least one full block, and well below ``MAX_CONTROL_BYTES``."""
 
-_TOP = 2**62
-"""Largest count on the wire; adding to it overflows in no host."""
+_MAX_COUNT = 2**62
+"""The largest height or view on the wire, low enough that incrementing it cannot overflow."""
 
 _T = TypeVar("_T")
-WireHeight = Annotated[Height, msgspec.Meta(ge=1, le=_TOP)]
-WireView = Annotated[View, msgspec.Meta(ge=0, le=_TOP)]
+WireHeight = Annotated[Height, msgspec.Meta(ge=1, le=_MAX_COUNT)]
+WireView = Annotated[View, msgspec.Meta(ge=0, le=_MAX_COUNT)]
 Index = Annotated[int, msgspec.Meta(ge=0, lt=MAX_VALIDATORS)]
 Signers = Annotated[tuple[Index, ...], msgspec.Meta(max_length=MAX_VALIDATORS)]
 Signatures = Annotated[tuple[Bytes64, ...], msgspec.Meta(max_length=MAX_VALIDATORS)]
 Tx = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_TX_BYTES)]
 
 NO_DIGEST = bytes(32)
-"""The digest of a vote that names no block (a time-out)."""
+"""The digest in a vote that refers to no block, that is, a timeout."""
 
 VOTE_DOMAIN = "ledger/vote"
 
 
 class VoteKind(IntEnum):
-    """What a vote says; with height and view it is the vote's *slot*."""
+    """The kind of a vote. Kind, height and view together form the vote's *slot*."""
 
     PROPOSE = 0
     PREPARE = 1
@@ -72,8 +73,11 @@ class VoteKind(IntEnum):
 
 
 class Vote(Wire, frozen=True, tag="ledger.vote"):
-    """One signed vote. ``high`` is 0 except in a time-out: 1 + the view of the highest prepare
-    certificate that the author holds, 0 if it holds none."""
+    """A signed vote.
+
+    ``high`` is 0 except in a timeout, where it is 1 + the view of the author's highest prepare
+    certificate, or 0 if the author has none.
+    """
 
     kind: VoteKind
     height: WireHeight
@@ -85,44 +89,45 @@ class Vote(Wire, frozen=True, tag="ledger.vote"):
 
     @property
     def slot(self) -> tuple[VoteKind, View]:
+        """The vote's slot within its height."""
         return self.kind, self.view
 
 
 class Block(Wire, frozen=True):
-    """What a height agrees on. The digest does not contain the view."""
+    """The value agreed at one height. It omits the view, so a later leader can re-propose it."""
 
     version: int
     run_id: Bytes32
     height: WireHeight
     previous: Bytes32
-    """Digest of the block before; zero at height 1."""
+    """The digest of the previous block; all zeros at height 1."""
     app_hash: Bytes32
-    """Hash of the application after the previous block (ABCI: results of h are in h+1)."""
+    """The application hash after the previous block, as in ABCI."""
     proposer: Name
     txs: Annotated[tuple[Tx, ...], msgspec.Meta(min_length=1, max_length=MAX_BLOCK_TXS)]
 
 
 class Certificate(Wire, frozen=True):
-    """Prepare or finalize votes of a quorum for one block in one view."""
+    """A quorum of prepare votes, or of finalize votes, for one block in one view."""
 
     kind: VoteKind
     height: WireHeight
     view: WireView
     digest: Bytes32
     signers: Signers
-    """Indices in the validator set of this height, strictly increasing."""
+    """Strictly increasing indices into the validator set of this height."""
     signatures: Signatures
 
 
 class FinalizedBlock(Wire, frozen=True):
-    """What log ``blocks`` holds, what laggards get and what is verified offline."""
+    """A block with its finalize certificate: a record of the ``blocks`` log, verifiable offline."""
 
     block: Block
     certificate: Certificate
 
 
 class TimeoutCertificate(Wire, frozen=True, tag="ledger.timeouts"):
-    """Time-outs of a quorum in one view, and the highest prepare certificate among them."""
+    """A quorum of timeouts for one view, with the highest prepare certificate among them."""
 
     height: WireHeight
     view: WireView
@@ -133,7 +138,7 @@ class TimeoutCertificate(Wire, frozen=True, tag="ledger.timeouts"):
 
 
 class Proposal(Wire, frozen=True, tag="ledger.proposal"):
-    """A leader's block; from view 1 on with the time-outs that ended the view before."""
+    """A leader's block. After view 0 it carries the timeout certificate of the previous view."""
 
     vote: Vote
     block: Block
@@ -141,14 +146,14 @@ class Proposal(Wire, frozen=True, tag="ledger.proposal"):
 
 
 class Timeout(Wire, frozen=True, tag="ledger.timeout"):
-    """A time-out vote and the prepare certificate that its ``high`` speaks of."""
+    """A timeout vote, with the prepare certificate that its ``high`` field refers to."""
 
     vote: Vote
     prepared: Certificate | None
 
 
 class HeightStatus(Wire, frozen=True, tag="ledger.status"):
-    """The height that the sender works on: who is ahead answers with blocks, who is behind asks."""
+    """The sender's height. A peer that is ahead replies with blocks; one behind requests them."""
 
     height: WireHeight
 
@@ -161,54 +166,46 @@ class BlockRequest(Wire, frozen=True, tag="ledger.want"):
 
 
 class BlockResponse(Wire, frozen=True, tag="ledger.body"):
-    """The answer to ``BlockRequest``."""
+    """The reply to ``BlockRequest``."""
 
     block: Block
 
 
 class BlockBatch(Wire, frozen=True, tag="ledger.blocks"):
-    """Encoded ``FinalizedBlock`` of consecutive heights, and the height the sender works on."""
+    """The sender's current height, and encoded ``FinalizedBlock`` values of consecutive heights."""
 
     height: WireHeight
     blocks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=BATCH_BLOCKS)]
 
 
 class SignerRecord(Wire, frozen=True, tag="ledger.signer"):
-    """First record of log ``votes``: a missing log is told from a new one."""
+    """A key whose votes the ``votes`` log covers. The log starts with one of these."""
 
     run_id: Bytes32
     public: Bytes32
 
 
 class PreparedRecord(Wire, frozen=True, tag="ledger.prepared"):
-    """Record of log ``votes``: the certificate by which the finalize vote after it is bound."""
+    """A record of the ``votes`` log: the lock that justifies the finalize vote after it."""
 
     certificate: Certificate
 
 
 class SignedVote(Wire, frozen=True):
-    """A vote with the run it belongs to: one statement of a double-vote evidence."""
+    """A vote together with its run id: one of the two statements in double-vote evidence."""
 
     run_id: Bytes32
     vote: Vote
 
 
-Message = (
-    Vote
-    | Proposal
-    | Timeout
-    | TimeoutCertificate
-    | HeightStatus
-    | BlockRequest
-    | BlockResponse
-    | BlockBatch
-)
+ConsensusMessage = Vote | Proposal | Timeout | TimeoutCertificate
+Message = ConsensusMessage | HeightStatus | BlockRequest | BlockResponse | BlockBatch
 VoteRecord = SignerRecord | Proposal | PreparedRecord | Vote | Timeout | TimeoutCertificate
 
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """Input: a transaction to order; ``sender`` bounds what one peer may have pending."""
+    """Input: a transaction to order. It counts against the mempool quota of ``sender``."""
 
     tx: bytes
     sender: PeerId | None = None
@@ -218,26 +215,26 @@ def _decode_union(data: bytes, type_: type[_T], name: str) -> _T:
     try:
         return decode(data, type_, limit=MAX_CONTROL_BYTES)
     except DecodeError:
-        raise DecodeError(f"{len(data)} bytes that are no {name}") from None
+        raise DecodeError(f"{len(data)} bytes do not decode as a {name}") from None
 
 
 def decode_message(data: bytes) -> Message:
-    """A message of the control channel, or DecodeError."""
-    return _decode_union(data, cast("type[Message]", Message), "message of the ledger")
+    """Decode a message from a peer, or raise DecodeError."""
+    return _decode_union(data, cast("type[Message]", Message), "PBFT message")
 
 
 def decode_vote_record(data: bytes) -> VoteRecord:
-    """A record of log ``votes``, or DecodeError."""
-    return _decode_union(data, cast("type[VoteRecord]", VoteRecord), "record of signed votes")
+    """Decode a record of the ``votes`` log, or raise DecodeError."""
+    return _decode_union(data, cast("type[VoteRecord]", VoteRecord), "vote log record")
 
 
 def decode_finalized(data: bytes) -> FinalizedBlock:
-    """A record of log ``blocks``, or DecodeError."""
+    """Decode a record of the ``blocks`` log, or raise DecodeError."""
     return decode(data, FinalizedBlock, limit=MAX_CONTROL_BYTES)
 
 
 def block_digest(block: Block) -> bytes:
-    """The 32 bytes that votes name."""
+    """Return the 32-byte digest by which votes refer to a block."""
     return sha256("ledger/block", encode(block))
 
 
@@ -256,12 +253,12 @@ def sign_vote(
     digest: bytes,
     high: View = View(0),  # noqa: B008 - an int
 ) -> Vote:
-    """A vote of this author. Whether it may be signed is decided in ``safety.py``."""
-    bare = Vote(kind, height, view, high, digest, author, bytes(64))
-    signature = key.sign(VOTE_DOMAIN, _signed_bytes(run_id, bare))
-    return msgspec.structs.replace(bare, signature=signature)
+    """Sign a vote without checking the rules in ``safety.py``."""
+    unsigned = Vote(kind, height, view, high, digest, author, bytes(64))
+    signature = key.sign(VOTE_DOMAIN, _signed_bytes(run_id, unsigned))
+    return msgspec.structs.replace(unsigned, signature=signature)
 
 
 def vote_is_signed(public: bytes, run_id: bytes, vote: Vote) -> bool:
-    """Whether the vote's signature is this key's for this run."""
+    """Return whether the vote has a valid signature by this key for this run."""
     return verify(public, VOTE_DOMAIN, _signed_bytes(run_id, vote), vote.signature)

@@ -1,127 +1,110 @@
-"""What a restarted validator reads back from its log ``votes`` before it may sign again."""
+"""Crash recovery: rebuilds from the ``votes`` log what a validator signed before it restarted."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from torchbft.primitives.errors import DecodeError, HaltError, StorageError
 from torchbft.primitives.ids import Height, PeerId, View
-from torchbft.protocols.pbft.messages import (
-    Certificate,
-    PreparedRecord,
-    Proposal,
-    SignerRecord,
-    Timeout,
-    TimeoutCertificate,
-    Vote,
-    VoteRecord,
-    block_digest,
-    decode_vote_record,
-)
-from torchbft.protocols.pbft.state import HeightState
+from torchbft.primitives.keys import KeyRing
+from torchbft.protocols.pbft import messages as m
+from torchbft.protocols.pbft.state import HeightState, PbftConfig
 
-Records = dict[Height, list[tuple[VoteRecord, bytes]]]
-"""Records of log ``votes`` by height, each with its bytes, in order."""
+_T = TypeVar("_T")
+
+VotesByHeight = dict[Height, list[tuple[m.VoteRecord, bytes]]]
+"""The records of each height in log order, each with its encoding."""
 
 
-@dataclass(frozen=True, slots=True)
-class Recorded:
-    """The log ``votes``: what was signed at each height, and by which keys at all."""
-
-    by_height: Records
-    signers: set[bytes]
+def vote_log_halt(problem: str, *, code: str) -> HaltError:
+    """Build the error for a vote log that cannot rule out double signing."""
+    hint = "restore the latest vote log, or have the members rotate this voting key"
+    return HaltError(f"the vote log {problem}", where="votes", hint=hint, code=code)
 
 
-def read_votes(records: Sequence[bytes], run_id: bytes, me: PeerId, *, blocks: int) -> Recorded:
-    """Sort the log by height; of the first ``blocks`` heights, which are decided, only own votes
-    are kept. Raises HaltError if it is not of this run, StorageError if it cannot be read."""
-    recorded = Recorded({}, set())
-    for index, data in enumerate(records):
-        try:
-            record = decode_vote_record(data)
-        except DecodeError as error:
-            raise StorageError(f"record {index} is unreadable: {error}", where="votes") from None
-        if index == 0 and not isinstance(record, SignerRecord):
-            raise lost("the log of signed votes does not begin with its signer")
-        if isinstance(record, SignerRecord):
-            if record.run_id != run_id:
-                raise lost("the log of signed votes belongs to another key or run")
-            recorded.signers.add(record.public)
-        elif _height(record) > blocks:
-            recorded.by_height.setdefault(_height(record), []).append((record, data))
-        elif (
-            not isinstance(record, PreparedRecord | TimeoutCertificate)
-            and _vote(record).author == me
-        ):
-            recorded.by_height.setdefault(_height(record), []).append((_vote(record), b""))
-    return recorded
+def read_record(decode: Callable[[bytes], _T], data: bytes, log: str, index: int) -> _T:
+    """Decode one record of a local log, raising StorageError if it is malformed."""
+    try:
+        return decode(data)
+    except DecodeError as error:
+        what = f"cannot decode record {index}: {error}"
+        raise StorageError(what, where=log, code="unreadable-record") from None
 
 
-def check_signers(signers: set[bytes], publics: Sequence[bytes], *, blocks: int) -> None:
-    """Raise HaltError if a log without blocks, in which no key was rotated yet, is another key's.
+def read_votes(
+    records: Sequence[bytes], config: PbftConfig, keys: KeyRing, finalized: int
+) -> tuple[VotesByHeight, set[bytes]]:
+    """Group the ``votes`` log by height.
 
-    Beside blocks the replay finds out which keys should be in the log: see ``_check_signer``.
+    Args:
+        records: The log.
+        config: Identifies the run and this validator.
+        keys: This validator's keys.
+        finalized: The length of the block log. Up to this height only our own votes are kept.
+
+    Returns:
+        The records by height, and the public keys that the log covers.
+
+    Raises:
+        HaltError: If the log is truncated at the start or belongs to another run or key.
+        StorageError: If a record cannot be decoded.
     """
-    if signers and not blocks and signers.isdisjoint(publics):
-        raise lost("the log of signed votes belongs to another key or run")
+    by_height: VotesByHeight = {}
+    signers: set[bytes] = set()
+    for index, data in enumerate(records):
+        record = read_record(m.decode_vote_record, data, "votes", index)
+        if isinstance(record, m.SignerRecord):
+            if record.run_id != config.run_id:
+                raise vote_log_halt("belongs to another run", code="vote-log-mismatch")
+            signers.add(record.public)
+            continue
+        if index == 0:
+            raise vote_log_halt("does not start with a signer record", code="vote-log-missing")
+        inner = record.vote if isinstance(record, m.Proposal | m.Timeout) else record
+        height = (inner.certificate if isinstance(inner, m.PreparedRecord) else inner).height
+        if height > finalized:
+            by_height.setdefault(height, []).append((record, data))
+        elif isinstance(inner, m.Vote) and inner.author == config.me:
+            by_height.setdefault(height, []).append((inner, b""))
+    # Keys rotate only through blocks. If there are any, the replay checks each height's key.
+    if signers and not finalized and signers.isdisjoint(keys.publics):
+        raise vote_log_halt("belongs to another key", code="vote-log-mismatch")
+    return by_height, signers
 
 
-def lost(what: str) -> HaltError:
-    return HaltError(what, where="votes", hint="restore it, or have this voting key rotated")
-
-
-def _height(record: Proposal | PreparedRecord | Vote | Timeout | TimeoutCertificate) -> Height:
-    if isinstance(record, TimeoutCertificate):
-        return record.height
-    return record.certificate.height if isinstance(record, PreparedRecord) else _vote(record).height
-
-
-def _vote(record: Proposal | Vote | Timeout) -> Vote:
-    return record if isinstance(record, Vote) else record.vote
-
-
-def restore(state: HeightState, recorded: Records, me: PeerId) -> None:
-    """Put back what this validator signed and knew at the height that begins; drop older ones."""
+def restore(state: HeightState, recorded: VotesByHeight, me: PeerId) -> None:
+    """Restore the votes, lock and view of a new height, and drop the records up to it."""
     for record, data in recorded.get(state.height, ()):
-        if isinstance(record, PreparedRecord):
+        if isinstance(record, m.PreparedRecord):
             state.signed.learn(record.certificate)
-            _reach(state, record.certificate.view)
-        elif isinstance(record, TimeoutCertificate):
+            if record.certificate.view > state.view:
+                state.enter(record.certificate.view, None)
+        elif isinstance(record, m.TimeoutCertificate):
             if record.view >= state.view:
                 state.enter(View(record.view + 1), record)
-        elif isinstance(record, Vote):
-            _restore_vote(state, record, data, me)
-        elif isinstance(record, Timeout):
+        elif isinstance(record, m.Vote):
+            state.record_own(record, data)
+        elif isinstance(record, m.Timeout):
             if record.prepared is not None:
                 state.signed.learn(record.prepared)
-            _restore_vote(state, record.vote, data, me)
-        elif isinstance(record, Proposal):
-            state.keep_body(block_digest(record.block), record.block)
+            state.record_own(record.vote, data)
+        elif isinstance(record, m.Proposal):
+            state.keep_body(m.block_digest(record.block), record.block)
             state.slot(*record.vote.slot)[PeerId(record.vote.author)] = record.vote
             if record.vote.view > state.view:
                 state.enter(record.vote.view, record.justification)
             if record.vote.author == me:
-                _restore_vote(state, record.vote, data, me)
+                state.record_own(record.vote, data)
     for height in [h for h in recorded if h <= state.height]:
         del recorded[height]
 
 
-def check_own_vote(certificate: Certificate, state: HeightState, me: PeerId) -> None:
-    """Raise HaltError if a valid certificate holds a vote of ours that our log does not: the log is
-    older than the ledger (a restored backup), and nobody knows what else was signed."""
-    names = state.validators.names
-    signed = me in {names[index] for index in certificate.signers}
+def check_own_vote(certificate: m.Certificate, state: HeightState, me: PeerId) -> None:
+    """Raise HaltError if a valid certificate contains a vote of ours that is not in our log.
+
+    The log is then older than the chain, typically a restored backup, and may lack other votes too.
+    """
+    signed = me in {state.validators.names[index] for index in certificate.signers}
     if signed and (certificate.kind, certificate.view) not in state.signed.votes:
-        raise lost(f"the log of signed votes lacks one of height {certificate.height}")
-
-
-def _reach(state: HeightState, view: View) -> None:
-    if view > state.view:
-        state.enter(view, None)
-
-
-def _restore_vote(state: HeightState, vote: Vote, data: bytes, me: PeerId) -> None:
-    state.signed.record(vote)
-    state.mine[vote.slot] = data
-    state.slot(*vote.slot)[me] = vote
+        raise vote_log_halt(f"lacks our vote at height {certificate.height}", code="vote-log-stale")

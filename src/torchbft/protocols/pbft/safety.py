@@ -1,14 +1,24 @@
-"""Everything that two honest validators' agreement rests on; nothing here knows time or leaders.
+"""The voting rules on which agreement depends. They involve neither time nor leaders.
 
-*Claim*: no two blocks of one height get finalize certificates. Let view v be the first with a
-finalize certificate, for block d. A quorum signed FINALIZE in v, so more than f honest ones held a
-prepare certificate of (v, d) and had not timed out of v. (i) In v itself two prepare certificates
-share an honest signer, and it prepares once. (ii) For w > v, a proposal in w needs time-outs of a
-quorum for w−1 ≥ v; one of them is of an honest validator that signed FINALIZE in v *before* (rule
-3), so it carries a prepare certificate of a view ≥ v (rule 4); by induction over w that certificate
-is for d, and rule 2 makes every honest validator refuse another block.
+An honest validator:
 
-Each rule looks only at what was signed before, which is durable before it is sent.
+1. signs at most one vote of each kind per view;
+2. prepares a block in view w > 0 only with a timeout certificate for view w−1, and only the block
+   of the prepare certificate in it, if it has one;
+3. votes to finalize only with a prepare certificate for that view, and not after timing out in it;
+4. includes its highest prepare certificate in every timeout.
+
+Each rule depends only on what the validator signed earlier, which is persisted before it is sent.
+
+Claim: no two blocks at one height both get a finalize certificate.
+
+Proof: let v be the first view with a finalize certificate, for block d. A quorum voted to finalize
+in v, so more than f honest validators held a prepare certificate for (v, d) before timing out in v.
+(i) Two prepare certificates for v share an honest signer, who prepares only once. (ii) A proposal
+in a view w > v needs timeouts from a quorum for w−1 ≥ v. One of them is from an honest validator
+that had already voted to finalize in v (rule 3), so it carries a prepare certificate from a view ≥
+v (rule 4). By induction on w that certificate is for d, and by rule 2 no honest validator prepares
+another block.
 """
 
 from __future__ import annotations
@@ -21,91 +31,100 @@ from torchbft.protocols.pbft.messages import Certificate, TimeoutCertificate, Vo
 
 @dataclass(slots=True)
 class VotingRecord:
-    """What this validator has signed at one height, and the certificate that binds it."""
+    """What this validator has signed at one height.
+
+    Attributes:
+        votes: Its votes by slot.
+        high: Its lock: the prepare certificate with the highest view that it has seen.
+        closed: It has timed out in all views below this number and signs nothing more in them.
+    """
 
     votes: dict[tuple[VoteKind, View], Vote] = field(default_factory=dict)
     high: Certificate | None = None
     closed: int = 0
-    """Views below this number are timed out of: nothing is signed in them any more."""
 
     def record(self, vote: Vote) -> None:
-        """Remember a vote that is about to be made durable, or was before a restart."""
+        """Record a vote that is about to be persisted or was read back from the log."""
         self.votes[vote.slot] = vote
         if vote.kind is VoteKind.TIME_OUT:
             self.closed = max(self.closed, vote.view + 1)
 
     def learn(self, certificate: Certificate) -> None:
-        """Keep the prepare certificate of the highest view."""
+        """Update the lock if this prepare certificate has a higher view."""
         if self.high is None or certificate.view > self.high.view:
             self.high = certificate
 
     @property
     def high_mark(self) -> View:
-        """What a time-out must say: 1 + view of the highest prepare certificate, or 0."""
+        """The ``high`` field of a timeout: 1 + the view of the lock, or 0 without a lock."""
         return View(0) if self.high is None else View(self.high.view + 1)
 
 
-def _open(signed: VotingRecord, kind: VoteKind, view: View) -> bool:
+def _is_open(signed: VotingRecord, kind: VoteKind, view: View) -> bool:
     return view >= signed.closed and (kind, view) not in signed.votes
 
 
 def may_propose(signed: VotingRecord, view: View) -> bool:
-    """Rule 1a: one proposal per view."""
-    return _open(signed, VoteKind.PROPOSE, view)
+    """Apply rule 1 to a proposal."""
+    return _is_open(signed, VoteKind.PROPOSE, view)
 
 
 def may_prepare(
     signed: VotingRecord, view: View, digest: bytes, justification: TimeoutCertificate | None
 ) -> bool:
-    """Rules 1b and 2: one prepare vote per view, for a justified block only."""
-    return (
-        _open(signed, VoteKind.PREPARE, view) and unjustified(view, digest, justification) is None
-    )
+    """Apply rules 1 and 2 to a prepare vote."""
+    is_justified = justification_error(view, digest, justification) is None
+    return is_justified and _is_open(signed, VoteKind.PREPARE, view)
 
 
 def may_finalize(signed: VotingRecord, prepared: Certificate) -> bool:
-    """Rules 1c and 3: one finalize vote per view, with a prepare certificate of that view, and not
-    after timing out of it."""
-    return prepared.kind is VoteKind.PREPARE and _open(signed, VoteKind.FINALIZE, prepared.view)
+    """Apply rules 1 and 3 to a finalize vote."""
+    return prepared.kind is VoteKind.PREPARE and _is_open(signed, VoteKind.FINALIZE, prepared.view)
 
 
 def may_time_out(signed: VotingRecord, view: View) -> bool:
-    """Rules 1d and 4: views are timed out of in increasing order, each once; the vote carries
-    ``high_mark``, the highest prepare certificate held."""
-    return _open(signed, VoteKind.TIME_OUT, view) and signed.high_mark <= view + 1
+    """Apply rules 1 and 4 to a timeout: views are left in order, and none below the lock."""
+    return _is_open(signed, VoteKind.TIME_OUT, view) and signed.high_mark <= view + 1
 
 
 def required_digest(justification: TimeoutCertificate | None) -> bytes | None:
-    """The block that must be proposed again, if the time-outs carry a prepare certificate."""
+    """Return the digest of the block that the leader must re-propose, or None if it is free."""
     if justification is None or justification.prepared is None:
         return None
     return justification.prepared.digest
 
 
-def unjustified(view: View, digest: bytes, justification: TimeoutCertificate | None) -> str | None:
-    """Rule 2: why this block must not be prepared in this view; None if it may be. (That the
-    certificate itself is valid and of this height was checked when it was received.)"""
+def justification_error(
+    view: View, digest: bytes, justification: TimeoutCertificate | None
+) -> str | None:
+    """Return why rule 2 forbids preparing this block in this view, or None.
+
+    The caller verifies the certificate's signatures and height.
+    """
     if view == 0:
-        return None if justification is None else "view 0 needs no time-outs"
+        return None if justification is None else "view 0 must not carry timeouts"
     if justification is None or justification.view != view - 1:
-        return "lacks the time-outs of the view before"
+        return f"missing the timeout certificate of view {view - 1}"
     required = required_digest(justification)
     if required is not None and required != digest:
-        return "differs from the block that the time-outs carry"
+        return "block differs from the one locked in the timeout certificate"
     return None
 
 
-def contradict(first: Vote, second: Vote) -> bool:
-    """Whether no honest validator signs both: two different votes in one slot, or a finalize vote
-    in v and a time-out of a view ≥ v that denies the prepare certificate of v."""
+def are_conflicting(first: Vote, second: Vote) -> bool:
+    """Return whether no honest validator would sign both votes.
+
+    That is the case for two different votes in one slot, and for a finalize vote in view v together
+    with a timeout in a view ≥ v that hides the prepare certificate of v.
+    """
     if (first.author, first.height) != (second.author, second.height):
         return False
     if first.slot == second.slot:
         return (first.digest, first.high) != (second.digest, second.high)
-    return _denies(first, second) or _denies(second, first)
+    return _hides_lock(first, second) or _hides_lock(second, first)
 
 
-def _denies(vote: Vote, timeout: Vote) -> bool:
+def _hides_lock(vote: Vote, timeout: Vote) -> bool:
     return (
         vote.kind is VoteKind.FINALIZE
         and timeout.kind is VoteKind.TIME_OUT

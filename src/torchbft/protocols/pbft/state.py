@@ -1,4 +1,4 @@
-"""What a validator knows at one height, and the tip of its chain. No decisions here."""
+"""Configuration, effects and per-height state of the PBFT machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.wire import WIRE_VERSION
-from torchbft.protocols.pbft.certificates import ValidatorSet, check_block
+from torchbft.protocols.pbft.certificates import ValidatorSet, block_error
 from torchbft.protocols.pbft.messages import (
     MAX_BLOCK_BYTES,
     NO_DIGEST,
@@ -24,52 +24,70 @@ from torchbft.protocols.pbft.messages import (
 from torchbft.protocols.pbft.safety import VotingRecord
 
 VIEWS_BEHIND = 2
-"""Views before the current one whose votes still count: late finalize votes end a height."""
+"""Votes from this many past views still count, because late finalize votes can decide a height."""
 
 VIEWS_AHEAD = 8
-"""Views after the current one whose votes are kept: a validator further behind gets a
-certificate with the next repetition."""
+"""Votes for this many future views are kept. A validator that is further behind catches up through
+the next resent certificate.
+"""
 
 MAX_BODIES = 64
-"""Blocks kept per height, one a view; with doubling time-outs view 64 takes an hour."""
+"""Blocks kept per height, one per view. With doubling timeouts it takes an hour to reach view 64.
+"""
 
 MAX_VIEW_DOUBLINGS = 5
-"""A view lasts at most 32 times the first: long enough for any link that can carry a block."""
+"""A view lasts at most 32 times as long as the first, enough for any link that can carry a block.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PbftConfig:
-    """Settings of one validator. Seconds; ``view_timeout`` must exceed ``proposal_wait`` by three
-    message delays, or healthy leaders are replaced."""
+    """Settings of one validator. Durations are in seconds.
+
+    Attributes:
+        run_id: Identifies the chain. Every vote signs it.
+        me: This validator's name.
+        proposal_wait: How long a leader waits for the gate to open.
+        view_timeout: The length of view 0. It must exceed ``proposal_wait`` by three message
+            delays, or healthy leaders are replaced.
+        resend: The initial interval at which the messages of an undecided height are resent.
+        max_block_bytes: The limit on the total size of a block's transactions.
+        names: Peer names by public key, for validators that the application adds later. It is read
+            when the update happens, so it may be a live view.
+    """
 
     run_id: bytes
     me: PeerId
     proposal_wait: float = 0.5
     view_timeout: float = 2.0
     resend: float = 0.5
-    """Interval at which the messages of an unfinished height are sent again."""
     max_block_bytes: int = MAX_BLOCK_BYTES
     names: Mapping[bytes, PeerId] = field(default_factory=dict)
-    """Names of voting keys that the application adds later; it is looked into when it does."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.proposal_wait < self.view_timeout or self.resend <= 0:
             raise PreconditionError(
-                f"needs 0 ≤ proposal_wait < view_timeout and resend > 0, not "
-                f"{self.proposal_wait}, {self.view_timeout}, {self.resend}"
+                "PBFT requires 0 <= proposal_wait < view_timeout and resend > 0, got "
+                f"{self.proposal_wait}, {self.view_timeout} and {self.resend}",
+                code="invalid-pbft-config",
             )
         if not 0 < self.max_block_bytes <= MAX_BLOCK_BYTES:
-            raise PreconditionError(f"max_block_bytes must be in 1..{MAX_BLOCK_BYTES}")
+            what = f"max_block_bytes must be 1 to {MAX_BLOCK_BYTES}, got {self.max_block_bytes}"
+            raise PreconditionError(what, code="invalid-pbft-config")
 
     def view_seconds(self, view: View) -> float:
-        """How long a view may last: doubles each view, bounded."""
+        """Return the timeout of a view. It doubles with each view, up to a limit."""
         return float(self.view_timeout * 2 ** min(view, MAX_VIEW_DOUBLINGS))
 
 
 @dataclass(frozen=True, slots=True)
 class Finalized:
-    """Apply effect: the application has taken this block in. ``view`` is this peer's; others may
-    hold a certificate of another one. Seconds from the first sign of work at this height."""
+    """Effect: the application has executed this block.
+
+    Attributes:
+        view: The view of this peer's certificate. Other peers may hold one from another view.
+        seconds_pending: The time from the first work at this height until finalization.
+    """
 
     height: Height
     view: View
@@ -80,14 +98,14 @@ class Finalized:
 
 @dataclass(frozen=True, slots=True)
 class PbftAccusation:
-    """Apply effect: evidence that ``check_double_vote`` accepts, once per author."""
+    """Effect: evidence that ``is_double_vote_proof`` accepts. Emitted once per author."""
 
     evidence: Evidence
 
 
 @dataclass(frozen=True, slots=True)
 class PbftSuspicion:
-    """Apply effect: a peer sent what no honest one sends, but which proves nothing to others."""
+    """Effect: a peer sent something that no honest peer sends, but this cannot be proved."""
 
     peer: PeerId
     fault: str
@@ -96,7 +114,7 @@ class PbftSuspicion:
 
 @dataclass(frozen=True, slots=True)
 class Tip:
-    """The last finalized block (height 0: none) and the hash of the application after it."""
+    """The last finalized block (height 0 before the first) and the application hash after it."""
 
     height: Height
     digest: bytes
@@ -104,76 +122,70 @@ class Tip:
 
     @property
     def next_height(self) -> Height:
+        """The height of the block that extends this tip."""
         return Height(self.height + 1)
 
     def __post_init__(self) -> None:
         if len(self.app_hash) != DIGEST_BYTES:
-            raise MisuseError(f"an application hash has {DIGEST_BYTES} bytes")
+            raise MisuseError(f"app_hash must be {DIGEST_BYTES} bytes, got {len(self.app_hash)}")
 
     def make_block(self, run_id: bytes, proposer: PeerId, txs: Sequence[bytes]) -> Block:
-        """A block on this tip."""
-        return Block(
-            WIRE_VERSION,
-            run_id,
-            self.next_height,
-            self.digest,
-            self.app_hash,
-            proposer,
-            tuple(txs),
-        )
+        """Return a block that extends this tip."""
+        height = self.next_height
+        return Block(WIRE_VERSION, run_id, height, self.digest, self.app_hash, proposer, tuple(txs))
 
     def successor_error(self, block: Block, run_id: bytes) -> str | None:
-        """Why a block does not follow this tip; None if it does."""
-        wrong = check_block(block, run_id, self.next_height)
-        if wrong:
-            return wrong
+        """Return why a block does not extend this tip, or None."""
+        if error := block_error(block, run_id, self.next_height):
+            return error
         if block.previous != self.digest:
-            return "does not follow the last block"
-        return None if block.app_hash == self.app_hash else "carries another application hash"
+            return "wrong previous block digest"
+        return None if block.app_hash == self.app_hash else "wrong application hash"
 
 
 GENESIS_DIGEST = NO_DIGEST
-"""``previous`` of the block of height 1."""
+"""The ``previous`` field of the block at height 1."""
 
 
 @dataclass(slots=True)
 class HeightState:
-    """Everything about the height that is being decided."""
+    """What a validator knows about the height being decided."""
 
     height: Height
     validators: ValidatorSet
     signed: VotingRecord = field(default_factory=VotingRecord)
     view: View = View(0)  # noqa: RUF009 - an int
-    entered: TimeoutCertificate | None = None
-    """The time-outs by which ``view`` was entered."""
+    justification: TimeoutCertificate | None = None
+    """The timeout certificate that started ``view``, if any."""
 
     votes: dict[tuple[VoteKind, View], dict[PeerId, Vote]] = field(default_factory=dict)
-    """First vote of each author in each slot. Surplus votes for a certified block are unchecked."""
+    """Each author's first vote per slot. Surplus votes for a certified block are unverified."""
     certified: dict[tuple[VoteKind, View], Certificate] = field(default_factory=dict)
     timeouts: dict[PeerId, View] = field(default_factory=dict)
-    """Highest view that each author timed out of."""
+    """The highest view in which each author has timed out."""
     bodies: dict[bytes, Block] = field(default_factory=dict)
-    mine: dict[tuple[VoteKind, View], bytes] = field(default_factory=dict)
-    """Encoded messages of this validator, to be sent again as the same bytes."""
-    heard: set[PeerId] = field(default_factory=set)
+    own_messages: dict[tuple[VoteKind, View], bytes] = field(default_factory=dict)
+    """This validator's encoded messages, kept so that they are resent byte for byte."""
+    voters: set[PeerId] = field(default_factory=set)
+    """The other validators from which a vote has been admitted."""
     wanted: bytes | None = None
-    """Digest of a certified block that this validator lacks."""
+    """The digest of a certified block that this validator lacks."""
     final: Certificate | None = None
-    """A finalize certificate whose block is still wanted."""
+    """A finalize certificate whose block is still missing."""
 
-    active_since: float | None = None
-    """When work at this height was first seen: the view timer runs from then on."""
-    pending_since: float | None = None
-    view_ends: float | None = None
-    propose_at: float | None = None
+    forwarded: set[tuple[PeerId, View]] = field(default_factory=set)
+    """The validators to which the leader's vote was forwarded, per view."""
 
     def in_window(self, view: View) -> bool:
-        """Whether votes of this view are kept."""
+        """Return whether votes for this view are kept."""
         return self.view - VIEWS_BEHIND <= view <= max(self.view, self.signed.closed) + VIEWS_AHEAD
 
-    def make_room(self, vote: Vote) -> bool:
-        """Whether a vote is to be kept. Of each author one time-out beyond the window is kept, so
-        that a validator far behind sees that the others left."""
+    def reserve(self, vote: Vote) -> bool:
+        """Return whether a vote may be stored, evicting an older one if necessary.
+
+        One timeout per author is kept beyond the window, so that a validator that is far behind
+        learns that the others have moved on.
+        """
         if self.in_window(vote.view):
             return True
         if vote.kind is not VoteKind.TIME_OUT or vote.view < self.view:
@@ -186,35 +198,44 @@ class HeightState:
         return True
 
     def slot(self, kind: VoteKind, view: View) -> dict[PeerId, Vote]:
-        """First votes by author in this slot."""
+        """Return the votes in a slot by author, creating the slot if needed."""
         return self.votes.setdefault((kind, view), {})
 
-    def power_for(self, kind: VoteKind, view: View, digest: bytes) -> int:
-        """Power of the votes for one block in one slot."""
-        votes = self.slot(kind, view).values()
-        return self.validators.power_of(v.author for v in votes if v.digest == digest)
+    def record_own(self, vote: Vote, message: bytes) -> None:
+        """Record one of this validator's votes and the message that carries it."""
+        self.signed.record(vote)
+        self.own_messages[vote.slot] = message
+        self.slot(*vote.slot)[PeerId(vote.author)] = vote
+
+    def abandoned_view(self) -> View | None:
+        """Return the highest view that more than f validators, hence an honest one, have left."""
+        power = 0
+        for author, view in sorted(self.timeouts.items(), key=lambda item: -item[1]):
+            power += self.validators.powers.get(author, 0)
+            if power >= self.validators.faults.one_honest:
+                return view
+        return None
 
     def keep_body(self, digest: bytes, block: Block) -> None:
-        """Keep a block; the oldest goes when there are too many, never the certified one."""
+        """Store a block. Beyond ``MAX_BODIES``, evict the oldest one that is not locked."""
         self.bodies[digest] = block
         if len(self.bodies) > MAX_BODIES:
             high = self.signed.high
-            bound = {digest, high.digest if high else digest}
-            del self.bodies[next(d for d in self.bodies if d not in bound)]
+            pinned = {digest, high.digest if high else digest}
+            del self.bodies[next(d for d in self.bodies if d not in pinned)]
 
-    def enter(self, view: View, entered: TimeoutCertificate | None) -> None:
-        """Move to a later view and forget the votes of views that no longer count."""
-        self.view, self.entered = view, entered
+    def enter(self, view: View, justification: TimeoutCertificate | None) -> None:
+        """Move to a later view and drop the votes of views that no longer count."""
+        self.view, self.justification = view, justification
         floor = view - VIEWS_BEHIND
         self.votes = {slot: votes for slot, votes in self.votes.items() if slot[1] >= floor}
         self.certified = {slot: c for slot, c in self.certified.items() if slot[1] >= floor}
 
-    def repeatable(self) -> list[bytes]:
-        """Own messages that others may still need: of the current view and of a later time-out,
-        and the last finalize vote."""
-        last = max((v for kind, v in self.mine if kind is VoteKind.FINALIZE), default=-1)
+    def messages_to_resend(self) -> list[bytes]:
+        """Return our messages from the current view onwards, plus our latest finalize vote."""
+        last = max((v for kind, v in self.own_messages if kind is VoteKind.FINALIZE), default=-1)
         return [
             message
-            for (kind, view), message in sorted(self.mine.items())
+            for (kind, view), message in sorted(self.own_messages.items())
             if view >= self.view or (kind is VoteKind.FINALIZE and view == last)
         ]

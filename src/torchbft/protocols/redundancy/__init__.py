@@ -1,1 +1,1 @@
-"""Redundant computation: one request, several workers, one answer."""
+"""Redundant computation: several workers answer one request, and a vote selects the answer."""

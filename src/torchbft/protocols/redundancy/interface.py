@@ -1,4 +1,4 @@
-"""Inputs and effects of the voting machine, beside those of ``primitives.effects``."""
+"""Inputs and effects of ``VotingMachine``, in addition to those in ``primitives.effects``."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from torchbft.primitives.ids import PeerId
 
 @dataclass(frozen=True, slots=True)
 class BeginVote:
-    """Input: the request is fixed. ``beacon``: randomness that nobody knew before it was.
+    """Input: the request is fixed, so the vote can start.
 
-    ``last``: workers to be asked only when the others do not suffice, such as earlier outliers.
+    Attributes:
+        beacon: Randomness that no worker knew before the request was fixed.
+        last: Workers to ask only if the others do not suffice, such as earlier outliers.
     """
 
     beacon: bytes
@@ -23,7 +25,7 @@ class BeginVote:
 
 @dataclass(frozen=True, slots=True)
 class WorkerAnswered:
-    """Input: what a worker found."""
+    """Input: a worker's answer."""
 
     worker: PeerId
     answer: Any
@@ -31,65 +33,73 @@ class WorkerAnswered:
 
 @dataclass(frozen=True, slots=True)
 class WorkerFailed:
-    """Input: a worker will give no answer, and why."""
+    """Input: a worker will not answer, for the given reason."""
 
     worker: PeerId
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Together:
-    """Input: what several workers said at one time; it is judged as a whole."""
+class WorkerReplies:
+    """Input: replies that arrived together. The vote is evaluated only after all of them."""
 
-    heard: tuple[WorkerAnswered | WorkerFailed, ...]
+    replies: tuple[WorkerAnswered | WorkerFailed, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class AskWorkers:
-    """Effect: let these workers answer the request. Ends with ``WorkerAnswered`` or ``WorkerFailed`` for each.
+    """Effect: send the request to these workers, then report each one's answer or failure.
 
-    The host promises that no worker sees another's answer before its own is fixed: it hands none
-    on, or it has all commit before any opens."""
+    The host must ensure that no worker sees another's answer before its own is fixed, either by
+    never forwarding answers or by using commit-reveal.
+    """
 
     workers: tuple[PeerId, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class VoteResult:
-    """Effect: the vote is over."""
+    """The outcome of a vote.
+
+    Attributes:
+        answer: The most central of the agreeing answers. If no f+1 answers agree, the output of
+            ``combine``. None if the vote failed.
+        agreeing: The workers whose answers are within ε of ``answer``.
+        asked: The workers that were asked, in the order drawn.
+        outliers: Workers whose answers more than f others contradict. Never an honest worker.
+        failed: The reason for each worker that did not answer.
+        risk: The probability that a draw yields as many Byzantine workers as there are agreeing
+            ones. It is 0 once f+1 agree.
+        failure: Why there is no answer, or empty on success.
+        signed: In a vote among group members, each worker's row and its signed reveal.
+        evidence: In a deterministic vote among group members, evidence against each outlier. Verify
+            it with ``vote_evidence.is_outlier_proof``.
+    """
 
     answer: Any = None
-    """Of one of the ``agreeing`` workers, the one nearest to the others; or, where no f+1 agree,
-    what ``combine`` made of all answers. None if there is a ``failure``."""
 
     agreeing: tuple[PeerId, ...] = ()
     asked: tuple[PeerId, ...] = ()
-    """In the order of the draw."""
 
     outliers: tuple[PeerId, ...] = ()
-    """Whose answers more than f others contradict: never an honest worker's."""
 
     failed: Mapping[PeerId, str] = field(default_factory=dict)
-    """Who gave no answer, and why."""
 
     risk: float = 0.0
-    """The probability that the draw lets as many liars answer as agreed; 0 from f+1 on."""
 
     failure: str = ""
     signed: Mapping[PeerId, tuple[bytes, bytes]] = field(default_factory=dict, compare=False)
-    """Of a vote among members: each answer's row, and the author's signature under its digest."""
 
     evidence: Mapping[PeerId, Evidence] = field(default_factory=dict, compare=False)
-    """Of a deterministic vote among members: against each outlier; ``outvoted.check`` reads it."""
 
     def __str__(self) -> str:
-        found = f"{len(self.agreeing)} of {len(self.asked)} workers agree"
-        told = [self.failure or (found if self.agreeing else "made of answers that differ")]
+        tally = f"{len(self.agreeing)} of {len(self.asked)} workers agree"
+        clauses = [self.failure or (tally if self.agreeing else "combined from differing answers")]
         if self.risk:
-            told.append(f"they may all lie, with a probability of {self.risk:.1%}")
-        told += [f"{worker} answered something else" for worker in self.outliers]
-        told += [f"{worker} failed: {why}" for worker, why in sorted(self.failed.items())]
-        return "; ".join(told)
+            clauses.append(f"risk of a wrong answer: {self.risk:.1%}")
+        clauses += [f"{worker} returned a different answer" for worker in self.outliers]
+        clauses += [f"{worker} failed: {why}" for worker, why in sorted(self.failed.items())]
+        return "; ".join(clauses)
 
 
-Input = BeginVote | WorkerAnswered | WorkerFailed | Together
+Input = BeginVote | WorkerAnswered | WorkerFailed | WorkerReplies

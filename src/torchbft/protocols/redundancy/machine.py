@@ -1,33 +1,35 @@
-"""One request, several workers of which at most f lie, one answer. Sans-I/O.
+"""Sans-I/O majority vote over the answers of several workers, at most f of them Byzantine.
 
-Source
-    Replication with a majority of 2f+1 (Lamport, Shostak and Pease 1982, for values that one side
-    collects). Asking f+1 first and the others only when those differ is the optimistic form.
+Reference: replication with a majority of 2f+1 (Lamport, Shostak and Pease 1982), for values that a
+single party collects. This is the optimistic variant, which asks f+1 workers first and the rest
+only if those disagree.
 
-Steps
-    1. *Draw.* Once the request is fixed, randomness that came after it puts the workers in order.
-    2. *Ask.* The first f+1 (fewer with a small committee) answer, none knowing another's answer.
-    3. *Compare.* An answer has those *near* it whose distance is at most ε. The largest such ball
-       wins if it holds f+1 answers, or if it holds all that were asked for and nobody disagrees.
-    4. *Escalate.* Otherwise more are asked, up to 2f+1 answers; who is silent is replaced. That is
-       so for small committees too: if k = 3 of 7 decided by their own majority, 2 liars would win
-       in 3 of 21 draws; as it is they win in 1, when they are the two that are asked first.
+Protocol:
+    1. *Draw.* Upon a request, order the workers using randomness that was generated after it.
+    2. *Ask.* Ask the first f+1 workers (fewer with a small committee). None sees another's answer.
+    3. *Compare.* Upon an answer, find the largest *ball*: the answers within ε of one answer. It
+       wins if it has f+1 answers, or if it has a majority of the committee and no answer is outside
+       it.
+    4. *Escalate.* Upon a disagreement, ask more workers, up to 2f+1 answers. Upon a failure or
+       timeout, ask a replacement. Small committees escalate too. If k = 3 of 7 workers decided by
+       simple majority, 2 attackers would win 3 of 21 draws; with escalation they win only the one
+       in which both are asked first.
 
-    ε = 0 with an exact distance is the majority of discrete answers. For continuous ones
-    ``combine`` may be a median: if no ball is large enough it makes the answer of all of them.
+With ε = 0 and an exact distance this is a majority vote on discrete answers. For continuous
+answers, ``combine`` can be a median that merges all answers when no ball is large enough.
 
-Properties
-    With f+1 answers in the ball one of them is honest. So the answer is within ε of an honest one;
-    where honest answers are equal and ε is 0, it is *the* honest one. With n ≥ 2f+1 workers that
-    are heard in time and whose honest answers are within ε of each other there is always one.
-    With 2f there is not: f liars who say the same look like the f honest ones.
+Guarantees:
+    - A ball of f+1 answers includes an honest one, so the result is within ε of an honest answer.
+      If honest answers are equal and ε = 0, it is the honest answer.
+    - Such a ball exists if 2f+1 workers answer in time and the honest answers are within ε of each
+      other. 2f workers do not suffice: f colluding attackers look the same as f honest workers.
+    - An outlier is farther than ε from more than f other answers, so it is never an honest worker.
 
-    An outlier is farther than ε from more than f others. At most f of those lie, so an honest one
-    is never an outlier. Nothing here needs the triangle inequality, which distances of texts lack.
+None of this needs the triangle inequality, which text distances do not satisfy.
 
-Not given
-    Anything if honest answers differ by more than ε: then honest workers look like liars. Late
-    answers are as good as none, so a slow network can leave a vote undecided, but never wrong.
+Limits:
+    If honest answers differ by more than ε, honest workers look Byzantine and nothing is
+    guaranteed. A slow network can leave a vote undecided, but cannot make it wrong.
 """
 
 from __future__ import annotations
@@ -44,21 +46,34 @@ from torchbft.protocols.redundancy.interface import (
     AskWorkers,
     BeginVote,
     Input,
-    Together,
     VoteResult,
     WorkerAnswered,
     WorkerFailed,
+    WorkerReplies,
 )
 
-LATE = "no answer in time"
+TIMED_OUT = "timed out"
 
 
 class VotingMachine:
-    """``handle(input, now) -> effects``; ``deadline()`` is when to call with ``Tick`` at last.
+    """Conducts one vote.
 
-    distance: symmetric; see ``tensors.distance``. Answers at which it raises are infinitely far
-    apart. epsilon: up to which two answers are the same. timeout: seconds that a worker has for its
-    answer. combine: makes one answer of at least 2f+1 that do not agree, of which f lie, or None.
+    Args:
+        committee: The workers and the committee size.
+        distance: A symmetric distance between answers (see ``tensors.verification.distance``). If
+            it raises, the two answers count as infinitely far apart.
+        epsilon: The largest distance at which two answers agree.
+        timeout: Seconds that each worker has to answer.
+        combine: Merges at least 2f+1 disagreeing answers, up to f of them Byzantine, into one. It
+            may return None to decline.
+
+    Example:
+        >>> machine = VotingMachine(Committee(("a", "b", "c")), lambda x, y: abs(x - y))
+        >>> [ask] = machine.handle(BeginVote(beacon=bytes(32)), now=0.0)
+        >>> for worker in ask.workers:
+        ...     effects = machine.handle(WorkerAnswered(worker, 42), now=1.0)
+        >>> effects[0].answer, str(effects[0])
+        (42, '2 of 2 workers agree')
     """
 
     def __init__(
@@ -73,57 +88,56 @@ class VotingMachine:
         self._timeout, self._combine = timeout, combine
         self._begin: BeginVote | None = None
         self._order: tuple[PeerId, ...] = ()
-        self._due: dict[PeerId, float] = {}
-        """Who was asked and has not answered, and until when it may."""
+        self._due: dict[PeerId, float] = {}  # deadlines of the workers that have yet to answer
         self._asked = 0
         self._answers: dict[PeerId, Any] = {}
         self._failed: dict[PeerId, str] = {}
-        self._apart: dict[PeerId, dict[PeerId, float]] = {}
+        self._distances: dict[PeerId, dict[PeerId, float]] = {}
         self._over = False
 
     def start(self, now: float) -> list[Effect]:
-        """First call; nothing is to be said before a request."""
+        """Return no effects: the machine is silent until ``BeginVote``."""
         return []
 
     def deadline(self) -> float | None:
-        """When the first of the workers that were asked is late."""
+        """Return the earliest deadline of a worker that has yet to answer."""
         due = min(self._due.values(), default=math.inf)
         return None if self._over or due == math.inf else due
 
     def handle(self, event: Input | Tick, now: float) -> list[Effect]:
-        """Take in one input; after the decision nothing counts."""
+        """Process one input and return its effects. Inputs after the decision are ignored."""
         if self._over:
             return []
         if isinstance(event, BeginVote):
             if self._begin is not None:
-                raise MisuseError("a machine is for one request", where="voting")
-            self._begin, self._order = event, self.committee.drawn(event.beacon, event.last)
-        elif not isinstance(event, WorkerAnswered | WorkerFailed | Together | Tick):
-            raise MisuseError(f"{type(event).__name__} is not an input of a vote", where="voting")
-        heard = event.heard if isinstance(event, Together) else (event,)
-        for said in heard:
-            if isinstance(said, WorkerAnswered):
-                self._take(said)
-            elif isinstance(said, WorkerFailed):
-                self._fail(said.worker, said.reason)
+                raise MisuseError("this vote has already begun", where="voting")
+            self._begin, self._order = event, self.committee.draw(event.beacon, event.last)
+        elif not isinstance(event, WorkerAnswered | WorkerFailed | WorkerReplies | Tick):
+            raise MisuseError(f"{type(event).__name__} is not a valid input for VotingMachine")
+        replies = event.replies if isinstance(event, WorkerReplies) else (event,)
+        for reply in replies:
+            if isinstance(reply, WorkerAnswered):
+                self._record_answer(reply)
+            elif isinstance(reply, WorkerFailed):
+                self._fail(reply.worker, reply.reason)
         for worker in [worker for worker, due in self._due.items() if due <= now]:
-            self._fail(worker, LATE)
+            self._fail(worker, TIMED_OUT)
         return [] if self._begin is None else self._step(now)
 
-    def _take(self, event: WorkerAnswered) -> None:
-        """A late answer counts as long as the vote is open; a second one never does."""
+    def _record_answer(self, event: WorkerAnswered) -> None:
+        """Record a worker's first answer. A late one still counts while the vote is open."""
         worker = event.worker
         if worker not in self._order[: self._asked] or worker in self._answers:
             return
         self._due.pop(worker, None)
         self._failed.pop(worker, None)
         self._answers[worker] = event.answer
-        apart = {peer: self._between(event.answer, it) for peer, it in self._answers.items()}
-        self._apart[worker] = apart
-        for peer, distance in apart.items():
-            self._apart[peer][worker] = distance
+        row = {peer: self._measure(event.answer, it) for peer, it in self._answers.items()}
+        self._distances[worker] = row
+        for peer, distance in row.items():
+            self._distances[peer][worker] = distance
 
-    def _between(self, one: Any, other: Any) -> float:
+    def _measure(self, one: Any, other: Any) -> float:
         try:
             return self._distance(one, other)
         except INPUT_ERRORS:
@@ -137,10 +151,10 @@ class VotingMachine:
         """Decide, wait, or ask more workers."""
         centre, ball = self._largest_ball()
         agreed = len(ball) == len(self._answers)
-        needed = self.committee.first if agreed else self.committee.one_honest
+        needed = self.committee.majority if agreed else self.committee.one_honest
         if len(ball) >= needed:
             return self._decide(self._answers[centre], ball)
-        wanted = self.committee.first if agreed else self.committee.whole
+        wanted = self.committee.majority if agreed else self.committee.full_size
         more = max(0, wanted - len(self._answers) - len(self._due))
         asked = self._order[self._asked : self._asked + more]
         if asked:
@@ -150,26 +164,24 @@ class VotingMachine:
         return [] if self._due else self._undecided()
 
     def _largest_ball(self) -> tuple[PeerId, tuple[PeerId, ...]]:
-        """The answer with most others near it, and whose they are; of equals the most central."""
+        """Return the centre and members of the largest ball. Ties go to the most central answer."""
         best: tuple[int, float, PeerId] = (0, 0.0, PeerId(""))
-        for worker, apart in self._apart.items():
-            near = [distance for distance in apart.values() if distance <= self._epsilon]
+        for worker, row in self._distances.items():
+            near = [distance for distance in row.values() if distance <= self._epsilon]
             best = min(best, (-len(near), sum(near), worker))
         centre = best[2]
-        apart = self._apart.get(centre, {})
-        return centre, tuple(
-            sorted(p for p, distance in apart.items() if distance <= self._epsilon)
-        )
+        row = self._distances.get(centre, {})
+        return centre, tuple(sorted(p for p, distance in row.items() if distance <= self._epsilon))
 
     def _undecided(self) -> list[Effect]:
-        """2f+1 answers are there, or nobody is left to ask; and no f+1 agree."""
-        if self._combine is not None and len(self._answers) >= self.committee.whole:
+        """Combine the answers or fail, when no f+1 agree and there is no one left to ask."""
+        if self._combine is not None and len(self._answers) >= self.committee.full_size:
             answers = [self._answers[worker] for worker in sorted(self._answers)]
             combined = self._combine(answers)
             if combined is not None:
                 return self._decide(combined, ())
-        told = f"{len(self._answers)} answers, of which no {self.committee.one_honest} agree"
-        return self._decide(None, (), told)
+        failure = f"fewer than {self.committee.one_honest} of {len(self._answers)} answers agree"
+        return self._decide(None, (), failure)
 
     def _decide(self, answer: Any, ball: tuple[PeerId, ...], failure: str = "") -> list[Effect]:
         assert self._begin is not None
@@ -182,10 +194,10 @@ class VotingMachine:
         ]
 
     def _outliers(self) -> tuple[PeerId, ...]:
-        """Whom more than f others contradict."""
+        """Return the workers whose answers more than f others contradict."""
         return tuple(
             worker
-            for worker, apart in sorted(self._apart.items())
-            if sum(d > self._epsilon for peer, d in apart.items() if peer != worker)
+            for worker, row in sorted(self._distances.items())
+            if sum(d > self._epsilon for peer, d in row.items() if peer != worker)
             > self.committee.f
         )

@@ -1,13 +1,13 @@
-"""A vote among the members of a group: all lead it alike, those who are drawn answer. Sans-I/O.
+"""Sans-I/O vote among the members of a group, where every member is both requester and worker.
 
-Each member runs ``steps`` with the same arguments but its own secret and worker. What it yields are
-*gathers*: collective calls in which contributions are committed to before any is opened, and after
-which all honest members have the same rows. So nobody copies an answer, whoever sees the others'
-and keeps its own back is replaced, and all come to the same decision without another word.
+Each member runs ``vote_steps`` with the same arguments, apart from its own secret and worker. The
+generator yields *gathers*: commit-reveal collective calls that give all honest members the same
+rows. So no worker can copy an answer, one that withholds its answer is replaced, and all members
+reach the same decision without further messages.
 
-The first gather fixes the request and makes the randomness of the draw: a secret of each member,
-opened once all requests are committed to. Whoever opens last may keep its secret back, so w missing
-members leave 2^w draws to choose from; ``risk`` counts them.
+The first gather fixes the request and produces the beacon for the draw from one secret per member,
+revealed after all requests are committed. The last members to reveal can withhold their secrets, so
+w missing members could choose among 2^w draws. The reported ``risk`` accounts for this.
 """
 
 from __future__ import annotations
@@ -22,29 +22,33 @@ from torchbft.primitives.ids import PeerId
 from torchbft.protocols.redundancy.interface import (
     AskWorkers,
     BeginVote,
-    Together,
     VoteResult,
     WorkerAnswered,
     WorkerFailed,
+    WorkerReplies,
 )
 from torchbft.protocols.redundancy.machine import VotingMachine
 from torchbft.tensors.verification.output_codec import decode_output, encode_output
 
 LENGTH_BYTES = 8
-EXACT, NEAR = b"\x01", b"\x00"
+EXACT, INEXACT = b"\x01", b"\x00"
 SUBJECT_BYTES = 1 + DIGEST_BYTES
-"""What a row begins with: whether honest answers have equal bits, and a digest of the request and
-the draw. Only *exact* rows are ever held against anyone."""
+"""A row starts with a flag for whether honest answers are bitwise identical, followed by a digest
+of the request and the beacon. Only rows flagged ``EXACT`` can become evidence.
+"""
 
 HEAD_BYTES = SUBJECT_BYTES + LENGTH_BYTES
 
-BROKE_DOWN = "its worker broke down"
-OTHER_REQUEST = "this member was asked something else than most"
+WORKER_FAILED = "its worker raised an exception"
+OTHER_REQUEST = "this member received a different request than the majority"
 
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """Let ``authors`` (all members if empty) contribute ``size`` bytes each; ``row`` is ours."""
+    """A request to gather ``size`` bytes from each of ``authors``, or from all members if empty.
+
+    ``row`` is our contribution, or None if we are not an author.
+    """
 
     authors: tuple[PeerId, ...]
     size: int
@@ -53,12 +57,12 @@ class Gather:
 
 @dataclass(frozen=True, slots=True)
 class GatherResult:
-    """What came of it: the same at all honest members."""
+    """The outcome of a ``Gather``, identical at all honest members."""
 
     rows: Mapping[PeerId, bytes]
     excluded: Mapping[PeerId, str]
-    openings: Mapping[PeerId, bytes]
-    """What the authors signed; see ``VoteResult.signed``."""
+    reveals: Mapping[PeerId, bytes]
+    """The authors' signed reveals; see ``VoteResult.signed``."""
 
 
 VoteSteps = Generator[Gather, GatherResult, VoteResult]
@@ -66,49 +70,47 @@ VoteSteps = Generator[Gather, GatherResult, VoteResult]
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """Answers to one request as rows of ``room`` bytes: subject, length, answer, zeros."""
+    """Encodes answers to a request as rows of ``size`` bytes: subject, length, answer, zeros."""
 
     subject: bytes
-    room: int
+    size: int
 
-    def filled(self, answer: object) -> bytes:
-        """The row of an answer. Raises PreconditionError if it takes more room."""
+    def encode(self, answer: object) -> bytes:
+        """Return the row for an answer, or raise PreconditionError if it does not fit."""
         data = encode_output(answer)
-        if HEAD_BYTES + len(data) > self.room:
+        if HEAD_BYTES + len(data) > self.size:
             raise PreconditionError(
-                f"an answer of {len(data)} bytes where {self.room - HEAD_BYTES} fit",
-                hint="give all members of the vote more room",
+                f"the answer takes {len(data)} bytes, but the limit is {self.size - HEAD_BYTES}",
+                hint="increase `room` on all ranks",
+                code="answer-too-large",
             )
         row = self.subject + len(data).to_bytes(LENGTH_BYTES, "big") + data
-        return row.ljust(self.room, b"\0")
+        return row.ljust(self.size, b"\0")
 
-    def own(self, answer: Callable[[], object]) -> bytes:
-        """The row of what the own worker finds. If it breaks down that is all zeros, which is never
-        held against anyone."""
+    def compute_row(self, answer: Callable[[], object]) -> bytes:
+        """Run the local worker and return its row. A failure gives all zeros, never evidence."""
         try:
-            return self.filled(answer())
+            return self.encode(answer())
         except UserCodeError:
-            return bytes(self.room)
+            return bytes(self.size)
 
-    def heard(self, worker: PeerId, gathered: GatherResult) -> WorkerAnswered | WorkerFailed:
-        """What a worker's row says. Equal answers have equal rows."""
+    def decode(self, worker: PeerId, gathered: GatherResult) -> WorkerAnswered | WorkerFailed:
+        """Decode a worker's row. The encoding is canonical, so equal answers have equal rows."""
         row = gathered.rows.get(worker)
         if row is None:
             return WorkerFailed(worker, gathered.excluded.get(worker, "did not contribute"))
         if not any(row):
-            return WorkerFailed(worker, BROKE_DOWN)
+            return WorkerFailed(worker, WORKER_FAILED)
         if not row.startswith(self.subject):
-            return WorkerFailed(worker, "answered something else than it was asked")
+            return WorkerFailed(worker, "answered a different request")
         end = HEAD_BYTES + int.from_bytes(row[SUBJECT_BYTES:HEAD_BYTES], "big")
         try:
             answer = decode_output(row[HEAD_BYTES:end])
         except DecodeError as error:
             return WorkerFailed(worker, error.what)
-        return (
-            WorkerFailed(worker, "bytes after its answer")
-            if any(row[end:])
-            else WorkerAnswered(worker, answer)
-        )
+        if any(row[end:]):
+            return WorkerFailed(worker, "its answer has nonzero padding")
+        return WorkerAnswered(worker, answer)
 
 
 def vote_steps(
@@ -122,28 +124,37 @@ def vote_steps(
     exact: bool,
     last: Collection[PeerId] = (),
 ) -> VoteSteps:
-    """request: its digest; secret: 32 bytes known to nobody else; answer: the own worker, which may
-    raise ForeignError; room: bytes that the largest answer takes with its head; exact: honest
-    answers have equal bits."""
-    begun = yield Gather((), 2 * DIGEST_BYTES, request + secret)
-    asked = Counter(row[:DIGEST_BYTES] for row in begun.rows.values()).most_common(1)[0][0]
-    beacon = sha256("voting/beacon", *(begun.rows[peer] for peer in sorted(begun.rows)))
+    """Run one vote, yielding each gather to perform and returning the result.
+
+    Args:
+        machine: A new voting machine.
+        me: This member's name.
+        request: The digest of the request.
+        secret: 32 random bytes known only to this member.
+        answer: Runs the local worker. It may raise UserCodeError.
+        room: The size of a row in bytes, which must fit the header and the largest answer.
+        exact: Whether honest answers are bitwise identical.
+        last: Members to ask only if the others do not suffice.
+    """
+    first = yield Gather((), 2 * DIGEST_BYTES, request + secret)
+    agreed = Counter(row[:DIGEST_BYTES] for row in first.rows.values()).most_common(1)[0][0]
+    beacon = sha256("voting/beacon", *(first.rows[peer] for peer in sorted(first.rows)))
 
     def ballot(request: bytes) -> Ballot:
-        kind = EXACT if exact else NEAR
+        kind = EXACT if exact else INEXACT
         return Ballot(kind + sha256("voting/subject", request, beacon), room)
 
     workers = {*machine.committee.workers}
-    there = {peer for peer, row in begun.rows.items() if row[:DIGEST_BYTES] == asked}
-    effects = machine.handle(BeginVote(beacon, frozenset(workers - there | {*last})), 0.0)
+    present = {peer for peer, row in first.rows.items() if row[:DIGEST_BYTES] == agreed}
+    effects = machine.handle(BeginVote(beacon, frozenset(workers - present | {*last})), 0.0)
     signed: dict[PeerId, tuple[bytes, bytes]] = {}
     while isinstance(effect := effects[0], AskWorkers):
-        row = ballot(request).own(answer) if me in effect.workers else None
+        row = ballot(request).compute_row(answer) if me in effect.workers else None
         gathered = yield Gather(effect.workers, room, row)
-        signed |= {peer: (row, gathered.openings[peer]) for peer, row in gathered.rows.items()}
-        heard = [ballot(asked).heard(worker, gathered) for worker in effect.workers]
-        effects = machine.handle(Together(tuple(heard)), 0.0)
+        signed |= {peer: (row, gathered.reveals[peer]) for peer, row in gathered.rows.items()}
+        replies = [ballot(agreed).decode(worker, gathered) for worker in effect.workers]
+        effects = machine.handle(WorkerReplies(tuple(replies)), 0.0)
     assert isinstance(effect, VoteResult)
-    draws = 2 ** len(workers - {*begun.rows})
+    draws = 2 ** len(workers - {*first.rows})
     decided = replace(effect, risk=1 - (1 - effect.risk) ** draws, signed=signed)
-    return decided if asked == request else replace(decided, answer=None, failure=OTHER_REQUEST)
+    return decided if agreed == request else replace(decided, answer=None, failure=OTHER_REQUEST)

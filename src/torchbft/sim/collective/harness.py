@@ -1,7 +1,7 @@
-"""A group that makes collective calls in one process: virtual time, liars, bytes counted.
+"""A simulated group that makes collective calls in virtual time, with attackers and byte counts.
 
-The data plane is content-addressed as in the node: a fetch ends when some holder serves the bytes,
-after the time that they take on the pretend network.
+As in a real node, tensors are fetched by digest. A fetch completes when some holder serves the
+part, after the transfer time on the simulated network.
 """
 
 from __future__ import annotations
@@ -34,59 +34,78 @@ from torchbft.protocols.allreduce.interface import (
     ReduceSlice,
     SliceReduced,
 )
-from torchbft.protocols.allreduce.messages import CallSpec
+from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
 from torchbft.protocols.allreduce.state import Group
 from torchbft.protocols.collective_peer import CollectivePeer, CollectiveTimeouts
 from torchbft.sim.pbft.harness import peer_names
-from torchbft.sim.runtime.cluster import Cluster
+from torchbft.sim.runtime.cluster import Cluster, reject_effect
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network, NetworkConditions
 
 POLL_SECONDS = 0.1
-"""A fetch that nobody serves is tried again so often."""
+"""The retry interval of a fetch that no holder serves."""
 
-PACE = CollectiveTimeouts(timeout=5.0, proposal_wait=0.1, view_timeout=2.0)
+TIMEOUTS = CollectiveTimeouts(timeout=5.0, proposal_wait=0.1, view_timeout=2.0)
 
-Wrap = Callable[[ByzantineCollectivePeer, PeerId, SigningKey, Group], Any]
-"""Makes an adversary of a peer: a machine that may also have ``contributes`` and ``serves``."""
+BuildAdversary = Callable[[ByzantineCollectivePeer, PeerId, SigningKey, Group], Any]
+"""Turns a peer into an adversary, which may define ``contributes``, ``serves`` and ``reduces``."""
 
 
 @dataclass
 class MemberHost:
-    """What one peer's host has: bytes by call and digest, and what came of its calls."""
+    """One member's simulated host: its tensors by (call, digest), and the outcomes of its calls."""
 
     tensors: dict[tuple[int, bytes], Tensor] = field(default_factory=dict)
     decided: dict[int, CallDecided] = field(default_factory=dict)
-    at: dict[int, float] = field(default_factory=dict)
+
     specs: dict[int, CallSpec] = field(default_factory=dict)
     accused: list[Evidence] = field(default_factory=list)
     suspected: list[CallSuspicion] = field(default_factory=list)
 
 
 class CollectiveCluster:
-    """n members; ``liars`` says which adversary sits in whose seat."""
+    """A group of members on a simulated network.
+
+    Args:
+        members: The size of the group.
+        seed: Determines all randomness.
+        liars: The adversary for each Byzantine rank.
+        conditions: The network's latency, bandwidth and loss.
+        timeouts: The members' timeouts.
+
+    Attributes:
+        payload_bytes: Tensor bytes sent plus received, per member.
+        control_bytes: Control bytes sent per member. A broadcast counts once per recipient.
+
+    Example:
+        >>> group = CollectiveCluster(4)
+        >>> spec = CallSpec("all_reduce", "commitment", "sum", "float32", (2,))
+        >>> group.call(1, spec, {name: torch.ones(2) for name in group.names})
+        >>> group.run(1), group.result(group.names[0], 1)
+        (True, tensor([4., 4.]))
+    """
 
     def __init__(
         self,
         members: int,
         *,
         seed: int = 0,
-        liars: Mapping[int, Wrap] | None = None,
+        liars: Mapping[int, BuildAdversary] | None = None,
         conditions: NetworkConditions = HEALTHY,
-        pace: CollectiveTimeouts = PACE,
+        timeouts: CollectiveTimeouts = TIMEOUTS,
     ) -> None:
         self.names = peer_names(members)
-        self._wraps = {self.names[i]: wrap for i, wrap in (liars or {}).items()}
-        self.honest = tuple(name for name in self.names if name not in self._wraps)
+        self._adversaries = {self.names[i]: adversary for i, adversary in (liars or {}).items()}
+        self.honest = tuple(name for name in self.names if name not in self._adversaries)
         self.keys = {name: SigningKey.derive(bytes(32), name) for name in self.names}
         publics = {name: key.public for name, key in self.keys.items()}
         self.group = Group(sha256("sim/group", seed.to_bytes(8, "big")), publics)
         self.hosts = {name: MemberHost() for name in self.names}
         self.payload_bytes: Counter[PeerId] = Counter()
-        """Payload bytes sent and received, by peer."""
+
         self.control_bytes: Counter[PeerId] = Counter()
-        """Control bytes sent, by peer; a broadcast counts once for each receiver."""
-        self._pace = pace
+
+        self._timeouts = timeouts
         random = Random(f"collectives/{seed}")
         self.cluster = Cluster(
             self.names,
@@ -100,17 +119,15 @@ class CollectiveCluster:
 
     def _build(self, name: PeerId, records: object) -> Any:
         secret = sha256("sim/secret", name.encode())
-        wrap, key = self._wraps.get(name), self.keys[name]
-        if wrap is None:
-            return CollectivePeer(self.group, name, key, secret, self._pace)
-        liar = ByzantineCollectivePeer(self.group, name, key, secret, self._pace)
-        return wrap(liar, name, key, self.group)
+        adversary, key = self._adversaries.get(name), self.keys[name]
+        if adversary is None:
+            return CollectivePeer(self.group, name, key, secret, self._timeouts)
+        peer = ByzantineCollectivePeer(self.group, name, key, secret, self._timeouts)
+        return adversary(peer, name, key, self.group)
 
     def machine(self, name: PeerId) -> Any:
-        """The machine in a peer's seat."""
+        """Return a member's machine, or None if it has crashed."""
         return self.cluster.nodes[name].machine
-
-    # -- what callers do
 
     def call(
         self,
@@ -121,90 +138,87 @@ class CollectiveCluster:
         delays: Mapping[PeerId, float] | None = None,
         logical_parts: Mapping[PeerId, int] | None = None,
     ) -> None:
-        """Let members make a call, each with its own tensor (None: it contributes nothing)."""
+        """Have members make a call, each with its own tensor, or None to contribute nothing."""
         for name, tensor in tensors.items():
             if not self.cluster.is_up(name):
                 continue
             own = spec if isinstance(spec, CallSpec) else spec[name]
-            lie = getattr(self.machine(name), "contributes", lambda tensor: tensor)
-            pieces = [] if tensor is None else self._cut(own, lie(tensor))
+            contribute = getattr(self.machine(name), "contributes", lambda tensor: tensor)
+            pieces = [] if tensor is None else self._split(own, contribute(tensor))
             leaves = arithmetic.part_digests(self.group.id, number, pieces)
-            desk = self.hosts[name]
-            desk.specs[number] = own
-            for part, piece in enumerate(pieces):
-                digest = arithmetic.part_digest(
-                    self.group.id, number, part, arithmetic.as_bytes(piece)
-                )
-                desk.tensors[number, digest] = piece
-            fit = tuple(not arithmetic.is_invalid_part(own, piece) for piece in pieces)
-            begin = BeginCall(number, own, leaves, fit, (logical_parts or {}).get(name, 0))
+            host = self.hosts[name]
+            host.specs[number] = own
+            for digest, piece in zip(split_leaves(leaves), pieces, strict=True):
+                host.tensors[number, digest] = piece
+            valid = tuple(not arithmetic.is_invalid_part(own, piece) for piece in pieces)
+            begin = BeginCall(number, own, leaves, valid, (logical_parts or {}).get(name, 0))
             self.cluster.feed(name, begin, (delays or {}).get(name, 0.0))
 
-    def _cut(self, spec: CallSpec, tensor: Tensor) -> list[Tensor]:
+    def _split(self, spec: CallSpec, tensor: Tensor) -> list[Tensor]:
         parts = num_parts(spec, len(self.names))
         return arithmetic.split_parts(arithmetic.flatten_to_cpu(tensor).clone(), parts)
 
     def run(self, number: int, *, seconds: float = 60.0) -> bool:
-        """Let time pass until every honest peer that is up has finished the call."""
+        """Run until the call has finished, or for at most ``seconds``. Return whether it has."""
         return self.cluster.run(seconds, lambda: self.finished(number))
 
     def finished(self, number: int) -> bool:
-        """Whether all honest peers that are up have."""
+        """Return whether all running honest members have finished the call."""
         up = [name for name in self.honest if self.cluster.is_up(name)]
         return all(number in self.hosts[name].decided for name in up)
 
     def result(self, name: PeerId, number: int) -> Tensor:
-        """A peer's result (D,) of an all-reduce."""
-        desk = self.hosts[name]
-        decided, spec = desk.decided[number], desk.specs[number]
+        """Return a member's result of an all-reduce, with shape (D,)."""
+        host = self.hosts[name]
+        decided, spec = host.decided[number], host.specs[number]
         if decided.result:
-            return torch.cat([desk.tensors[number, at] for _, at in sorted(decided.result.items())])
+            return torch.cat([host.tensors[number, at] for _, at in sorted(decided.result.items())])
         rows = [
-            torch.cat([desk.tensors[number, digest] for digest in leaves])
+            torch.cat([host.tensors[number, digest] for digest in leaves])
             for leaves in decided.leaves.values()
         ]
         return arithmetic.combine(spec, rows, len(self.names))
-
-    # -- the host
 
     def _on_message(self, sender: PeerId, message: bytes) -> None:
         self.control_bytes[sender] += len(message)
 
     def _on_effect(self, peer: PeerId, effect: Effect, now: float) -> list[tuple[float, object]]:
-        desk = self.hosts[peer]
+        host = self.hosts[peer]
         if isinstance(effect, FetchPart):
             self._fetch(peer, effect)
         elif isinstance(effect, ReduceSlice):
             return [(0.0, SliceReduced(effect, self._reduce(peer, effect)))]
         elif isinstance(effect, CallDecided):
-            desk.decided[effect.call], desk.at[effect.call] = effect, now
+            host.decided[effect.call] = effect
         elif isinstance(effect, CallAccusation):
-            desk.accused.append(effect.evidence)
+            host.accused.append(effect.evidence)
         elif isinstance(effect, CallSuspicion):
-            desk.suspected.append(effect)
+            host.suspected.append(effect)
+        else:
+            reject_effect(peer, effect, now)
         return []
 
     def _reduce(self, peer: PeerId, order: ReduceSlice) -> bytes:
-        """Work on a slice; a liar's word may be another."""
-        desk, lies = self.hosts[peer], getattr(self.machine(peer), "reduces", None)
-        rows = [desk.tensors[order.call, digest] for digest in order.rows]
-        found = reduction.compute_slice(desk.specs[order.call], order, rows, len(self.names))
-        if lies is not None:
-            found = lies(order, found)
+        """Compute a slice, and let an adversary tamper with the outcome."""
+        host, tamper = self.hosts[peer], getattr(self.machine(peer), "reduces", None)
+        rows = [host.tensors[order.call, digest] for digest in order.rows]
+        found = reduction.compute_slice(host.specs[order.call], order, rows, len(self.names))
+        if tamper is not None:
+            found = tamper(order, found)
         if isinstance(found, bytes):
             return found
         raw = arithmetic.as_bytes(found)
         digest = arithmetic.part_digest(self.group.id, order.call, order.part, raw)
-        desk.tensors[order.call, digest] = found
+        host.tensors[order.call, digest] = found
         return digest
 
     def _fetch(self, peer: PeerId, fetch: FetchPart) -> None:
-        desk, place = self.hosts[peer], (fetch.call, fetch.digest)
-        if place in desk.tensors:
-            self._stored(peer, fetch, desk.tensors[place])
+        host, key = self.hosts[peer], (fetch.call, fetch.digest)
+        if key in host.tensors:
+            self._stored(peer, fetch, host.tensors[key])
             return
         for holder in fetch.holders:
-            served = self.hosts[holder].tensors.get(place)
+            served = self.hosts[holder].tensors.get(key)
             if served is None or not self._serves(holder, peer, fetch):
                 continue
             size = arithmetic.as_bytes(served).nbytes
@@ -214,7 +228,7 @@ class CollectiveCluster:
             delay = conditions.latency + size / conditions.bandwidth
             self.cluster.clock.after(delay, partial(self._stored, peer, fetch, served))
             return
-        if fetch.call not in desk.decided:
+        if fetch.call not in host.decided:
             self.cluster.clock.after(POLL_SECONDS, lambda: self._fetch(peer, fetch))
 
     def _serves(self, holder: PeerId, asker: PeerId, fetch: FetchPart) -> bool:
@@ -225,7 +239,7 @@ class CollectiveCluster:
         return serves is None or bool(serves(asker, fetch))
 
     def _stored(self, peer: PeerId, fetch: FetchPart, tensor: Tensor) -> None:
-        desk = self.hosts[peer]
-        desk.tensors[fetch.call, fetch.digest] = tensor
-        fit = not arithmetic.is_invalid_part(desk.specs[fetch.call], tensor)
-        self.cluster.feed(peer, PartStored(fetch.call, fetch.digest, fit))
+        host = self.hosts[peer]
+        host.tensors[fetch.call, fetch.digest] = tensor
+        valid = not arithmetic.is_invalid_part(host.specs[fetch.call], tensor)
+        self.cluster.feed(peer, PartStored(fetch.call, fetch.digest, valid))

@@ -1,5 +1,7 @@
-"""A meeting whose rows go through the collective calls of a simulated group: liars break the
-protocol there, and do not only say wrong numbers."""
+"""A tensor-parallel thread group whose exchanges run through simulated collective calls.
+
+Byzantine ranks can therefore violate the protocol, in addition to sending incorrect values.
+"""
 
 from __future__ import annotations
 
@@ -8,66 +10,72 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from torchbft.inference.tensor_parallel.thread_group import NamedTensors, Tamper, ThreadGroup
+from torchbft.inference.tensor_parallel.thread_group import (
+    Gathered,
+    NamedTensors,
+    Tamper,
+    ThreadGroup,
+)
 from torchbft.primitives.errors import HaltError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import CollectiveCluster, Wrap
+from torchbft.sim.collective.harness import BuildAdversary, CollectiveCluster
 
 CALLS_KEPT = 2
-"""Whose tensors stay, for members that are a call behind."""
+"""The tensors of this many recent calls are kept, for members that are one call behind."""
 
 
 class SimulatedGroup(ThreadGroup):
-    """``lies``: numbers that ranks make up; ``liars``: adversaries of the protocol in their seats.
-    Time is virtual."""
+    """A ``ThreadGroup`` over a ``CollectiveCluster``, in virtual time.
+
+    Args:
+        size: The number of ranks.
+        lies: For each rank that sends incorrect values, how it changes them.
+        liars: For each rank that violates the protocol, its adversary.
+        seed: Determines all randomness.
+    """
 
     def __init__(
         self,
         size: int,
         lies: Mapping[int, Tamper] | None = None,
-        liars: Mapping[int, Wrap] | None = None,
+        liars: Mapping[int, BuildAdversary] | None = None,
         seed: int = 0,
     ) -> None:
         super().__init__(size, lies)
         self._group, self._calls = CollectiveCluster(size, seed=seed, liars=liars), 0
-        self._liars = {*(liars or {}), *(lies or {})}
+        self._byzantine = {*(liars or {}), *(lies or {})}
 
     @property
     def first_honest_rank(self) -> int:
-        return next(rank for rank in range(self.size) if rank not in self._liars)
+        """The lowest rank that is not Byzantine in either way."""
+        return next(rank for rank in range(self.size) if rank not in self._byzantine)
 
-    def exchange(
-        self, said: dict[int, NamedTensors]
-    ) -> tuple[dict[int, NamedTensors], dict[int, str]]:
-        """One ``all_gather``. Raises HaltError if it comes to no end."""
+    def exchange(self, sent: dict[int, NamedTensors]) -> Gathered:
+        """Run one ``all_gather``, raising HaltError if it does not finish."""
         group, self._calls = self._group, self._calls + 1
-        pieces = next(iter(said.values()))
-        flat = {
-            rank: torch.cat([piece.reshape(-1) for piece in said[rank].values()]) for rank in said
-        }
-        size, dtype = flat[next(iter(flat))].shape, next(iter(flat.values())).dtype
-        spec = CallSpec(
-            "all_gather", "commitment", "gather", arithmetic.dtype_name(dtype), tuple(size)
-        )
-        group.call(
-            self._calls, spec, {name: flat.get(rank) for rank, name in enumerate(group.names)}
-        )
+        pieces = next(iter(sent.values()))
+        flat = {rank: torch.cat([t.reshape(-1) for t in sent[rank].values()]) for rank in sent}
+        first = next(iter(flat.values()))
+        dtype = arithmetic.dtype_name(first.dtype)
+        spec = CallSpec("all_gather", "commitment", "gather", dtype, tuple(first.shape))
+        tensors = {name: flat.get(rank) for rank, name in enumerate(group.names)}
+        group.call(self._calls, spec, tensors)
         if not group.run(self._calls):
-            raise HaltError(f"call {self._calls} came to no end", where="simulation")
-        desk = group.hosts[group.honest[0]]
-        decided = desk.decided[self._calls]
+            raise HaltError(f"call {self._calls} did not finish", code="call-stalled")
+        host = group.hosts[group.honest[0]]
+        decided = host.decided[self._calls]
         rows = {
-            group.names.index(name): _split(desk.tensors[self._calls, leaf], pieces)
+            group.names.index(name): _split(host.tensors[self._calls, leaf], pieces)
             for name, (leaf,) in decided.leaves.items()
         }
-        self._let_go()
+        self._evict_old_tensors()
         return rows, {group.names.index(name): why for name, why in decided.excluded.items()}
 
-    def _let_go(self) -> None:
-        for desk in self._group.hosts.values():
-            for place in [at for at in desk.tensors if at[0] <= self._calls - CALLS_KEPT]:
-                del desk.tensors[place]
+    def _evict_old_tensors(self) -> None:
+        for host in self._group.hosts.values():
+            for key in [at for at in host.tensors if at[0] <= self._calls - CALLS_KEPT]:
+                del host.tensors[key]
 
 
 def _split(flat: Tensor, like: NamedTensors) -> NamedTensors:

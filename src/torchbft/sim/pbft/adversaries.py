@@ -1,8 +1,7 @@
-"""Ledger adversaries: machines that hold a validator's real key and break the protocol.
+"""Byzantine PBFT validators, which hold a real voting key and violate the protocol.
 
-Each is named after what it does. Most drive honest machines and change what leaves them, so that
-they know all that a colluding validator would (the *Twins* method: Bano et al., "Twins: BFT Systems
-Made Robust", 2021).
+Most of them run an honest machine and rewrite its output, so they know everything that a real
+validator would. ``TwinReplicas`` follows Bano et al., "Twins: BFT Systems Made Robust" (2021).
 """
 
 from __future__ import annotations
@@ -37,16 +36,17 @@ from torchbft.protocols.pbft.messages import (
 )
 
 GARBAGE_CHANCE = 0.1
-"""Share of a garbage sender's messages that are damaged: enough to meet every decoder, few enough
-that the run stays fast."""
+"""The fraction of messages after which ``GarbageSender`` adds garbage: enough to reach every
+decoder, while keeping the simulation fast.
+"""
 
-TOP = 2**62
-"""The largest count that the wire allows."""
+MAX_COUNT = 2**62
+"""The largest height or view that the wire format allows."""
 
 
 @dataclass(frozen=True, slots=True)
 class PbftAdversaryContext:
-    """What an adversary has: a validator's place, key and a source of honest machines."""
+    """A Byzantine validator's identity and key, and a source of honest machines to build on."""
 
     run_id: bytes
     me: PeerId
@@ -54,15 +54,15 @@ class PbftAdversaryContext:
     key: SigningKey
     random: Random
     honest: Callable[[bytes | None], PbftMachine]
-    """A machine with this seat's key and nothing on its disk; its application leaves out of
-    proposals the transactions that begin with the argument."""
+    """Builds an honest machine with this key and empty logs. Its application never proposes
+    transactions that start with the given prefix.
+    """
     filling: Callable[[View], Sequence[bytes]] = lambda view: (b"z/%d" % view,)
-    """Transactions of a block that only this adversary proposes."""
+    """Returns the transactions of a block that only this adversary proposes in a view."""
 
 
-def handled(machine: PbftMachine, event: Any, now: float) -> list[Effect]:
-    """What an honest machine in a liar's hands does; one that finds out that its key was used
-    behind its back is ignored instead of halting."""
+def _handle_ignoring_halt(machine: PbftMachine, event: Any, now: float) -> list[Effect]:
+    """Run an honest machine, suppressing the halt when it notices that its key was misused."""
     try:
         return machine.handle(event, now)
     except HaltError:
@@ -70,24 +70,27 @@ def handled(machine: PbftMachine, event: Any, now: float) -> list[Effect]:
 
 
 class PbftAdversary:
-    """Base: an honest machine whose effects pass through ``change``."""
+    """Base class: an honest machine whose outgoing messages pass through ``change``."""
 
     censored: bytes | None = None
 
-    def __init__(self, seat: PbftAdversaryContext) -> None:
-        self.seat = seat
-        self.machine = seat.honest(self.censored)
+    def __init__(self, context: PbftAdversaryContext) -> None:
+        self.context = context
+        self.machine = context.honest(self.censored)
 
     def start(self, now: float) -> list[Effect]:
-        return self._changed(self.machine.start(now))
+        """Start the machine and return its rewritten messages."""
+        return self._rewrite(self.machine.start(now))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        return self._changed(handled(self.machine, event, now))
+        """Process one input and return the rewritten messages."""
+        return self._rewrite(_handle_ignoring_halt(self.machine, event, now))
 
     def deadline(self) -> float | None:
+        """Return the machine's deadline."""
         return self.machine.deadline()
 
-    def _changed(self, effects: Sequence[Effect]) -> list[Effect]:
+    def _rewrite(self, effects: Sequence[Effect]) -> list[Effect]:
         return [
             changed
             for effect in effects
@@ -96,27 +99,29 @@ class PbftAdversary:
         ]
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
-        """What is sent instead of one message."""
+        """Return what to send in place of one message."""
         return [effect]
 
     def vote(self, kind: VoteKind, height: Height, view: View, digest: bytes) -> Vote:
-        """A vote signed without asking the safety rules."""
-        seat = self.seat
-        return sign_vote(seat.key, seat.run_id, seat.me, kind, height, view, digest)
+        """Sign a vote, ignoring the safety rules."""
+        context = self.context
+        return sign_vote(context.key, context.run_id, context.me, kind, height, view, digest)
 
 
 class SilentReplica(PbftAdversary):
-    """Hears everything and says nothing."""
+    """Receives everything and sends nothing."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
+        """Drop the message."""
         return []
 
 
 class DoubleVotingReplica(PbftAdversary):
-    """Sends, beside each vote, one for another block in the same slot."""
+    """Casts two votes in every slot."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
-        if not isinstance(message, Vote) or message.author != self.seat.me:
+        """Add a vote for a different block to each of our own votes."""
+        if not isinstance(message, Vote) or message.author != self.context.me:
             return [effect]
         other = sha256("byzantine/other", message.digest)
         vote = self.vote(message.kind, message.height, message.view, other)
@@ -124,26 +129,28 @@ class DoubleVotingReplica(PbftAdversary):
 
 
 class CensoringReplica(PbftAdversary):
-    """Leaves out the transactions of one author whenever it leads."""
+    """Leaves one author's transactions out of its proposals."""
 
     censored = b"a"
 
 
 class SelectiveLeader(PbftAdversary):
-    """Shows its proposals to a few peers only."""
+    """Sends its proposals to only some validators."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
+        """Send a proposal to a random half of the others instead of broadcasting it."""
         if not isinstance(message, Proposal) or not isinstance(effect, Broadcast):
             return [effect]
-        others = [peer for peer in self.seat.peers if peer != self.seat.me]
-        few = self.seat.random.sample(others, len(others) // 2)
+        others = [peer for peer in self.context.peers if peer != self.context.me]
+        few = self.context.random.sample(others, len(others) // 2)
         return [Send(peer, effect.message) for peer in few]
 
 
 class LockHider(PbftAdversary):
-    """Denies in its time-outs every prepare certificate that it holds."""
+    """Claims in its timeouts that it holds no prepare certificate."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
+        """Replace a timeout with one that carries no certificate."""
         if not isinstance(message, Timeout) or message.prepared is None:
             return [effect]
         denial = self.vote(VoteKind.TIME_OUT, message.vote.height, message.vote.view, NO_DIGEST)
@@ -151,78 +158,92 @@ class LockHider(PbftAdversary):
 
 
 class LockBreaker(PbftAdversary):
-    """As leader of a later view it proposes a block of its own instead of the certified one."""
+    """Ignores the locked block when it leads a view after the first."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
+        """Replace a justified proposal with one for a new block."""
         if not isinstance(message, Proposal) or message.justification is None:
             return [effect]
-        seat, vote = self.seat, message.vote
-        block = self.machine.tip.make_block(seat.run_id, seat.me, list(seat.filling(vote.view)))
+        context, vote = self.context, message.vote
+        block = self.machine.tip.make_block(
+            context.run_id, context.me, list(context.filling(vote.view))
+        )
         own = self.vote(VoteKind.PROPOSE, vote.height, vote.view, block_digest(block))
         return [Broadcast(encode(Proposal(own, block, message.justification)))]
 
 
 class ForgingReplica(PbftAdversary):
-    """Sends votes in the names of others, and swaps authors and signers in what it sends."""
+    """Sends votes in the names of other validators."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
+        """Add a copy of each vote with a random author."""
         if not isinstance(message, Vote):
             return [effect]
-        victim = self.seat.random.choice(self.seat.peers)
+        victim = self.context.random.choice(self.context.peers)
         return [effect, Broadcast(encode(replace(message, author=victim)))]
 
 
 class GarbageSender(PbftAdversary):
-    """Sends damaged messages, huge numbers and noise between valid ones."""
+    """Mixes corrupted messages, extreme numbers and random bytes into its valid messages."""
 
     def change(self, effect: Send | Broadcast, message: Message) -> list[Effect]:
-        random = self.seat.random
+        """Follow the message with garbage, with probability ``GARBAGE_CHANCE``."""
+        random = self.context.random
         if random.random() > GARBAGE_CHANCE:
             return [effect]
         data = bytearray(effect.message)
         for _ in range(random.randint(1, 4)):
             data[random.randrange(len(data))] = random.randrange(256)
-        odd = [
-            HeightStatus(Height(TOP)),
-            BlockRequest(Height(TOP), NO_DIGEST),
-            self.vote(VoteKind.FINALIZE, Height(TOP), View(TOP), NO_DIGEST),
-            Timeout(self.vote(VoteKind.TIME_OUT, self.machine.height, View(TOP), NO_DIGEST), None),
+        extremes = [
+            HeightStatus(Height(MAX_COUNT)),
+            BlockRequest(Height(MAX_COUNT), NO_DIGEST),
+            self.vote(VoteKind.FINALIZE, Height(MAX_COUNT), View(MAX_COUNT), NO_DIGEST),
+            Timeout(
+                self.vote(VoteKind.TIME_OUT, self.machine.height, View(MAX_COUNT), NO_DIGEST), None
+            ),
         ]
         sent = [bytes(data), bytes(data[: random.randrange(len(data))]), random.randbytes(64)]
-        return [effect, *(Broadcast(d) for d in (*sent, encode(random.choice(odd))))]
+        return [effect, *(Broadcast(d) for d in (*sent, encode(random.choice(extremes))))]
 
 
 class TwinReplicas:
-    """Twins: two honest machines with one key, each heard by one half of the peers. They hold
-    different transactions, so as leaders they sign different blocks."""
+    """Two honest machines that share a key, each sending to one half of the validators.
 
-    def __init__(self, seat: PbftAdversaryContext) -> None:
-        self.seat = seat
-        self.twins = (seat.honest(None), seat.honest(b"b"))
-        others = [peer for peer in seat.peers if peer != seat.me]
-        seat.random.shuffle(others)
+    They hold different transactions, so as leaders they sign different blocks.
+    """
+
+    def __init__(self, context: PbftAdversaryContext) -> None:
+        self.context = context
+        self.twins = (context.honest(None), context.honest(b"b"))
+        others = [peer for peer in context.peers if peer != context.me]
+        context.random.shuffle(others)
         half = len(others) // 2
         self.audiences = (others[:half], others[half:])
 
     def start(self, now: float) -> list[Effect]:
+        """Start both twins."""
         return self._both(lambda twin: twin.start(now))
 
     def handle(self, event: Any, now: float) -> list[Effect]:
-        effects = self._both(lambda twin: handled(twin, event, now))
+        """Pass an input to both twins, and give the second an extra transaction of its own."""
+        effects = self._both(lambda twin: _handle_ignoring_halt(twin, event, now))
         if isinstance(event, Transaction):
             own = Transaction(b"z/" + event.tx)
-            effects += self._to(self.audiences[1], handled(self.twins[1], own, now))
+            effects += self._restrict(
+                self.audiences[1], _handle_ignoring_halt(self.twins[1], own, now)
+            )
         return effects
 
     def deadline(self) -> float | None:
+        """Return the earlier of the twins' deadlines."""
         times = [twin.deadline() for twin in self.twins]
         return min((t for t in times if t is not None), default=None)
 
     def _both(self, act: Callable[[PbftMachine], list[Effect]]) -> list[Effect]:
         pairs = zip(self.audiences, self.twins, strict=True)
-        return [e for audience, twin in pairs for e in self._to(audience, act(twin))]
+        return [e for audience, twin in pairs for e in self._restrict(audience, act(twin))]
 
-    def _to(self, audience: Sequence[PeerId], effects: Sequence[Effect]) -> list[Effect]:
+    def _restrict(self, audience: Sequence[PeerId], effects: Sequence[Effect]) -> list[Effect]:
         sent: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Broadcast):

@@ -1,12 +1,11 @@
-"""A seeded swarm of ledger validators alone, over the toy application: first safety, then liveness.
+"""Seeded fuzzing of PBFT on its own: a phase that checks safety, then one that checks liveness.
 
-The two phases are those of ``swarm.py``; without rounds a seed costs a fraction, meets hundreds of
-crashes, and shows mutants of the voting rules within a few seeds.
+The phases are those of ``sim/round/fuzz.py``. Without training rounds a seed is much cheaper and
+covers many crashes, so a few seeds suffice to catch a mutated voting rule.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -22,18 +21,18 @@ from torchbft.sim.runtime.faults import FaultInjector
 from torchbft.sim.runtime.network import NetworkConditions
 
 SAFETY_SECONDS = 40.0
-"""Virtual length of phase one: a dozen time-outs, dozens of blocks."""
+"""The virtual duration of the safety phase: about a dozen timeouts and dozens of blocks."""
 
 CRASH_EFFECTS = 6
-"""A crash falls between two of so many effects: those of one or two messages."""
+"""A crash occurs within this many effects, which is the output of one or two messages."""
 
 LIVENESS_SECONDS = 600.0
-"""Virtual time within which the core must finalize: nine of the longest views."""
+"""The virtual time that a healed quorum has to finalize: nine views of maximum length."""
 
 
 @dataclass(frozen=True, slots=True)
 class PbftFuzzParameters:
-    """What one seed means; drawn from it and printed with a failure."""
+    """The scenario that a seed generates. It is printed when the seed fails."""
 
     conditions: NetworkConditions
     adversaries: tuple[str, ...]
@@ -42,12 +41,13 @@ class PbftFuzzParameters:
     transactions: int
     sync_seconds: float
     isolation: float
-    """Chance that the first peer to finalize a height is cut off at that moment: only then can a
-    wrong view change make a fork."""
+    """The probability that the first validator to finalize a height is partitioned at that moment.
+    Only then can a faulty view change cause a fork.
+    """
 
     @classmethod
-    def drawn(cls, random: Random, byzantine: int) -> PbftFuzzParameters:
-        """The parameters of a seed."""
+    def draw(cls, random: Random, byzantine: int) -> PbftFuzzParameters:
+        """Draw a random scenario with the given number of Byzantine validators."""
         conditions = NetworkConditions(
             latency=random.choice([0.002, 0.02, 0.1]),
             jitter=random.choice([0.001, 0.01, 0.1]),
@@ -69,7 +69,7 @@ class PbftFuzzParameters:
 
 @dataclass(frozen=True, slots=True)
 class PbftFuzzResult:
-    """How a run ended. Empty lists are success; heights are of the honest peers at the end."""
+    """The outcome of one seed. Empty lists mean success; ``heights`` covers the honest peers."""
 
     seed: int
     parameters: PbftFuzzParameters
@@ -77,52 +77,46 @@ class PbftFuzzResult:
     liveness_failures: list[str]
     trace_hash: str
     heights: dict[str, int]
-    accused: tuple[str, ...]
-    seconds: float
-    """Virtual time that passed."""
-    messages: int
 
 
-class _Swarm:
-    """One run: what happens to the validators, and when."""
+class _FuzzRun:
+    """The faults and transactions of one seed."""
 
     def __init__(self, seed: int, peers: int, byzantine: int, faults: FaultModel | None) -> None:
         self.random = random = Random(f"swarm/{seed}")
-        self.parameters = PbftFuzzParameters.drawn(random, byzantine)
-        seats = sorted(random.sample(peer_names(peers), byzantine))
-        self.ledgers = PbftCluster(
+        self.parameters = drawn = PbftFuzzParameters.draw(random, byzantine)
+        attackers = sorted(random.sample(peer_names(peers), byzantine))
+        self.pbft = pbft = PbftCluster(
             peers,
             seed=seed,
-            liars=dict(zip(seats, self.parameters.adversaries, strict=True)),
-            conditions=self.parameters.conditions,
+            attackers=dict(zip(attackers, drawn.adversaries, strict=True)),
+            conditions=drawn.conditions,
             faults=faults,
-            sync_seconds=self.parameters.sync_seconds,
+            sync_seconds=drawn.sync_seconds,
         )
-        self.cluster, self.names = self.ledgers.cluster, self.ledgers.names
-        self.quorum = FaultModel(peers).quorum
+        self.cluster = cluster = pbft.cluster
+        self.injector = FaultInjector(cluster, pbft.honest, random, drawn.conditions, cluster.start)
         self.highest = Height(0)
-        self.chaos = FaultInjector(
-            self.cluster,
-            self.ledgers.honest,
-            random,
-            self.parameters.conditions,
-            self.cluster.start,
-        )
-        self.ledgers.listeners.append(self.on_effect)
+        pbft.listeners.append(self._isolate_first_finalizer)
 
-    def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        """Cut off the first peer to finalize a height for a while, if this seed does so."""
-        if isinstance(effect, Finalized) and effect.height > self.highest and self.chaos.is_active:
+    def _isolate_first_finalizer(self, peer: PeerId, effect: Effect) -> None:
+        if not isinstance(effect, Finalized) or not self.injector.is_active:
+            return
+        if effect.height > self.highest:
             self.highest = effect.height
             if self.random.random() < self.parameters.isolation:
-                self.chaos.isolate(peer)
+                self.injector.isolate(peer)
 
-    def phase_one(self) -> None:
-        """Anything may fail; nothing is demanded but safety."""
+    def safety_phase(self) -> None:
+        """Submit transactions under random faults. No progress is required."""
+        random, drawn, names = self.random, self.parameters, self.pbft.names
         self.cluster.start()
-        self.plan_transactions()
-        drawn = self.parameters
-        self.chaos.plan(
+        for i in range(drawn.transactions):
+            tx = f"{random.choice('abc')}/{i}".encode()
+            to = random.sample(names, random.randint(1, len(names)))
+            submit = partial(self.pbft.submit, tx, to)
+            self.cluster.clock.at(random.random() * SAFETY_SECONDS, submit)
+        self.injector.plan(
             SAFETY_SECONDS,
             crashes=drawn.crashes,
             partitions=drawn.partitions,
@@ -130,62 +124,45 @@ class _Swarm:
         )
         self.cluster.run(SAFETY_SECONDS)
 
-    def some_time(self) -> float:
-        return self.random.random() * SAFETY_SECONDS
+    def liveness_phase(self) -> list[str]:
+        """Heal a random quorum of honest validators, and return a failure unless it progresses."""
+        pbft = self.pbft
+        core = sorted(self.random.sample(pbft.honest, FaultModel(len(pbft.names)).quorum))
+        self.injector.heal(core)
+        txs = [f"{author}/late-{i}".encode() for author in "abc" for i in range(2)]
+        for tx in txs:
+            pbft.submit(tx, core)
 
-    def plan_transactions(self) -> None:
-        random = self.random
-        for i in range(self.parameters.transactions):
-            tx = f"{random.choice('abc')}/{i}".encode()
-            to = random.sample(self.names, random.randint(1, len(self.names)))
-            self.cluster.clock.at(self.some_time(), partial(self.ledgers.submit, tx, to))
+        def is_done() -> bool:
+            return len({pbft.height(name) for name in core}) == 1 and pbft.applied(txs, core)
 
-    def phase_two(self) -> list[str]:
-        """Heal a random core of n−f honest peers and demand progress."""
-        core = sorted(self.random.sample(self.ledgers.honest, self.quorum))
-        self.chaos.heal(core)
-        wanted = [f"{author}/late-{i}".encode() for author in "abc" for i in range(2)]
-        for tx in wanted:
-            self.ledgers.submit(tx, core)
-        done = self.cluster.run(LIVENESS_SECONDS, lambda: self.reached(core, wanted))
-        return [] if done else [self.stuck(core, wanted)]
-
-    def reached(self, core: Sequence[PeerId], wanted: Sequence[bytes]) -> bool:
-        """Whether the core applied all and agrees on the height."""
-        heights = {self.ledgers.height(name) for name in core}
-        return len(heights) == 1 and self.ledgers.applied(wanted, core)
-
-    def stuck(self, core: Sequence[PeerId], wanted: Sequence[bytes]) -> str:
-        ledgers = self.ledgers
-        missing = {
-            name: [tx for tx in wanted if not ledgers.applied([tx], [name])] for name in core
-        }
-        views = {name: (ledgers.machine(name).height, ledgers.machine(name).view) for name in core}
-        return f"seed {ledgers.seed}: missing {missing}, at {views}, liars {ledgers.liars}"
+        if self.cluster.run(LIVENESS_SECONDS, is_done):
+            return []
+        missing = {name: [tx for tx in txs if not pbft.applied([tx], [name])] for name in core}
+        views = {name: (pbft.machine(name).height, pbft.machine(name).view) for name in core}
+        return [f"seed {pbft.seed}: missing {missing}, at {views}, attackers {pbft.attackers}"]
 
 
 def run(
     seed: int, peers: int = 7, byzantine: int = 2, faults: FaultModel | None = None
 ) -> PbftFuzzResult:
-    """One seed of the ledger under ``peers`` validators, ``byzantine`` of them adversaries.
+    """Run one seed.
 
-    ``faults``: the quorum rule that the machines use; a wrong one must give violations. Raises
-    PreconditionError if there are more adversaries than can be tolerated.
+    Args:
+        seed: Determines the scenario and all randomness in it.
+        peers: The number of validators.
+        byzantine: How many of them are adversaries.
+        faults: Overrides the quorum rule. A wrong one must lead to violations.
+
+    Raises:
+        PreconditionError: If ``byzantine`` exceeds the fault bound.
     """
-    if not 0 <= byzantine <= FaultModel(peers).f:
-        raise PreconditionError(f"{byzantine} of {peers} Byzantine peers cannot be tolerated")
-    swarm = _Swarm(seed, peers, byzantine, faults)
-    swarm.phase_one()
-    failures = swarm.phase_two()
-    ledgers = swarm.ledgers
-    return PbftFuzzResult(
-        seed,
-        swarm.parameters,
-        ledgers.violations(),
-        failures,
-        ledgers.cluster.trace_hash,
-        {name: int(ledgers.height(name)) for name in ledgers.honest},
-        ledgers.accused,
-        ledgers.cluster.clock.now,
-        ledgers.cluster.messages,
-    )
+    if not 0 <= byzantine <= (f := FaultModel(peers).f):
+        what = f"byzantine must be between 0 and {f} for {peers} peers, got {byzantine}"
+        raise PreconditionError(what, code="too-many-byzantine")
+    fuzz = _FuzzRun(seed, peers, byzantine, faults)
+    fuzz.safety_phase()
+    failures, pbft = fuzz.liveness_phase(), fuzz.pbft
+    heights: dict[str, int] = {name: pbft.height(name) for name in pbft.honest}
+    trace_hash = pbft.cluster.trace_hash
+    return PbftFuzzResult(seed, fuzz.parameters, pbft.violations(), failures, trace_hash, heights)

@@ -1,4 +1,4 @@
-"""n ledger validators over the toy application, with every checker beside them, in one line."""
+"""A simulated PBFT cluster over the toy application, with all invariant checkers attached."""
 
 from __future__ import annotations
 
@@ -33,18 +33,31 @@ from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network, NetworkConditions
 
 GATE_TXS = 4
-"""The toy's phase is complete with this many pending transactions."""
+"""A leader proposes without waiting once this many transactions are pending."""
 
 
 def peer_names(peers: int) -> tuple[PeerId, ...]:
-    """Names of a simulated swarm."""
+    """Return the names of the peers in a simulation."""
     return tuple(PeerId(f"peer-{i:02d}") for i in range(peers))
 
 
 class PbftCluster(ClusterObserver):
-    """A cluster of validators; ``liars`` names the adversary in a peer's seat.
+    """A cluster of PBFT validators in virtual time.
 
-    ``faults``: the quorum rule that the machines use; a wrong one must give violations.
+    Args:
+        peers: The number of validators.
+        seed: Determines all randomness.
+        attackers: The Byzantine validators, each with its key in ``ADVERSARIES``.
+        conditions: The network's latency, bandwidth and loss.
+        faults: Overrides the quorum rule. A wrong one must make the checkers report violations.
+        sync_seconds: The duration of an fsync.
+
+    Example:
+        >>> pbft = PbftCluster(4)
+        >>> pbft.cluster.start()
+        >>> pbft.submit(b"hello")
+        >>> pbft.cluster.run(5.0, lambda: pbft.applied([b"hello"], pbft.names)), pbft.violations()
+        (True, [])
     """
 
     def __init__(
@@ -52,18 +65,18 @@ class PbftCluster(ClusterObserver):
         peers: int = 4,
         *,
         seed: int = 0,
-        liars: Mapping[PeerId, str] | None = None,
+        attackers: Mapping[PeerId, str] | None = None,
         conditions: NetworkConditions = HEALTHY,
         faults: FaultModel | None = None,
         sync_seconds: float = 0.002,
     ) -> None:
-        self.seed, self.liars = seed, dict(liars or {})
+        self.seed, self.attackers = seed, dict(attackers or {})
         self.run_id = sha256("sim/run", seed.to_bytes(8, "big"))
         self.names = peer_names(peers)
-        self.honest = tuple(name for name in self.names if name not in self.liars)
+        self.honest = tuple(name for name in self.names if name not in self.attackers)
         self.keys = {name: SigningKey.derive(bytes(32), name) for name in self.names}
-        members = (Validator(name, key.public) for name, key in self.keys.items())
-        self.validators = ValidatorSet(members, faults)
+        validators = (Validator(name, key.public) for name, key in self.keys.items())
+        self.validators = ValidatorSet(validators, faults)
         self.applications: dict[PeerId, ToyApplication] = {}
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self._seen = b""
@@ -82,8 +95,8 @@ class PbftCluster(ClusterObserver):
 
     def _add_checkers(self) -> None:
         keys = sorted(self.keys.items())
-        seats = [rounds.RoundMember(name, key.public, 1, False, True) for name, key in keys]
-        self._certificates = CertificatesAreValid(self.run_id, lambda height: seats)
+        members = [rounds.RoundMember(name, key.public, 1, False, True) for name, key in keys]
+        self._certificates = CertificatesAreValid(self.run_id, lambda height: members)
         self._accusations = HonestAreNotAccused(frozenset(self.honest))
         self.checkers: list[Checker] = [
             OneBlockPerHeight(),
@@ -95,28 +108,30 @@ class PbftCluster(ClusterObserver):
         ]
 
     def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
-        if name in self.liars:
-            seat = PbftAdversaryContext(
+        if name in self.attackers:
+            context = PbftAdversaryContext(
                 self.run_id,
                 name,
                 self.names,
                 self.keys[name],
                 Random(f"{self.seed}/{name}"),
-                lambda censored: self._ledger(name, {}, ToyApplication(censored)),
+                lambda censored: self._new_machine(name, {}, ToyApplication(censored)),
             )
-            return ADVERSARIES[self.liars[name]](seat)
+            return ADVERSARIES[self.attackers[name]](context)
         for checker in self.checkers:
             checker.on_start(name)
         self.applications[name] = ToyApplication()
-        return self._ledger(name, records, self.applications[name])
+        return self._new_machine(name, records, self.applications[name])
 
-    def _ledger(self, name: PeerId, records: Records, application: ToyApplication) -> PbftMachine:
+    def _new_machine(
+        self, name: PeerId, records: Records, application: ToyApplication
+    ) -> PbftMachine:
         config = PbftConfig(self.run_id, name, proposal_wait=0.2, view_timeout=2.0, resend=0.5)
         key, validators = self.keys[name], self.validators
         return PbftMachine(config, key, validators, application, _gate, records)
 
     def _on_effect(self, peer: PeerId, effect: Effect, now: float) -> list[tuple[float, object]]:
-        if peer not in self.liars:
+        if peer not in self.attackers:
             for checker in self.checkers:
                 checker.on_effect(peer, effect)
                 if isinstance(effect, Finalized):
@@ -126,45 +141,46 @@ class PbftCluster(ClusterObserver):
         return []
 
     def _on_message(self, peer: PeerId, message: bytes) -> None:
-        if peer not in self.liars and message is not self._seen:
-            self._seen = message  # a broadcast comes by once per receiver
+        if peer not in self.attackers and message is not self._seen:
+            self._seen = message  # check a broadcast once, not once per recipient
             value = try_decode_message(message)
             for checker in self.checkers:
                 checker.on_message(peer, value)
 
     def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
-        if log == "blocks" and peer not in self.liars:
+        """Pass each block that an honest validator persists to the checkers."""
+        if log == "blocks" and peer not in self.attackers:
             finalized = decode_finalized(record)
             for checker in self.checkers:
                 checker.on_block(peer, finalized)
 
     def submit(self, tx: bytes, to: Iterable[PeerId] | None = None) -> None:
-        """Hand a transaction to some peers, or to all."""
+        """Give a transaction to the validators in ``to``, by default to all."""
         for name in self.names if to is None else to:
             self.cluster.feed(name, Transaction(tx))
 
     def machine(self, name: PeerId) -> PbftMachine:
-        """The running machine of an honest peer."""
+        """Return the running machine of an honest validator."""
         machine = self.cluster.nodes[name].machine
         if not isinstance(machine, PbftMachine):
-            raise MisuseError(f"{name} runs no honest ledger")
+            raise MisuseError(f"{name} is Byzantine or not running")
         return machine
 
     def height(self, name: PeerId) -> Height:
-        """The last height that an honest peer's application took in."""
+        """Return the last height that an honest validator has executed."""
         return self.applications[name].info().last_height
 
     def applied(self, txs: Sequence[bytes], peers: Iterable[PeerId]) -> bool:
-        """Whether these peers applied all of these transactions."""
+        """Return whether all of these validators have executed all of these transactions."""
         return all(tx in self.applications[name].applied for name in peers for tx in txs)
 
     @property
     def accused(self) -> tuple[str, ...]:
-        """Everybody against whom an honest peer found evidence."""
+        """The validators against which an honest one has found evidence."""
         return tuple(sorted(self._accusations.accused))
 
     def violations(self) -> list[str]:
-        """All that the checkers found, after a look at the honest peers' disks."""
+        """Check the blocks on the honest validators' disks, and return all violations so far."""
         for name in self.honest:
             for record in self.cluster.nodes[name].disk.read().get("blocks", ()):
                 self._certificates.check(name, decode_finalized(record))

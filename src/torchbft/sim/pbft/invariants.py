@@ -1,8 +1,8 @@
-"""What must hold in every run, one property each, checked outside the code under test.
+"""Safety invariants of PBFT, one checker each, evaluated outside the code under test.
 
-A checker sees what honest peers send and finalize. It keeps its own reading of the rules (quorum,
-contradiction) and shares only the wire format and the signature check with the ledger. Those of
-rounds are in ``round_checkers.py``.
+A checker observes what honest peers send and finalize. It implements quorums and conflicts
+independently, sharing only the wire format and signature verification with the protocol. The
+invariants of training rounds are in ``sim/round/invariants.py``.
 """
 
 from __future__ import annotations
@@ -32,31 +32,35 @@ from torchbft.sim.runtime.validator_history import quorum_power, voting_power
 
 
 class Checker:
-    """Base: collects violations, each a line that names the peer and what broke."""
+    """Base class of the checkers. Subclasses override the hooks that they need.
+
+    Attributes:
+        violations: One line per violation, naming the peer and the broken invariant.
+    """
 
     def __init__(self) -> None:
         self.violations: list[str] = []
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        """An honest peer's apply effect."""
+        """Observe an effect of an honest peer other than a write or a send."""
 
     def on_message(self, peer: PeerId, message: object) -> None:
-        """A decoded message that an honest peer sends."""
+        """Observe a decoded message that an honest peer sends."""
 
     def on_start(self, peer: PeerId) -> None:
-        """An honest peer starts or restarts."""
+        """Observe an honest peer starting or restarting."""
 
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
-        """An honest peer wrote down a block as final."""
+        """Observe an honest peer persisting a finalized block."""
 
     def on_statement(self, peer: PeerId, statement: ParsedTx) -> None:
-        """An honest peer wrote down a statement of a round, its own or one that it passes on."""
+        """Observe an honest peer persisting a round statement, its own or one that it relays."""
 
     def on_state(self, peer: PeerId, height: Height, digest: bytes) -> None:
-        """An honest peer's application stands so after a height."""
+        """Observe the digest of an honest peer's application state after a height."""
 
     def on_receive(self, peer: PeerId, message: object) -> None:
-        """A decoded message is about to reach an honest peer."""
+        """Observe a decoded message just before an honest peer receives it."""
 
 
 class OneBlockPerHeight(Checker):
@@ -67,6 +71,7 @@ class OneBlockPerHeight(Checker):
         self.blocks: dict[Height, bytes] = {}
 
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
+        """Compare the block with the first one seen at its height."""
         height = finalized.block.height
         digest = sha256("checker/block", encode(finalized.block))
         if self.blocks.setdefault(height, digest) != digest:
@@ -74,16 +79,18 @@ class OneBlockPerHeight(Checker):
 
 
 class HeightsInOrder(Checker):
-    """Within one life a peer finalizes every height once, in order."""
+    """Between restarts, a peer finalizes each height once and in order."""
 
     def __init__(self) -> None:
         super().__init__()
         self._last: dict[PeerId, Height] = {}
 
     def on_start(self, peer: PeerId) -> None:
+        """Forget the peer's last height, since a crash may have lost unsynced blocks."""
         self._last.pop(peer, None)
 
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
+        """Check that the block follows the peer's previous one."""
         last, height = self._last.get(peer), finalized.block.height
         if last is not None and height != last + 1:
             self.violations.append(f"{peer} finalized {height} after {last}")
@@ -91,8 +98,10 @@ class HeightsInOrder(Checker):
 
 
 class OneVotePerSlot(Checker):
-    """An honest peer never signs two different votes for one slot, across any restarts, nor a
-    time-out that hides a certificate by which it voted to finalize."""
+    """An honest peer never signs two different votes for one slot, even across restarts.
+
+    Nor does it sign a timeout that hides a prepare certificate on which it voted to finalize.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -100,16 +109,17 @@ class OneVotePerSlot(Checker):
         self._finalized_in: dict[tuple[PeerId, Height], int] = {}
 
     def on_message(self, peer: PeerId, message: object) -> None:
+        """Compare a peer's own vote with its earlier ones."""
         vote = message.vote if isinstance(message, Proposal | Timeout) else message
         if not isinstance(vote, Vote) or vote.author != peer:
             return
         slot = (peer, vote.height, vote.kind, vote.view)
-        said = (vote.digest, vote.high)
-        if self._signed.setdefault(slot, said) != said:
+        content = (vote.digest, vote.high)
+        if self._signed.setdefault(slot, content) != content:
             self.violations.append(f"{peer} signed twice: {vote.kind.name} {slot[1]}/{slot[3]}")
-        self._follow_lock(peer, vote)
+        self._check_lock(peer, vote)
 
-    def _follow_lock(self, peer: PeerId, vote: Vote) -> None:
+    def _check_lock(self, peer: PeerId, vote: Vote) -> None:
         key = (peer, vote.height)
         locked = self._finalized_in.get(key, -1)
         if vote.kind is VoteKind.FINALIZE:
@@ -119,14 +129,17 @@ class OneVotePerSlot(Checker):
 
 
 class CertificatesAreValid(Checker):
-    """Every block that an honest peer serves was signed by n−f (of the power) of its height's
-    validators, whom ``validators`` tells in order of name."""
+    """Every block that an honest peer serves is signed by n−f of its height's voting power.
+
+    ``validators`` returns the validators of a height, sorted by name.
+    """
 
     def __init__(self, run_id: bytes, validators: Callable[[int], Sequence[RoundMember]]) -> None:
         super().__init__()
         self._run_id, self._validators = run_id, validators
 
     def on_message(self, peer: PeerId, message: object) -> None:
+        """Check each block of a catch-up response."""
         if isinstance(message, BlockBatch):
             for encoded in message.blocks:
                 self.check(peer, decode_finalized(encoded))
@@ -134,39 +147,37 @@ class CertificatesAreValid(Checker):
     def check(self, peer: PeerId, finalized: FinalizedBlock) -> None:
         """Check a block that this peer has finalized."""
         certificate = finalized.certificate
-        seats, valid = self._validators(certificate.height), set()
+        members, valid = self._validators(certificate.height), set()
         for index, signature in zip(certificate.signers, certificate.signatures, strict=True):
             slot = (VoteKind.FINALIZE, certificate.height, certificate.view)
-            seat = seats[index] if index < len(seats) else None
-            name = seat.name if seat else ""
+            member = members[index] if index < len(members) else None
+            name = member.name if member else ""
             vote = Vote(*slot, View(0), certificate.digest, name, signature)
-            if seat and vote_is_signed(seat.voting, self._run_id, vote):
+            if member and vote_is_signed(member.voting, self._run_id, vote):
                 valid.add(name)
         digest = sha256("ledger/block", encode(finalized.block))
-        strangers = len(certificate.signers) > len(valid)
-        if (
-            strangers
-            or voting_power(seats, valid) < quorum_power(seats)
-            or digest != certificate.digest
-        ):
+        has_invalid = len(certificate.signers) > len(valid)
+        has_quorum = voting_power(members, valid) >= quorum_power(members)
+        if has_invalid or not has_quorum or digest != certificate.digest:
             height = finalized.block.height
             self.violations.append(f"{peer} holds a bad certificate at height {height}")
 
 
 class OneApplicationState(Checker):
-    """After one height all honest applications are in one state."""
+    """All honest applications are in the same state after each height."""
 
     def __init__(self) -> None:
         super().__init__()
         self._digests: dict[Height, bytes] = {}
 
     def on_state(self, peer: PeerId, height: Height, digest: bytes) -> None:
+        """Compare the digest with the first one seen at its height."""
         if self._digests.setdefault(height, digest) != digest:
             self.violations.append(f"{peer} has another state after height {height}")
 
 
 class HonestAreNotAccused(Checker):
-    """Evidence names Byzantine peers only."""
+    """Evidence never names an honest peer. ``accused`` collects everyone that it names."""
 
     def __init__(self, honest: frozenset[PeerId]) -> None:
         super().__init__()
@@ -174,6 +185,7 @@ class HonestAreNotAccused(Checker):
         self.accused: set[str] = set()
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        """Record and check an accusation."""
         if isinstance(effect, PbftAccusation):
             self.accused.add(effect.evidence.accused)
             if effect.evidence.accused in self._honest:
@@ -181,7 +193,7 @@ class HonestAreNotAccused(Checker):
 
 
 def try_decode_message(message: bytes) -> object:
-    """A message as the wire format reads it, or None."""
+    """Decode a PBFT message, or return None if it is malformed."""
     try:
         return decode_message(message)
     except DecodeError:

@@ -1,6 +1,6 @@
-"""One real validator among puppets: a test holds all keys and says what the others send, and when.
+"""One real PBFT validator surrounded by scripted ones, for testing single protocol steps.
 
-For tests of single steps, where a cluster would decide too much by itself.
+The test holds all keys and decides what the other validators send, and when.
 """
 
 from __future__ import annotations
@@ -44,8 +44,20 @@ _T = TypeVar("_T")
 
 
 class ScriptedValidators:
-    """Validators ``p0`` to ``p{n-1}``; ``p{me}`` is real. At height h, view v, ``p{(h+v) % n}``
-    leads. ``effects`` holds what the last input caused; ``records`` what was persisted."""
+    """Validators ``p0`` to ``p{n-1}``, of which only ``p{me}`` runs a real machine.
+
+    ``p{(h+v) % n}`` leads view v of height h, as long as no leader has failed.
+
+    Attributes:
+        effects: The effects of the last input.
+        records: Everything that the real validator has persisted, by log.
+
+    Example:
+        >>> net = ScriptedValidators(me=1)
+        >>> _ = net.give_tx(b"hello")
+        >>> [proposal.block.txs for proposal in net.sent(Proposal)]
+        [(b'hello',)]
+    """
 
     def __init__(
         self,
@@ -70,7 +82,7 @@ class ScriptedValidators:
         self.restart()
 
     def restart(self, records: Records | None = None) -> list[Effect]:
-        """Forget the machine and start one from these records, or from all that was persisted."""
+        """Restart the real validator from these records, by default from all that it persisted."""
         self.records = {log: list(kept) for log, kept in (records or self.records).items()}
         self.application = ToyApplication()
         key = self.keys[self.me]
@@ -85,22 +97,20 @@ class ScriptedValidators:
                 self.records.setdefault(effect.log, []).append(effect.record)
         return effects
 
-    # -- inputs
-
     def give(self, sender: PeerId, message: Wire) -> list[Effect]:
-        """Let the real validator receive a message."""
+        """Deliver a message to the real validator."""
         return self.give_bytes(sender, encode(message))
 
     def give_bytes(self, sender: PeerId, data: bytes) -> list[Effect]:
-        """Let it receive any bytes."""
+        """Deliver raw bytes to the real validator."""
         return self._keep(self.machine.handle(Received(sender, data), self.now))
 
     def give_tx(self, tx: bytes, sender: PeerId | None = None) -> list[Effect]:
-        """Let it receive a transaction."""
+        """Deliver a transaction to the real validator."""
         return self._keep(self.machine.handle(Transaction(tx, sender), self.now))
 
     def wait(self, seconds: float) -> list[Effect]:
-        """Let time pass, with a tick at each deadline; all effects of that."""
+        """Advance the clock, ticking at each deadline, and return all effects."""
         end, effects = self.now + seconds, list[Effect]()
         while (deadline := self.machine.deadline()) is not None and deadline <= end:
             self.now = max(self.now, deadline)
@@ -108,14 +118,12 @@ class ScriptedValidators:
         self.now, self.effects = end, effects
         return effects
 
-    # -- what puppets sign
-
     def leader(self, view: int = 0) -> PeerId:
-        """The leader of a view at the current height, while no leader has failed."""
+        """Return the leader of a view at the current height, assuming that no leader has failed."""
         return self.names[(self.machine.height + view) % len(self.names)]
 
     def block(self, *txs: bytes, view: int = 0) -> Block:
-        """A block on the real validator's tip by the leader of a view."""
+        """Build a block on the real validator's tip, proposed by the leader of ``view``."""
         return self.machine.tip.make_block(self.run_id, self.leader(view), txs or (b"tx",))
 
     def vote(
@@ -128,7 +136,7 @@ class ScriptedValidators:
         height: int | None = None,
         high: int = 0,
     ) -> Vote:
-        """A vote by any validator."""
+        """Sign a vote as any validator."""
         at = Height(self.machine.height if height is None else height)
         slot = (kind, at, View(view))
         return sign_vote(self.keys[author], self.run_id, author, *slot, digest, View(high))
@@ -136,7 +144,7 @@ class ScriptedValidators:
     def proposal(
         self, block: Block, *, view: int = 0, justification: TimeoutCertificate | None = None
     ) -> Proposal:
-        """A proposal by the leader of a view."""
+        """Sign a proposal as the leader of ``view``."""
         vote = self.vote(self.leader(view), VoteKind.PROPOSE, block_digest(block), view=view)
         return Proposal(vote, block, justification)
 
@@ -148,7 +156,7 @@ class ScriptedValidators:
         view: int = 0,
         signers: Sequence[PeerId] | None = None,
     ) -> Certificate:
-        """Votes of the first n−f puppets, or of these signers."""
+        """Build a certificate signed by ``signers``, by default the first n−f other validators."""
         chosen = self.others[: self.quorum] if signers is None else signers
         votes = {name: self.vote(name, kind, digest, view=view) for name in chosen}
         return make_certificate(votes, self.validators)
@@ -156,41 +164,38 @@ class ScriptedValidators:
     def timeout(
         self, author: PeerId, view: int = 0, prepared: Certificate | None = None
     ) -> Timeout:
-        """A time-out by a puppet."""
+        """Sign a timeout as any validator."""
         high = 0 if prepared is None else prepared.view + 1
         return Timeout(self.vote(author, VoteKind.TIME_OUT, view=view, high=high), prepared)
 
     def timeouts(self, view: int = 0, prepared: Certificate | None = None) -> TimeoutCertificate:
-        """Time-outs of the first n−f puppets in a view."""
+        """Build a timeout certificate signed by the first n−f other validators."""
         chosen = self.others[: self.quorum]
         votes = {name: self.timeout(name, view, prepared).vote for name in chosen}
         return make_timeout_certificate(votes, self.validators, prepared)
 
     def finalized(self, block: Block, *, view: int = 0) -> FinalizedBlock:
-        """A block with a finalize certificate of puppets."""
-        return FinalizedBlock(
-            block, self.certificate(VoteKind.FINALIZE, block_digest(block), view=view)
-        )
-
-    # -- what the real validator did
+        """Attach a finalize certificate from the other validators to a block."""
+        certificate = self.certificate(VoteKind.FINALIZE, block_digest(block), view=view)
+        return FinalizedBlock(block, certificate)
 
     def sent(self, type_: type[_T]) -> list[_T]:
-        """Messages of a type that the last input caused."""
+        """Return the messages of one type that the last input caused."""
         return [m for _, m in self.posts() if isinstance(m, type_)]
 
     def posts(self) -> Iterable[tuple[PeerId | None, Message]]:
-        """All messages that the last input caused, each with its receiver (None: all)."""
+        """Yield (recipient, message) for the last input. The recipient of a broadcast is None."""
         for effect in self.effects:
             if isinstance(effect, Send | Broadcast):
                 to = effect.to if isinstance(effect, Send) else None
                 yield to, decode_message(effect.message)
 
     def voted(self, kind: VoteKind) -> list[Vote]:
-        """Votes of a kind, the real validator's own, that the last input made it send."""
+        """Return the real validator's own votes of one kind that the last input caused."""
         votes = self.sent(Vote)
         votes += [m.vote for m in self.sent(Proposal)] + [m.vote for m in self.sent(Timeout)]
         return [vote for vote in votes if vote.kind is kind and vote.author == self.me]
 
     def applied(self, type_: type[_T]) -> list[_T]:
-        """Apply effects of a type that the last input caused."""
+        """Return the effects of one type that the last input caused."""
         return [effect for effect in self.effects if isinstance(effect, type_)]

@@ -7,14 +7,22 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from calling import D, added, agree, tensors
-from torchbft.attacks.protocol import collective as liars
+from collective_calls import D, added, agree, tensors
+from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce import evidence, machine, state
+from torchbft.protocols.allreduce import evidence, state
+from torchbft.protocols.allreduce.availability import (
+    ABSENT,
+    BAD_REVEAL,
+    EQUIVOCATED,
+    NOT_FINITE,
+    WITHHELD,
+)
 from torchbft.protocols.allreduce.interface import FetchPart
+from torchbft.protocols.allreduce.local_call import TOO_LATE
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import PACE, CollectiveCluster
+from torchbft.sim.collective.harness import TIMEOUTS, CollectiveCluster
 from torchbft.sim.runtime.network import NetworkConditions
 
 SUM = CallSpec("all_reduce", "commitment", "sum", "float32", (D,))
@@ -41,10 +49,10 @@ def test_without_liars_everybody_gets_the_sum_of_all(members: int) -> None:
     assert group.run(1)
     assert agree(group) == group.names
     assert torch.equal(group.result(group.names[0], 1), added([given[n] for n in group.names]))
-    assert group.cluster.clock.now < PACE.timeout  # no deadline was waited for
+    assert group.cluster.clock.now < TIMEOUTS.timeout  # no deadline was waited for
 
 
-@pytest.mark.parametrize("lie", liars.VALUE_ATTACKS)
+@pytest.mark.parametrize("lie", attacks.VALUE_ATTACKS)
 def test_a_lie_that_was_committed_to_counts_and_is_the_same_lie_for_all(lie: type) -> None:
     group = CollectiveCluster(4, liars={2: lie})
     given = tensors(group)
@@ -53,18 +61,18 @@ def test_a_lie_that_was_committed_to_counts_and_is_the_same_lie_for_all(lie: typ
     assert agree(group) == group.names
     result = group.result(group.honest[0], 1)
     honest = added([given[n] for n in group.names])
-    assert not torch.equal(result, honest) or lie is liars.Ulp  # which addition may round away
+    assert not torch.equal(result, honest) or lie is attacks.Ulp  # which addition may round away
     assert not any(desk.accused for desk in group.hosts.values())
 
 
 CASES = {
-    liars.Copier: "bad opening",
-    liars.CommitEquivocator: ("equivocated", "bad opening"),  # as the leader saw both, or one
-    liars.RevealWithholder: "withheld",
-    liars.Deserter: "withheld",
-    liars.MismatchedReveal: "bad opening",
-    liars.SilentMember: "absent",
-    liars.NotANumberElement: "not finite",
+    attacks.Copier: BAD_REVEAL,
+    attacks.CommitEquivocator: (EQUIVOCATED, BAD_REVEAL),  # as the leader saw both, or one
+    attacks.RevealWithholder: WITHHELD,
+    attacks.Deserter: WITHHELD,
+    attacks.MismatchedReveal: BAD_REVEAL,
+    attacks.SilentMember: ABSENT,
+    attacks.NotANumberElement: NOT_FINITE,
 }
 
 
@@ -80,11 +88,11 @@ def test_a_liar_is_left_out_by_all_alike_and_within_two_deadlines(lie: type, sea
     assert reason.startswith(CASES[lie])
     result = group.result(group.honest[0], 1)
     assert torch.equal(result, added([given[n] for n in group.honest]) * (4 / 3))
-    assert group.cluster.clock.now < 2 * PACE.timeout + SLACK
+    assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
 def test_one_who_denies_everything_changes_nothing() -> None:
-    group = CollectiveCluster(4, liars={1: liars.Denier})
+    group = CollectiveCluster(4, liars={1: attacks.Denier})
     group.call(1, SUM, tensors(group))
     assert group.run(1)
     assert agree(group) == group.names
@@ -93,8 +101,8 @@ def test_one_who_denies_everything_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("lie", "faults"),
     [
-        (liars.CommitEquivocator, {Fault.EQUIVOCATION, Fault.BAD_OPENING}),
-        (liars.MismatchedReveal, {Fault.BAD_OPENING}),
+        (attacks.CommitEquivocator, {Fault.EQUIVOCATION, Fault.BAD_OPENING}),
+        (attacks.MismatchedReveal, {Fault.BAD_OPENING}),
     ],
 )
 def test_what_convinces_others_is_left_behind(lie: type, faults: set[Fault]) -> None:
@@ -104,11 +112,11 @@ def test_what_convinces_others_is_left_behind(lie: type, faults: set[Fault]) -> 
     found = [e for name in group.honest for e in group.hosts[name].accused]
     assert {e.accused for e in found} == {group.names[2]}
     assert {e.fault for e in found} <= faults
-    assert all(evidence.check(e, group.group) for e in found)
+    assert all(evidence.is_call_fault_proof(e, group.group) for e in found)
 
 
 @pytest.mark.parametrize(
-    "pair", list(product(CASES, [liars.RevealWithholder, liars.CommitEquivocator]))
+    "pair", list(product(CASES, [attacks.RevealWithholder, attacks.CommitEquivocator]))
 )
 def test_two_liars_of_seven_do_not_split_the_honest(pair: tuple[type, type]) -> None:
     group = CollectiveCluster(7, liars={0: pair[0], 4: pair[1]})
@@ -119,7 +127,7 @@ def test_two_liars_of_seven_do_not_split_the_honest(pair: tuple[type, type]) -> 
     assert set(group.honest) <= set(accepted)
     values = [given[name] for name in accepted]
     assert torch.equal(group.result(group.honest[0], 1), added(values) / len(values))
-    assert group.cluster.clock.now < 2 * PACE.timeout + SLACK
+    assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
 def test_the_others_finish_when_a_peer_is_dead() -> None:
@@ -130,10 +138,10 @@ def test_the_others_finish_when_a_peer_is_dead() -> None:
     assert group.run(1)
     outcomes = {n: group.hosts[n].decided[1] for n in group.names if n != dead}
     assert {o.accepted for o in outcomes.values()} == {tuple(outcomes)}
-    assert group.cluster.clock.now < 2 * PACE.timeout + SLACK
+    assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
-class Foreseer(liars.CollectiveAgent):
+class Foreseer(attacks.CollectiveAgent):
     """Contributes what it knows that an honest member will, and serves nothing."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
@@ -155,11 +163,11 @@ def test_who_foresees_a_contribution_takes_no_place_from_its_author(mode: str, s
         )
         assert group.run(call)
         assert agree(group, call) == group.names
-        assert group.cluster.clock.now - began < PACE.timeout
+        assert group.cluster.clock.now - began < TIMEOUTS.timeout
 
 
 def test_one_honest_holder_serves_the_others() -> None:
-    group = CollectiveCluster(4, liars={3: liars.SelectiveRevealer})
+    group = CollectiveCluster(4, liars={3: attacks.SelectiveRevealer})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
@@ -168,7 +176,7 @@ def test_one_honest_holder_serves_the_others() -> None:
 
 
 def test_who_was_absent_is_not_waited_for_again_until_it_is_back() -> None:
-    group = CollectiveCluster(4, liars={3: liars.SilentMember})
+    group = CollectiveCluster(4, liars={3: attacks.SilentMember})
     took = []
     for call in (1, 2, 3):
         began = group.cluster.clock.now
@@ -176,13 +184,13 @@ def test_who_was_absent_is_not_waited_for_again_until_it_is_back() -> None:
         assert group.run(call)
         took.append(group.cluster.clock.now - began)
         assert agree(group, call) == group.honest
-    assert took[0] > PACE.timeout > 4 * max(took[1:])
+    assert took[0] > TIMEOUTS.timeout > 4 * max(took[1:])
 
 
 def test_a_latecomer_gets_the_result_and_is_in_the_next_call() -> None:
     group = CollectiveCluster(4)
     given, late = tensors(group), group.names[2]
-    group.call(1, SUM, given, delays={late: 4 * PACE.timeout})
+    group.call(1, SUM, given, delays={late: 4 * TIMEOUTS.timeout})
     assert group.run(1)
     assert late not in agree(group)
     group.call(2, SUM, tensors(group, 2))
@@ -200,9 +208,9 @@ def test_a_call_that_the_others_left_behind_ends(monkeypatch: pytest.MonkeyPatch
     for call in range(2, 9):
         group.call(call, SUM, tensors(group, call))
     assert group.run(8)
-    assert group.cluster.clock.now < PACE.timeout
+    assert group.cluster.clock.now < TIMEOUTS.timeout
     others = [name for name in group.names if name != group.names[2]]
-    assert {group.hosts[name].decided[1].failure for name in others} == {machine.TOO_LATE}
+    assert {group.hosts[name].decided[1].failure for name in others} == {TOO_LATE}
 
 
 def test_ranks_that_call_different_things_are_told_apart_before_anything_moves() -> None:
@@ -244,7 +252,7 @@ def test_without_a_quorum_of_equal_calls_all_fail_alike() -> None:
 @pytest.mark.parametrize("seed", [1, 2])
 def test_bad_networks_cost_time_and_nothing_else(conditions: NetworkConditions, seed: int) -> None:
     group = CollectiveCluster(
-        4, seed=seed, liars={seed: liars.RevealWithholder}, conditions=conditions
+        4, seed=seed, liars={seed: attacks.RevealWithholder}, conditions=conditions
     )
     group.call(1, SUM, tensors(group))
     assert group.run(1, seconds=300.0)
@@ -252,7 +260,7 @@ def test_bad_networks_cost_time_and_nothing_else(conditions: NetworkConditions, 
 
 
 def test_members_say_from_which_call_on_they_need_bytes() -> None:
-    group = CollectiveCluster(4, liars={2: liars.SilentMember})
+    group = CollectiveCluster(4, liars={2: attacks.SilentMember})
     for call in (1, 2, 3):
         group.call(call, SUM, tensors(group, call))
         assert group.run(call)
@@ -265,12 +273,12 @@ def test_who_comes_when_the_bytes_are_gone_is_told() -> None:
     group = CollectiveCluster(4)
     given, late = tensors(group), group.names[2]
     others = [name for name in group.names if name != late]
-    group.call(1, SUM, given, delays={late: 4 * PACE.timeout})
+    group.call(1, SUM, given, delays={late: 4 * TIMEOUTS.timeout})
     assert group.cluster.run(60.0, lambda: all(1 in group.hosts[n].decided for n in others))
     for name in others:
         group.hosts[name].tensors.clear()
     assert group.cluster.run(60.0, lambda: 1 in group.hosts[late].decided)
-    assert "too far behind" in group.hosts[late].decided[1].failure
+    assert group.hosts[late].decided[1].failure == TOO_LATE
 
 
 def test_many_calls_at_once_are_kept_apart() -> None:
@@ -287,14 +295,14 @@ def test_many_calls_at_once_are_kept_apart() -> None:
 
 def test_a_broadcast_from_a_lying_root_gives_equality() -> None:
     spec = CallSpec("broadcast", "commitment", "gather", "float32", (D,), root="peer-01")
-    group = CollectiveCluster(4, liars={1: liars.RevealWithholder})
+    group = CollectiveCluster(4, liars={1: attacks.RevealWithholder})
     given: dict = dict.fromkeys(group.names)
     given[group.names[1]] = torch.ones(D)
     group.call(1, spec, given)
     assert group.run(1)
     agree(group)
     assert "peer-01" in group.hosts[group.honest[0]].decided[1].failure
-    fine = CollectiveCluster(4, liars={1: liars.Noise})
+    fine = CollectiveCluster(4, liars={1: attacks.Noise})
     fine.call(1, spec, given)
     assert fine.run(1)
     assert agree(fine) == ("peer-01",)

@@ -9,11 +9,8 @@ from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce import messages as m
 from torchbft.protocols.allreduce.application import CollectiveApplication
 from torchbft.protocols.allreduce.interface import BeginCall, SubmitCallTx
-from torchbft.protocols.allreduce.machine import (
-    RESEND_SECONDS,
-    AllReduceMachine,
-    CollectiveConfig,
-)
+from torchbft.protocols.allreduce.machine import AllReduceMachine, CollectiveConfig
+from torchbft.protocols.allreduce.member import RESEND_SECONDS
 from torchbft.protocols.allreduce.state import Group
 
 NAMES = tuple(PeerId(name) for name in "abcd")

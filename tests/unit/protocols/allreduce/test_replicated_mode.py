@@ -6,15 +6,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from calling import D, added, tensors
-from torchbft.attacks.protocol import collective as liars
+from checks import raises
+from collective_calls import D, added, tensors
+from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.errors import PreconditionError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.sim.collective.harness import CollectiveCluster
 
 
-class Colluder(liars.CollectiveAgent):
+class Colluder(attacks.CollectiveAgent):
     """All of them say the same wrong thing."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
@@ -53,7 +54,13 @@ def test_the_result_is_that_of_each_part_once(op: str, share: int) -> None:
     assert max(group.payload_bytes.values()) <= 4 * D * len(group.names) * 2
 
 
-LIES = [*liars.VALUE_ATTACKS, liars.NotANumberElement, Colluder, liars.SilentMember, liars.Copier]
+LIES = [
+    *attacks.VALUE_ATTACKS,
+    attacks.NotANumberElement,
+    Colluder,
+    attacks.SilentMember,
+    attacks.Copier,
+]
 
 
 @pytest.mark.parametrize("lie", LIES)
@@ -67,7 +74,7 @@ def test_with_2f_plus_1_replicas_the_result_is_right_whatever_f_say(lie: type) -
 
 
 def test_with_f_plus_1_replicas_a_lie_is_reported_and_the_other_part_is_right() -> None:
-    group = CollectiveCluster(4, liars={3: liars.Ulp})
+    group = CollectiveCluster(4, liars={3: attacks.Ulp})
     values = called(group, [0, 0, 1, 1])
     assert disputed(group) == (1,)
     assert torch.equal(group.result(group.honest[0], 1), values[0])
@@ -98,5 +105,5 @@ def test_however_replicas_and_liars_are_spread_no_wrong_part_is_ever_added() -> 
 def test_too_few_members_for_the_parts_are_refused() -> None:
     arithmetic.check_spec(spec(2), 4)
     for parts, members in ((3, 4), (0, 4), (3, 7)):
-        with pytest.raises(PreconditionError, match="f\\+1"):
+        with raises(PreconditionError, "too-few-replicas"):
             arithmetic.check_spec(spec(parts), members)

@@ -9,16 +9,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from calling import D, agree, tensors
+from collective_calls import D, agree, tensors
 from torchbft import robust
-from torchbft.attacks.protocol import collective as liars
+from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import arithmetic, reduction
+from torchbft.protocols.allreduce.availability import NOT_FINITE
 from torchbft.protocols.allreduce.interface import BeginCall, FetchPart, ReduceSlice
 from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
+from torchbft.protocols.allreduce.slices import FALSE_ACCUSATION, WRONG_SLICE
 from torchbft.protocols.allreduce.state import Group, GroupState, WindowKind
-from torchbft.sim.collective.harness import PACE, CollectiveCluster
+from torchbft.sim.collective.harness import TIMEOUTS, CollectiveCluster
 from torchbft.sim.runtime.network import NetworkConditions
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
@@ -65,7 +67,7 @@ def test_slices_joined_are_the_rule_on_whole_vectors(mode: str, rule: str, membe
     group.call(1, spec(mode, rule), given)
     assert group.run(1)
     check(group, given, rule)
-    assert group.cluster.clock.now < PACE.timeout  # no deadline was waited for
+    assert group.cluster.clock.now < TIMEOUTS.timeout  # no deadline was waited for
     assert not banned(group)
 
 
@@ -89,7 +91,7 @@ def test_reduce_scatter_gives_each_member_its_slice() -> None:
         assert torch.allclose(group.result(name, 1), slice_B, atol=1e-6)
 
 
-LYING = (liars.WrongSlice, liars.ReversedSlice, liars.NotANumberSlice, liars.WrongGram)
+LYING = (attacks.WrongSlice, attacks.ReversedSlice, attacks.NotANumberSlice, attacks.WrongGram)
 
 
 @pytest.mark.parametrize(
@@ -105,13 +107,13 @@ def test_a_lying_reducer_is_found_and_banned(mode: str, lie: type, seat: int) ->
         assert agree(group, call) == counted
         check(group, given, BY_DISTANCE, call, f=2 - call)
         assert list(banned(group)) == [group.names[seat]]
-        assert "lied about a slice" in banned(group)[group.names[seat]]
-    assert group.cluster.clock.now < PACE.timeout
+        assert banned(group)[group.names[seat]] == WRONG_SLICE
+    assert group.cluster.clock.now < TIMEOUTS.timeout
 
 
 def test_without_checks_the_lie_stays_and_the_risk_says_so() -> None:
     """The negative control of the checks."""
-    group = CollectiveCluster(4, liars={2: liars.ReversedSlice})
+    group = CollectiveCluster(4, liars={2: attacks.ReversedSlice})
     given = tensors(group)
     group.call(1, spec(checks=0), given)
     assert group.run(1)
@@ -126,7 +128,7 @@ def test_a_lie_is_found_with_the_probability_that_was_asked_for() -> None:
     """p = 0.5, 40 groups: fewer than 5 would have a probability below 1e-6."""
     found = 0
     for seed in range(40):
-        group = CollectiveCluster(4, liars={seed % 4: liars.ReversedSlice}, seed=seed)
+        group = CollectiveCluster(4, liars={seed % 4: attacks.ReversedSlice}, seed=seed)
         group.call(1, spec(rule=BY_COORDINATE, checks=500, shape=(4,)), tensors(group, d=4))
         assert group.run(1)
         assert group.hosts[group.honest[0]].decided[1].risk == pytest.approx(0.5)
@@ -136,18 +138,18 @@ def test_a_lie_is_found_with_the_probability_that_was_asked_for() -> None:
 
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE])
 def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
-    group = CollectiveCluster(7, liars={1: liars.FalseAccuser})
+    group = CollectiveCluster(7, liars={1: attacks.FalseAccuser})
     given = tensors(group)
     group.call(1, spec(rule=rule, checks=100), given)
     assert group.run(1)
     check(group, given, rule)
     assert list(banned(group)) == [group.names[1]]
-    assert "accused falsely" in banned(group)[group.names[1]]
+    assert banned(group)[group.names[1]] == FALSE_ACCUSATION
 
 
 def test_who_complains_about_all_gets_no_slices_any_more() -> None:
     """Nobody can tell who did not deliver, so nobody is banned; from then on it is not heard."""
-    group = CollectiveCluster(4, liars={1: liars.Complainer})
+    group = CollectiveCluster(4, liars={1: attacks.Complainer})
     given = tensors(group)
     windows = []
     for call in (1, 2):
@@ -157,11 +159,11 @@ def test_who_complains_about_all_gets_no_slices_any_more() -> None:
         state = group.machine(group.honest[0]).state
         windows.append(len(state.call(call).windows))
     assert not banned(group)
-    assert state.idle == [group.names[1]]
+    assert state.suspended == [group.names[1]]
     assert windows[0] > windows[1]
 
 
-class Snubber(liars.CollectiveAgent):
+class Snubber(attacks.CollectiveAgent):
     """Serves all but one honest member."""
 
     def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
@@ -169,7 +171,7 @@ class Snubber(liars.CollectiveAgent):
 
 
 @pytest.mark.parametrize(
-    "lie", [liars.Idler, liars.Hoarder, liars.Deserter, liars.RevealWithholder, Snubber]
+    "lie", [attacks.Idler, attacks.Hoarder, attacks.Deserter, attacks.RevealWithholder, Snubber]
 )
 def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
     group = CollectiveCluster(4, liars={2: lie})
@@ -180,13 +182,14 @@ def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
         assert group.run(call)
         check(group, given, BY_DISTANCE, call)
         took.append(group.cluster.clock.now - began)
-    assert max(took) < 2 * PACE.timeout + SLACK
-    assert took[2] < PACE.timeout
+    assert max(took) < 2 * TIMEOUTS.timeout + SLACK
+    assert took[2] < TIMEOUTS.timeout
     assert not banned(group)
 
 
 @pytest.mark.parametrize(
-    "lie", [liars.CommitEquivocator, liars.MismatchedReveal, liars.SilentMember, liars.Copier]
+    "lie",
+    [attacks.CommitEquivocator, attacks.MismatchedReveal, attacks.SilentMember, attacks.Copier],
 )
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
@@ -199,7 +202,7 @@ def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
 
 @pytest.mark.parametrize("mode", ["commitment", "robust", "strict"])
 def test_noise_instead_of_words_harms_nobody(mode: str) -> None:
-    group = CollectiveCluster(4, liars={1: liars.Babbler})
+    group = CollectiveCluster(4, liars={1: attacks.Babbler})
     rule = "" if mode == "commitment" else BY_DISTANCE
     group.call(1, spec(mode, rule), tensors(group))
     assert group.run(1)
@@ -207,7 +210,7 @@ def test_noise_instead_of_words_harms_nobody(mode: str) -> None:
     assert set(banned(group)) <= {group.names[1]}
 
 
-class Misplacer(liars.CollectiveAgent):
+class Misplacer(attacks.CollectiveAgent):
     """Names its slices in another order: they have other lengths than their places."""
 
     def handle(self, event: Any, now: float) -> list[Any]:
@@ -226,7 +229,7 @@ def test_a_slice_counts_in_its_own_place_only(mode: str) -> None:
     assert agree(group) == group.honest
 
 
-class Mumbler(liars.CollectiveAgent):
+class Mumbler(attacks.CollectiveAgent):
     """Says of its slices what no digest of theirs can be."""
 
     def reduces(self, order: ReduceSlice, found: bytes | Tensor) -> bytes | Tensor:
@@ -242,20 +245,22 @@ def test_who_says_nothing_of_its_slice_loses_its_place() -> None:
     check(group, given, BY_DISTANCE)
 
 
-class Accomplice(liars.SelectiveRevealer):
+class Accomplice(attacks.SelectiveRevealer):
     """Hands its slices to the first other member only, which hands out nothing either."""
 
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_an_author_and_its_reducer_cannot_keep_a_slice_to_themselves(mode: str) -> None:
-    group = CollectiveCluster(7, liars={0: liars.Hoarder, 4: Accomplice})
+    group = CollectiveCluster(7, liars={0: attacks.Hoarder, 4: Accomplice})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1, seconds=120.0)
     check(group, given, BY_DISTANCE)
 
 
-PAIRS = [*product((liars.WrongGram, liars.Idler), (liars.FalseAccuser, liars.ReversedSlice))]
+PAIRS = [
+    *product((attacks.WrongGram, attacks.Idler), (attacks.FalseAccuser, attacks.ReversedSlice))
+]
 
 
 @pytest.mark.parametrize(("one", "other"), PAIRS)
@@ -274,7 +279,7 @@ def test_two_liars_of_seven_harm_no_honest_member(one: type, other: type) -> Non
     "conditions", [NetworkConditions(loss=0.2), NetworkConditions(latency=0.2, jitter=0.1)]
 )
 def test_bad_networks_ban_nobody(conditions: NetworkConditions) -> None:
-    group = CollectiveCluster(4, liars={2: liars.WrongSlice}, conditions=conditions)
+    group = CollectiveCluster(4, liars={2: attacks.WrongSlice}, conditions=conditions)
     group.call(1, spec(), tensors(group))
     assert group.run(1, seconds=300.0)
     assert agree(group)
@@ -347,23 +352,23 @@ def test_disputes_single_out_who_is_in_many() -> None:
     state = GroupState(Group(bytes(32), dict.fromkeys(names, b"")))
     for other in "bc":
         state.dispute(names[0], PeerId(other))
-    assert state.idle == []
+    assert state.suspended == []
     assert not state.may_dispute(names[0], names[1])
     assert state.may_dispute(names[0], names[3])
     state.dispute(names[0], names[3])
-    assert state.idle == [names[0]]
+    assert state.suspended == [names[0]]
     assert not state.may_dispute(names[0], names[4])
     state.dispute_with_all(names[1])
     state.dispute_with_all(names[2])
-    assert len(state.idle) == 2  # never more than f: the first one is heard again
+    assert len(state.suspended) == 2  # never more than f: the first one is heard again
     assert state.may_dispute(names[0], names[4])
 
 
-class OwnInfinity(liars.CollectiveAgent):
+class OwnInfinity(attacks.CollectiveAgent):
     """Contributes an infinity that it alone sees, since it reduces that slice itself."""
 
     def handle(self, event: Any, now: float) -> list:
-        fit = replace(event, fit=(True,) * 4) if isinstance(event, BeginCall) else event
+        fit = replace(event, valid=(True,) * 4) if isinstance(event, BeginCall) else event
         return super().handle(fit, now)
 
     def contributes(self, tensor: Tensor) -> Tensor:
@@ -391,7 +396,7 @@ def test_whoever_checks_a_slice_with_an_infinity_says_so(monkeypatch: pytest.Mon
     assert seen == [WindowKind.GRAM, WindowKind.RESULT]
     assert not banned(group)
     outcome = group.hosts[group.honest[0]].decided[1]
-    assert "not finite" in outcome.excluded[group.names[2]]
+    assert outcome.excluded[group.names[2]] == NOT_FINITE
 
 
 def test_one_value_that_is_no_number_does_not_make_empty_slices_unfit() -> None:

@@ -15,10 +15,10 @@ from torchbft.protocols.cometbft.checks import (
     expected_after,
     expected_at_start,
     first_block_error,
-    in_order,
     link_error,
     median_time,
     record_error,
+    sort_validators,
 )
 from torchbft.protocols.cometbft.messages import (
     BlockId,
@@ -66,7 +66,7 @@ def test_a_commit_needs_more_than_two_thirds(
     wrong = fault(maker)
     assert (wrong is None) is good
     if not good:
-        assert "signed the block where" in str(wrong)
+        assert "quorum" in str(wrong)
 
 
 def test_votes_for_no_block_count_for_nothing(make_chain: MakeChain) -> None:
@@ -74,7 +74,7 @@ def test_votes_for_no_block_count_for_nothing(make_chain: MakeChain) -> None:
     maker.block(nil=[0])
     assert fault(maker) is None, "a nil vote beside a quorum is good"
     maker.block(nil=[0, 1])
-    assert "power 20 signed the block where 27 is needed" in str(fault(maker))
+    assert "power 20, but a quorum is 27" in str(fault(maker))
 
 
 def test_power_counts_and_not_heads(make_chain: MakeChain) -> None:
@@ -87,9 +87,9 @@ def test_power_counts_and_not_heads(make_chain: MakeChain) -> None:
     )
     maker.block()
     maker.block(absent=[1, 2, 3])
-    assert "power 100 signed" not in str(fault(maker)), "100 of 130 is more than two thirds"
+    assert "power 100" not in str(fault(maker)), "100 of 130 is more than two thirds"
     maker.block(absent=[0])
-    assert "power 30 signed the block where 87 is needed" in str(fault(maker))
+    assert "power 30, but a quorum is 87" in str(fault(maker))
 
 
 def falsified(commit: Commit, place: int) -> Commit:
@@ -109,7 +109,7 @@ def test_a_false_signature_that_is_not_needed_is_refused_too(
     record = maker.block(nil=nil)
     false = replace(record, commit=falsified(record.commit, 3))
     wrong = record_error(false, "a-chain")
-    assert wrong == f"the signature of {maker.validators[3].address.hex()} is false"
+    assert wrong == f"invalid signature from {maker.validators[3].address.hex()}"
 
 
 def test_a_nil_vote_passed_off_as_one_for_the_block(make_chain: MakeChain) -> None:
@@ -117,7 +117,7 @@ def test_a_nil_vote_passed_off_as_one_for_the_block(make_chain: MakeChain) -> No
     record = maker.block(nil=[2])
     places = [replace(one, flag=BlockIdFlag.COMMIT) for one in record.commit.signatures]
     lifted = replace(record, commit=replace(record.commit, signatures=tuple(places)))
-    assert "is false" in str(record_error(lifted, "a-chain"))
+    assert "invalid signature" in str(record_error(lifted, "a-chain"))
 
 
 def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) -> None:
@@ -129,7 +129,7 @@ def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) 
     maker.block()
     maker.records[0] = seen
     assert [record_error(record, "a-chain") for record in maker.records] == [None, None]
-    assert str(fault(maker)).startswith("in its last commit, the signature of")
+    assert str(fault(maker)).startswith("last commit: invalid signature")
 
 
 def test_a_last_commit_of_another_block_of_that_height(make_chain: MakeChain) -> None:
@@ -145,29 +145,29 @@ def test_heights_follow_and_times_are_medians(make_chain: MakeChain) -> None:
     for _ in range(3):
         maker.block()
         assert fault(maker) is None
-    assert "comes after block 1" in str(link_error(maker.records[0], maker.records[2]))
+    assert "expected height 2" in str(link_error(maker.records[0], maker.records[2]))
     late = Timestamp(maker.records[2].header.time.seconds + 9, 0)
     maker.block(time=late)
-    assert fault(maker) == "its time is not the median of its last commit's"
+    assert "median" in str(fault(maker))
     maker.records.pop()
     maker.block(time=maker.records[-1].header.time)
-    assert fault(maker) == "its time is not after that of the block before"
+    assert "not after" in str(fault(maker))
 
 
 @pytest.mark.parametrize(
     ("fields", "says"),
     [
-        ({"chain_id": "b-chain"}, "is of chain 'b-chain'"),
+        ({"chain_id": "b-chain"}, "'b-chain'"),
         ({"block_version": 12}, "block version 12"),
-        ({"proposer": bytes(20)}, "its proposer is not a validator"),
-        ({"data_hash": bytes(32)}, "transactions do not fit"),
-        ({"validators_hash": bytes(32)}, "validators do not fit"),
-        ({"evidence_hash": bytes(32)}, "evidence do not fit"),
-        ({"last_commit_hash": bytes(32)}, "last commit do not fit"),
-        ({"last_block_id": BlockId(bytes(32), 1, bytes(32))}, "its last commit is for another"),
+        ({"proposer": bytes(20)}, "proposer"),
+        ({"data_hash": bytes(32)}, "transactions hash"),
+        ({"validators_hash": bytes(32)}, "validators hash"),
+        ({"evidence_hash": bytes(32)}, "evidence hash"),
+        ({"last_commit_hash": bytes(32)}, "last commit hash"),
+        ({"last_block_id": BlockId(bytes(32), 1, bytes(32))}, "last_block_id"),
         ({"app_version": 7}, "the application version or the consensus parameters changed"),
         ({"consensus_hash": bytes(32)}, "the application version or the consensus parameters"),
-        ({"height": 9}, "comes after block 1"),
+        ({"height": 9}, "expected height 2"),
     ],
 )
 def test_a_quorum_that_signs_nonsense_is_not_believed(
@@ -188,7 +188,7 @@ def test_validators_that_nobody_announced(make_chain: MakeChain) -> None:
     record = strangers.block(time=median_time(maker.records[0].commit, maker.validators))
     assert record_error(record, "a-chain") is None
     wrong = link_error(maker.records[0], record)
-    assert wrong == "its validators are not those that the block before it announced"
+    assert "previous block announced" in str(wrong)
 
 
 def test_a_set_that_the_engine_would_not_keep(make_chain: MakeChain) -> None:
@@ -196,9 +196,9 @@ def test_a_set_that_the_engine_would_not_keep(make_chain: MakeChain) -> None:
     record = maker.block()
     first, second, *rest = record.validators
     for validators, says in (
-        ((second, first, *rest), "not in the engine's order"),
+        ((second, first, *rest), "not sorted"),
         ((first, first, *rest), "share a key"),
-        (tuple(replace(v, power=2**60) for v in record.validators), "more power"),
+        (tuple(replace(v, power=2**60) for v in record.validators), "total voting power"),
     ):
         assert says in str(record_error(replace(record, validators=validators), "a-chain"))
 
@@ -206,7 +206,7 @@ def test_a_set_that_the_engine_would_not_keep(make_chain: MakeChain) -> None:
 def test_the_order_of_validators_is_by_power_and_then_by_address() -> None:
     random = Random(3)
     made = [CometValidator(random.randbytes(32), random.choice([1, 2, 3])) for _ in range(20)]
-    ordered = in_order(made)
+    ordered = sort_validators(made)
     assert [v.power for v in ordered] == sorted((v.power for v in made), reverse=True)
     threes = [v.address for v in ordered if v.power == 3]
     assert threes == sorted(threes)
@@ -254,6 +254,6 @@ def test_the_first_block_has_no_past(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     maker.block()
     later = maker.block()
-    assert first_block_error(later, maker.genesis) == "block 2 is no first block"
+    assert "block 2" in str(first_block_error(later, maker.genesis))
     other = Genesis("a-chain", Timestamp(1, 0), maker.genesis.validators, bytes(32), b"")
-    assert first_block_error(maker.records[0], other) == "its time is not the genesis time"
+    assert "genesis time" in str(first_block_error(maker.records[0], other))

@@ -11,7 +11,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.cometbft.evidence import (
     CometSignedVote,
-    contradict,
+    are_conflicting,
     double_vote_evidence,
     duplicate_vote_error,
     evidence_in,
@@ -196,7 +196,7 @@ def test_votes_of_a_commit_are_the_votes_that_were_signed(make_chain: MakeChain)
     votes = votes_of(record.commit)
     assert [said.index for said in votes] == [0, 2, 3]
     assert [said.block_id is None for said in votes] == [False, True, False]
-    assert not contradict(votes[0], votes[1]), "of different validators"
+    assert not are_conflicting(votes[0], votes[1]), "of different validators"
     for said in votes:
         evidence = double_vote_evidence("a-chain", LIAR, said, replace(said, block_id=IDS[2]))
         assert isinstance(evidence, Evidence)

@@ -8,22 +8,24 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from torchbft.attacks.protocol import collective as liars
+from checks import raises
+from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Send
 from torchbft.primitives.errors import PreconditionError, UserCodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols import vote_evidence as outvoted
+from torchbft.protocols import vote_evidence
 from torchbft.protocols.allreduce.interface import FetchPart
 from torchbft.protocols.allreduce.messages import CallReveal, CallSpec
 from torchbft.protocols.redundancy.committee import Committee
 from torchbft.protocols.redundancy.interface import VoteResult, WorkerAnswered, WorkerFailed
 from torchbft.protocols.redundancy.machine import VotingMachine
 from torchbft.protocols.redundancy.members import (
-    BROKE_DOWN,
-    NEAR,
+    INEXACT,
+    OTHER_REQUEST,
     SUBJECT_BYTES,
+    WORKER_FAILED,
     Ballot,
     Gather,
     GatherResult,
@@ -37,30 +39,30 @@ ROOM = 256
 REQUEST = sha256("test/request")
 
 
-class Colluder(liars.CollectiveAgent):
+class Colluder(attacks.CollectiveAgent):
     """All of them answer the same wrong thing."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         ballot = Ballot(tensor.numpy().tobytes()[:SUBJECT_BYTES], ROOM)
-        wrong = ballot.filled("wrong")
+        wrong = ballot.encode("wrong")
         return (
             torch.frombuffer(bytearray(wrong), dtype=torch.uint8) if len(tensor) == ROOM else tensor
         )
 
 
-class Garbage(liars.CollectiveAgent):
+class Garbage(attacks.CollectiveAgent):
     """Bytes that are no answer."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         return torch.full_like(tensor, 255) if len(tensor) == ROOM else tensor
 
 
-class Keeper(liars.RevealWithholder):
+class Keeper(attacks.RevealWithholder):
     """Keeps its opening back even from who asks for it. An answer that others gave as well needs no
     bytes of its own."""
 
     def on_effect(self, effect: Effect) -> list[Effect]:
-        told = liars.statement_of(effect.message) if isinstance(effect, Send) else None
+        told = attacks.statement_of(effect.message) if isinstance(effect, Send) else None
         own = isinstance(told, CallReveal) and told.author == self.me and told.call > 1
         return [] if own else super().on_effect(effect)
 
@@ -141,7 +143,7 @@ def right(name: PeerId) -> str:
     return "right"
 
 
-def patient(lie: type[liars.CollectiveAgent]) -> type[liars.CollectiveAgent]:
+def patient(lie: type[attacks.CollectiveAgent]) -> type[attacks.CollectiveAgent]:
     """The same, but honest in the first call, whose failures are drawn last."""
 
     class Patient(lie):  # type: ignore[misc, valid-type]
@@ -157,11 +159,11 @@ def patient(lie: type[liars.CollectiveAgent]) -> type[liars.CollectiveAgent]:
 
 
 PROTOCOL = (
-    liars.Copier,
-    liars.CommitEquivocator,
+    attacks.Copier,
+    attacks.CommitEquivocator,
     Keeper,
-    liars.MismatchedReveal,
-    liars.SilentMember,
+    attacks.MismatchedReveal,
+    attacks.SilentMember,
 )
 
 
@@ -180,13 +182,13 @@ def test_two_liars_of_seven_change_no_answer(lie: type) -> None:
     assert met > 0
 
 
-@pytest.mark.parametrize("lie", [*PROTOCOL, liars.Deserter, liars.SelectiveRevealer])
+@pytest.mark.parametrize("lie", [*PROTOCOL, attacks.Deserter, attacks.SelectiveRevealer])
 def test_who_breaks_the_protocol_of_the_draw_is_drawn_last(lie: type) -> None:
     group = CollectiveCluster(7, liars={1: lie, 4: lie})
     decided = agreed(voted(group, right))
     assert decided.answer == "right"
     assert {*decided.outliers, *decided.failed} <= {group.names[1], group.names[4]}
-    if lie is not liars.SelectiveRevealer:  # who serves one member may be served by it
+    if lie is not attacks.SelectiveRevealer:  # who serves one member may be served by it
         assert len(decided.asked) == 3
         assert not {group.names[1], group.names[4]} & {*decided.asked}
 
@@ -217,12 +219,12 @@ def test_whose_worker_breaks_down_is_replaced_and_never_held_to_it() -> None:
         assert decided.answer == "right"
         assert {*decided.outliers} <= {group.names[1]}
         for name, why in decided.failed.items():
-            assert (name, why) == (group.names[0], BROKE_DOWN)
+            assert (name, why) == (group.names[0], WORKER_FAILED)
             row, opening = decided.signed[name]
             truth, _ = decided.signed[decided.agreeing[0]]
             others = [decided.signed[peer][1] for peer in decided.agreeing]
             accusation = Evidence(Fault.OUTVOTED, name, 2, (row, opening, truth, *others))
-            assert not outvoted.check(accusation, group.group)
+            assert not vote_evidence.is_outlier_proof(accusation, group.group)
             broken += 1
     assert broken
 
@@ -236,7 +238,7 @@ def test_colluders_get_through_a_small_committee_only_with_a_risk_that_is_told()
 
 
 def test_kept_back_secrets_are_counted_in_the_risk() -> None:
-    group = CollectiveCluster(7, liars={0: liars.RevealWithholder})
+    group = CollectiveCluster(7, liars={0: attacks.RevealWithholder})
     decided = agreed(voted(group, right, k=3))
     assert decided.risk == pytest.approx(1 - (1 - 1 / 15) ** 2)  # 2 of the 6 in the draw
 
@@ -245,22 +247,23 @@ def test_who_was_asked_something_else_is_told_so() -> None:
     group = CollectiveCluster(4)
     other = group.names[3]
     decisions = voted(group, right, requests={other: sha256("test/other")})
-    assert "asked something else" in decisions.pop(other).failure
+    assert decisions.pop(other).failure == OTHER_REQUEST
     assert agreed(decisions).answer == "right"
 
 
 def test_an_answer_larger_than_its_room_is_refused() -> None:
-    with pytest.raises(PreconditionError, match="215 fit"):
-        Ballot(bytes(SUBJECT_BYTES), ROOM).filled("x" * ROOM)
+    with raises(PreconditionError, "answer-too-large") as caught:
+        Ballot(bytes(SUBJECT_BYTES), ROOM).encode("x" * ROOM)
+    assert "215" in caught.value.what
 
 
 def test_a_row_has_one_way_to_be_written() -> None:
     """Otherwise a liar could agree, and leave the others without equal rows to show."""
     ballot, worker = Ballot(bytes(SUBJECT_BYTES), ROOM), PeerId("worker")
-    row = ballot.filled("yes")
+    row = ballot.encode("yes")
 
     def heard(written: bytes) -> WorkerAnswered | WorkerFailed:
-        return ballot.heard(worker, GatherResult({worker: written}, {}, {}))
+        return ballot.decode(worker, GatherResult({worker: written}, {}, {}))
 
     assert heard(row) == WorkerAnswered(worker, "yes")
     longer = (
@@ -275,10 +278,10 @@ def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
     for seed in range(9):
         group = CollectiveCluster(7, seed=seed, liars={1: Colluder, 4: Colluder})
         decided = voted(group, right)[group.honest[0]]
-        found = outvoted.find_outlier_evidence(decided, group.group)
+        found = vote_evidence.find_outlier_evidence(decided, group.group)
         assert {*found} == {*decided.outliers}
         for accused, shown in found.items():
-            assert outvoted.check(shown, group.group)
+            assert vote_evidence.is_outlier_proof(shown, group.group)
             row, opening, truth, *others = shown.statements
             honest = decided.agreeing[0]
             assert {accused, honest} <= {*group.names}
@@ -287,14 +290,14 @@ def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
                 (accused, (truth, opening, truth, *others)),
                 (accused, (row, opening, truth, others[0], others[0], others[0])),
                 (accused, (row, others[0], truth, *others)),
-                (accused, (NEAR + row[1:], opening, NEAR + truth[1:], *others)),
+                (accused, (INEXACT + row[1:], opening, INEXACT + truth[1:], *others)),
                 (accused, (row, opening, truth, opening, *others[1:])),
                 (accused, (row, opening[:-1], truth, *others)),
                 (accused, shown.statements[:-1]),
                 (accused, ()),
             ]
             for name, statements in changed:
-                assert not outvoted.check(
+                assert not vote_evidence.is_outlier_proof(
                     replace(shown, accused=name, statements=statements), group.group
                 )
         if found:
@@ -309,6 +312,6 @@ def test_nobody_is_held_to_equal_bits_without_having_promised_them(exact: bool) 
         group = CollectiveCluster(4, seed=seed)
         decided = voted(group, one_differs, exact=exact)[group.names[0]]
         outliers |= {*decided.outliers}
-        convicted |= {*outvoted.find_outlier_evidence(decided, group.group)}
+        convicted |= {*vote_evidence.find_outlier_evidence(decided, group.group)}
     assert outliers == {"peer-00"}
     assert convicted == (outliers if exact else set())

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from polling import SILENT, TIMEOUT, decide, names, number_apart, vote
+from checks import raises
 from torchbft.primitives.effects import Tick
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
@@ -20,7 +20,8 @@ from torchbft.protocols.redundancy.interface import (
     WorkerAnswered,
     WorkerFailed,
 )
-from torchbft.protocols.redundancy.machine import LATE, VotingMachine
+from torchbft.protocols.redundancy.machine import TIMED_OUT, VotingMachine
+from vote_driver import SILENT, TIMEOUT, decide, names, number_apart, vote
 
 RIGHT, WRONG = "right", "wrong"
 
@@ -51,7 +52,7 @@ def test_2f_workers_can_be_wrong(f: int) -> None:
     answers = [RIGHT] * f + [WRONG] * f
     content = [vote(answers, seed, f=f - 1).answer for seed in range(40)]
     assert {RIGHT, WRONG} == {*content}
-    with pytest.raises(PreconditionError, match="2f\\+1"):
+    with raises(PreconditionError, "too-few-workers"):
         vote(answers, f=f)
     silent = [*answers, SILENT]
     assert all(vote(silent, seed, f=f).failure for seed in range(40))
@@ -120,10 +121,10 @@ def test_risk_is_counted_over_all_draws(n: int, f: int, agreeing: int, asked: in
 def test_the_draw_follows_the_beacon_and_nothing_else() -> None:
     committee = Committee(names(7))
     random = Random(0)
-    firsts = [committee.drawn(random.randbytes(32))[0] for _ in range(2100)]
-    assert committee.drawn(bytes(32)) == committee.drawn(bytes(32))
+    firsts = [committee.draw(random.randbytes(32))[0] for _ in range(2100)]
+    assert committee.draw(bytes(32)) == committee.draw(bytes(32))
     assert all(abs(firsts.count(name) - 300) < 80 for name in names(7))
-    assert {*committee.drawn(bytes(32), last=names(3))[4:]} == {*names(3)}
+    assert {*committee.draw(bytes(32), last=names(3))[4:]} == {*names(3)}
 
 
 def test_who_is_silent_is_replaced_after_the_time_out() -> None:
@@ -140,7 +141,7 @@ def test_who_is_silent_is_replaced_after_the_time_out() -> None:
     assert isinstance(last, AskWorkers)
     (decided,) = machine.handle(WorkerAnswered(last.workers[0], 1), 11.0)
     assert isinstance(decided, VoteResult)
-    assert decided.failed == {first.workers[1]: "broke down", first.workers[2]: LATE}
+    assert decided.failed == {first.workers[1]: "broke down", first.workers[2]: TIMED_OUT}
     assert machine.handle(Tick(), 99.0) == []
     assert machine.deadline() is None
 
@@ -189,8 +190,16 @@ def test_without_a_ball_a_median_is_between_the_honest_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("n", "f", "k"), [(0, -1, -1), (65, -1, -1), (4, 2, -1), (5, 1, 4), (5, 1, 0), (5, -2, -1)]
+    ("n", "f", "k", "code"),
+    [
+        (0, -1, -1, "invalid-workers"),
+        (65, -1, -1, "invalid-workers"),
+        (4, 2, -1, "too-few-workers"),
+        (5, 1, 4, "invalid-committee-size"),
+        (5, 1, 0, "invalid-committee-size"),
+        (5, -2, -1, "too-few-workers"),
+    ],
 )
-def test_committees_that_promise_nothing_are_refused(n: int, f: int, k: int) -> None:
-    with pytest.raises(PreconditionError):
+def test_committees_that_promise_nothing_are_refused(n: int, f: int, k: int, code: str) -> None:
+    with raises(PreconditionError, code):
         Committee(names(n), f, k)

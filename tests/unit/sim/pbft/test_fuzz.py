@@ -8,12 +8,14 @@ from random import Random
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.effects import Persist
 from torchbft.primitives.errors import HaltError, PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.protocols.pbft import machine, recovery, safety
+from torchbft.protocols.pbft.messages import PreparedRecord
 from torchbft.protocols.pbft.outbox import Outbox
-from torchbft.sim.pbft import fuzz as ledger_swarm
+from torchbft.sim.pbft import fuzz
 from torchbft.sim.pbft.adversaries import ADVERSARIES
 from torchbft.sim.pbft.fuzz import PbftFuzzParameters, run
 from torchbft.sim.runtime.disk import Disk
@@ -45,12 +47,13 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
 
 
 def test_more_liars_than_can_be_tolerated_are_refused() -> None:
-    with pytest.raises(PreconditionError, match="3 of 7"):
+    with raises(PreconditionError, "too-many-byzantine") as caught:
         run(0, 7, 3)
+    assert "got 3" in caught.value.what
 
 
 def test_seeds_draw_every_adversary_and_kind_of_network() -> None:
-    drawn = [PbftFuzzParameters.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
+    drawn = [PbftFuzzParameters.draw(Random(f"swarm/{seed}"), 2) for seed in range(200)]
     assert {a for p in drawn for a in p.adversaries} == set(ADVERSARIES)
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.3}
     assert any(p.isolation for p in drawn)
@@ -77,7 +80,7 @@ def violations(seeds, **options) -> str:
 
 
 def test_a_weakened_quorum_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger_swarm._Swarm, "phase_two", lambda self: [])
+    monkeypatch.setattr(fuzz._FuzzRun, "liveness_phase", lambda self: [])
     found = violations((17, 23), faults=TooSmall(7))  # one swarm in six forks
     assert "another block" in found
     assert "bad certificate" in found
@@ -93,7 +96,7 @@ def forgetting_locks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def voting_after_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        safety, "_open", lambda signed, kind, view: (kind, view) not in signed.votes
+        safety, "_is_open", lambda signed, kind, view: (kind, view) not in signed.votes
     )
 
 
@@ -117,7 +120,7 @@ def losing_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def wrong(state, recorded, me):
         for height, records in recorded.items():
-            recorded[height] = [r for r in records if not isinstance(r[0], recovery.PreparedRecord)]
+            recorded[height] = [r for r in records if not isinstance(r[0], PreparedRecord)]
         restore(state, recorded, me)
 
     monkeypatch.setattr(machine, "restore", wrong)
@@ -143,7 +146,7 @@ def test_a_mutant_is_reported_within_forty_seeds(
         NetworkConditions(loss=0.2, jitter=0.05), ("silent", "lock-hider"), 16, 4, 40, 0.005, 0.5
     )
     monkeypatch.setattr(
-        PbftFuzzParameters, "drawn", classmethod(lambda cls, random, byzantine: harsh)
+        PbftFuzzParameters, "draw", classmethod(lambda cls, random, byzantine: harsh)
     )
-    monkeypatch.setattr(ledger_swarm._Swarm, "phase_two", lambda self: [])
+    monkeypatch.setattr(fuzz._FuzzRun, "liveness_phase", lambda self: [])
     assert any(symptom in violations([(first + seed) % 40]) for seed in range(40))

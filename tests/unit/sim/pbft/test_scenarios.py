@@ -20,7 +20,7 @@ NAMES = peer_names(7)
 def story(*liars: str, **options) -> Iterator[PbftCluster]:
     """Seven peers; the last ones lie."""
     seats = dict(zip(reversed(NAMES), liars, strict=False))
-    ledgers = PbftCluster(7, liars=seats, **options)
+    ledgers = PbftCluster(7, attackers=seats, **options)
     ledgers.cluster.start()
     yield ledgers
     assert ledgers.violations() == []

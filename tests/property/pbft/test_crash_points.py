@@ -15,7 +15,7 @@ from torchbft.protocols.pbft.messages import (
     block_digest,
     decode_message,
 )
-from torchbft.protocols.pbft.safety import contradict
+from torchbft.protocols.pbft.safety import are_conflicting
 from torchbft.sim.pbft.harness import PbftCluster
 from torchbft.sim.pbft.scripted import ScriptedValidators
 
@@ -97,7 +97,7 @@ def test_c29_no_crash_point_makes_a_validator_contradict_itself(
     step: int, count: int, double: bool
 ) -> None:
     sent, table = one_life(step, count, double)
-    assert not any(contradict(a, b) for a in sent for b in sent)
+    assert not any(are_conflicting(a, b) for a in sent for b in sent)
     by_slot = {(v.height, *v.slot): encode(v) for v in sent}
     assert all(by_slot[(v.height, *v.slot)] == encode(v) for v in sent), "the same bytes"
     assert table.machine.height == 2, "and it still finalizes"

@@ -2,24 +2,25 @@
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.abci import TxResult
 from torchbft.primitives.effects import Broadcast, Persist, Send
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft import mempool as mempool_module
-from torchbft.protocols.pbft.catchup import (
-    ASK_SECONDS,
+from torchbft.protocols.pbft.block_sync import (
     EARLY_MESSAGES,
     HISTORY_BYTES,
+    REQUEST_INTERVAL,
     SERVES_PER_SECOND,
+    BlockHistory,
+    BlockSync,
     EarlyMessages,
-    History,
-    Limits,
 )
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.pbft.leaders import MAX_DOUBLINGS, SKIPPED_HEIGHTS, LeaderSchedule
-from torchbft.protocols.pbft.mempool import MAX_PENDING_OF_SENDER, Mempool
+from torchbft.protocols.pbft.mempool import MAX_PENDING_PER_SENDER, Mempool
 from torchbft.protocols.pbft.messages import (
     BATCH_BLOCKS,
     BATCH_BYTES,
@@ -65,8 +66,8 @@ def test_a_transaction_has_a_size(tx: bytes) -> None:
 def test_one_sender_has_a_share_of_the_room_only() -> None:
     mempool = Mempool(ToyApplication())
     liar, honest = PeerId("liar"), PeerId("honest")
-    taken = sum(mempool.add(b"%d" % i, liar) for i in range(2 * MAX_PENDING_OF_SENDER))
-    assert taken == MAX_PENDING_OF_SENDER
+    taken = sum(mempool.add(b"%d" % i, liar) for i in range(2 * MAX_PENDING_PER_SENDER))
+    assert taken == MAX_PENDING_PER_SENDER
     assert mempool.add(b"x", honest)
     mempool.remove([b"0"])
     assert mempool.add(b"again", liar), "room comes back"
@@ -183,7 +184,7 @@ def test_a_schedule_is_a_function_of_the_chain() -> None:
 
 
 def test_history_serves_bounded_batches() -> None:
-    history = History(())
+    history = BlockHistory(())
     for height in range(1, 101):
         history.append(Height(height), b"%d" % height)
     assert history.batch(Height(99), Height(101)) == (b"99", b"100")
@@ -192,7 +193,7 @@ def test_history_serves_bounded_batches() -> None:
 
 
 def test_a_batch_stays_below_its_bytes_but_holds_one_block() -> None:
-    history = History(())
+    history = BlockHistory(())
     for height, size in ((1, BATCH_BYTES // 2), (2, BATCH_BYTES // 2), (3, 1), (4, BATCH_BYTES)):
         history.append(Height(height), bytes(size))
     assert list(map(len, history.batch(Height(1), Height(5)))) == [BATCH_BYTES // 2] * 2
@@ -201,14 +202,14 @@ def test_a_batch_stays_below_its_bytes_but_holds_one_block() -> None:
 
 def test_old_blocks_leave_memory_and_come_from_the_host() -> None:
     log: list[bytes] = []
-    history = History(log)
+    history = BlockHistory(log)
     for height in range(1, 41):
         log.append(height.to_bytes(HISTORY_BYTES // 20, "big"))
         history.append(Height(height), log[-1])
     assert sum(map(len, history._recent.values())) <= HISTORY_BYTES
     assert [history.get(Height(height)) for height in (1, 2, 40)] == [log[0], log[1], log[39]]
     assert history.get(Height(0)) is history.get(Height(41)) is None
-    assert History(()).get(Height(1)) is None
+    assert BlockHistory(()).get(Height(1)) is None
 
 
 def test_early_messages_are_bounded_per_sender() -> None:
@@ -227,19 +228,25 @@ def test_early_messages_are_bounded_per_sender() -> None:
 
 
 def test_one_peer_is_served_at_a_bounded_rate() -> None:
-    limits = Limits()
-    peer, other = PeerId("a"), PeerId("b")
-    served = sum(limits.may_serve(peer, i / 1000) for i in range(900))
-    assert served == SERVES_PER_SECOND
-    assert limits.may_serve(other, 0.9)
-    assert limits.may_serve(peer, 1.0)
+    out, at_height_2 = Outbox(), HeightState(Height(2), members(4))
+    sync = BlockSync(PeerId("p0"), [b"block 1"], out)
+
+    def responses(peer: str, now: float) -> int:
+        sync.on_request(PeerId(peer), HeightStatus(Height(1)), at_height_2, now)
+        return len(out.drain())
+
+    assert sum(responses("a", i / 1000) for i in range(900)) == SERVES_PER_SECOND
+    assert responses("b", 0.9) == 1
+    assert responses("a", 1.0) == 1
 
 
 def test_questions_have_a_rate_too() -> None:
-    limits = Limits()
-    assert limits.may_ask(0.0)
-    assert not limits.may_ask(ASK_SECONDS * 0.9)
-    assert limits.may_ask(ASK_SECONDS)
+    out, sent = Outbox(), []
+    sync = BlockSync(PeerId("p0"), (), out)
+    for now in (0.0, REQUEST_INTERVAL * 0.9, REQUEST_INTERVAL):
+        sync.request_blocks(PeerId("p1"), Height(1), now)
+        sent.append(len(out.drain()))
+    assert sent == [1, 0, 1]
 
 
 # -- configuration and state
@@ -256,7 +263,7 @@ def test_questions_have_a_rate_too() -> None:
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings: dict[str, float]) -> None:
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "invalid-pbft-config"):
         PbftConfig(bytes(32), PeerId("a"), **settings)
 
 
@@ -307,9 +314,9 @@ def test_only_what_others_may_need_is_repeated() -> None:
         (VoteKind.TIME_OUT, 1),
         (VoteKind.PREPARE, 2),
     ):
-        height.mine[kind, View(view)] = f"{kind.name} {view}".encode()
+        height.own_messages[kind, View(view)] = f"{kind.name} {view}".encode()
     height.enter(View(2), None)
-    assert height.repeatable() == [b"PREPARE 2", b"FINALIZE 1"]
+    assert height.messages_to_resend() == [b"PREPARE 2", b"FINALIZE 1"]
 
 
 def test_effects_come_out_in_the_order_of_the_contract() -> None:

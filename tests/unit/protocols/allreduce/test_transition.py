@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from checks import raises
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
@@ -15,9 +16,10 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
 from torchbft.protocols.allreduce import application, arithmetic, evidence
 from torchbft.protocols.allreduce import messages as m
+from torchbft.protocols.allreduce.availability import ABSENT, EQUIVOCATED
 from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES
 from torchbft.protocols.allreduce.state import CALLS_AHEAD, CALLS_KEPT, Group, GroupState
-from torchbft.protocols.allreduce.transition import apply_block, refusal
+from torchbft.protocols.allreduce.transition import apply_block, tx_error
 
 NAMES = tuple(PeerId(name) for name in "abcd")
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
@@ -40,7 +42,7 @@ def commit(
 
 
 def closing(author: str, window: int, authors: set[int], call: int = 1) -> bytes:
-    statement = m.CallWindowTimeout(1, GROUP.id, call, author, window, m.to_map(authors, 4))
+    statement = m.CallWindowTimeout(1, GROUP.id, call, author, window, m.to_bitmap(authors, 4))
     return m.sign(statement, KEYS[PeerId(author)])
 
 
@@ -63,7 +65,7 @@ def test_a_closing_counts_once_what_it_lists_is_there() -> None:
     assert state.call(1).index == 0  # c is listed, and not there
     apply_block(state, [commit("c")])
     assert state.call(1).index == 1
-    assert state.call(1).excluded == {PeerId("d"): "absent: no commitment in time"}
+    assert state.call(1).excluded == {PeerId("d"): ABSENT}
 
 
 def test_two_closings_of_four_do_not_close() -> None:
@@ -88,10 +90,10 @@ def test_two_statements_for_a_slot_convict_and_leave_evidence() -> None:
     assert apply_block(state, twice) == [PeerId("a")]
     found = state.convicted[PeerId("a")]
     assert found.fault == Fault.EQUIVOCATION
-    assert evidence.check(found, GROUP)
+    assert evidence.is_call_fault_proof(found, GROUP)
     apply_block(state, [commit(name) for name in "bcd"])
-    assert state.call(1).excluded[PeerId("a")].startswith("equivocated")
-    assert refusal(state, item("a", 1, b"")) == "its author is no member, or convicted"
+    assert state.call(1).excluded[PeerId("a")] == EQUIVOCATED
+    assert "convicted" in tx_error(state, item("a", 1, b""))
 
 
 REFUSED = {
@@ -112,7 +114,7 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_has_no_place_on_the_ledger(name: str) -> None:
     state = GroupState(GROUP)
-    assert refusal(state, REFUSED[name]) is not None
+    assert tx_error(state, REFUSED[name]) is not None
     apply_block(state, [REFUSED[name]])
     assert not state.calls
 
@@ -120,9 +122,9 @@ def test_what_has_no_place_on_the_ledger(name: str) -> None:
 def test_the_same_statement_or_a_third_one_is_refused() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit("a")])
-    assert refusal(state, commit("a")) == "already on the ledger"
+    assert tx_error(state, commit("a")) == "already on the ledger"
     apply_block(state, [closing("b", 0, {0})])
-    assert refusal(state, closing("b", 0, {1})) == "too many for its slot"
+    assert tx_error(state, closing("b", 0, {1})) == "the slot is full"
 
 
 def test_old_calls_are_forgotten() -> None:
@@ -130,17 +132,17 @@ def test_old_calls_are_forgotten() -> None:
     for call in range(0, 2 * CALLS_KEPT, CALLS_AHEAD):
         apply_block(state, [commit(name, call=call) for name in "ab"])
     assert min(state.calls) >= state.newest - CALLS_KEPT > 0
-    assert refusal(state, commit("c", call=0)) is not None
+    assert tx_error(state, commit("c", call=0)) is not None
 
 
 def test_what_is_refused_fills_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(application, "VERDICT_BYTES", 1000)
+    monkeypatch.setattr(application, "CACHE_BYTES", 1000)
     judged = application.CollectiveApplication(GROUP)
-    assert judged.refusal(bytes(MAX_STATEMENT_BYTES + 1)) is not None
-    assert not judged._verdicts
+    assert judged.tx_error(bytes(MAX_STATEMENT_BYTES + 1)) is not None
+    assert not judged._errors
     for number in range(100):
-        assert judged.refusal(bytes([number]) * 100) is not None
-        assert sum(map(len, judged._verdicts)) <= 1100
+        assert judged.tx_error(bytes([number]) * 100) is not None
+        assert sum(map(len, judged._errors)) <= 1100
 
 
 def test_liars_alone_make_no_call_old() -> None:
@@ -150,16 +152,16 @@ def test_liars_alone_make_no_call_old() -> None:
         ahead = max(state.calls, default=0) + CALLS_AHEAD
         apply_block(state, [commit("a", call=ahead)])
     assert state.newest == 0
-    assert refusal(state, commit("b", call=0)) is None
+    assert tx_error(state, commit("b", call=0)) is None
     assert len(state.calls) <= 1 + CALLS_AHEAD
 
 
 def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
-    good = evidence.bad_opening(commit("a"), opening("a", salt=b"\1" * 32))
-    assert evidence.check(good, GROUP)
+    good = evidence.bad_reveal_evidence(commit("a"), opening("a", salt=b"\1" * 32))
+    assert evidence.is_call_fault_proof(good, GROUP)
     forged = {
-        "a fitting opening": evidence.bad_opening(commit("a"), opening("a")),
-        "another call": evidence.bad_opening(commit("a"), opening("a", b"\1" * 32, call=2)),
+        "a fitting opening": evidence.bad_reveal_evidence(commit("a"), opening("a")),
+        "another call": evidence.bad_reveal_evidence(commit("a"), opening("a", b"\1" * 32, call=2)),
         "another author": replace(good, accused="b"),
         "another signer": replace(
             good,
@@ -177,7 +179,7 @@ def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
             Fault.EQUIVOCATION, "a", 1, (closing("a", 0, {0}), closing("a", 0, {1}))
         ),
     }
-    assert [name for name, one in forged.items() if evidence.check(one, GROUP)] == []
+    assert [name for name, one in forged.items() if evidence.is_call_fault_proof(one, GROUP)] == []
 
 
 @settings(max_examples=200, deadline=None)
@@ -185,7 +187,7 @@ def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
 def test_the_decoder_is_total(data: bytes) -> None:
     with suppress(DecodeError):
         m.parse(data)
-    assert refusal(GroupState(GROUP), data) is not None
+    assert tx_error(GroupState(GROUP), data) is not None
 
 
 @settings(max_examples=60, deadline=None)
@@ -193,13 +195,13 @@ def test_the_decoder_is_total(data: bytes) -> None:
 def test_flipped_bits_are_never_admitted(data: st.DataObject) -> None:
     tx = bytearray(commit("a"))
     tx[data.draw(st.integers(0, len(tx) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert refusal(GroupState(GROUP), bytes(tx)) is not None
+    assert tx_error(GroupState(GROUP), bytes(tx)) is not None
 
 
 def test_a_group_is_in_order_and_bounded() -> None:
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "invalid-group"):
         Group(bytes(32), {NAMES[1]: b"", NAMES[0]: b""})
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "invalid-group"):
         Group(bytes(32), {})
 
 
@@ -231,11 +233,17 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
 
 
 @pytest.mark.parametrize(
-    ("op", "dtype"), [("mean", "int64"), ("sum", "bool"), ("sum", "complex64")]
+    ("op", "dtype", "code"),
+    [
+        ("mean", "int64", "unsupported-op"),
+        ("sum", "bool", "unsupported-op"),
+        ("sum", "complex64", "unsupported-dtype"),
+    ],
 )
-def test_operations_without_a_meaning_are_refused(op: str, dtype: str) -> None:
-    with pytest.raises(PreconditionError):
+def test_operations_without_a_meaning_are_refused(op: str, dtype: str, code: str) -> None:
+    with raises(PreconditionError, code) as caught:
         arithmetic.check_spec(replace(SPEC, op=op, dtype=dtype), 4)
+    assert dtype in caught.value.what
 
 
 @settings(max_examples=60, deadline=None)

@@ -137,7 +137,7 @@ def is_unmoved(table: ScriptedValidators) -> bool:
         record = decode_finalized(table.records["blocks"][finalized.height - 1])
         if finalized_block_error(record, table.validators, table.run_id) is not None:
             return False
-    state = table.machine._state
+    state = table.machine._voter.state
     held = sum(len(votes) for votes in state.votes.values())
     return not table.applied(PbftAccusation) and held <= 40 and len(state.bodies) <= 64
 

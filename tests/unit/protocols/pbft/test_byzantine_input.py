@@ -77,7 +77,7 @@ def test_time_outs_of_ever_higher_views_take_no_more_room_than_one() -> None:
         table.give("p2", table.timeout("p2", view=view))
         unsigned = replace(table.timeout("p3", view=view).vote, signature=bytes(64))
         table.give("p3", Timeout(unsigned, None))
-    slots = table.machine._state.votes
+    slots = table.machine._voter.state.votes
     assert [view for kind, view in slots if kind is VoteKind.TIME_OUT] == [299]
 
 
@@ -88,7 +88,7 @@ def test_a_second_vote_after_the_certificate_is_still_seen() -> None:
     table.give("p1", table.proposal(table.block(b"tx")))
     table.give("p1", table.vote("p1", VoteKind.PREPARE, digest))
     table.give("p2", table.vote("p2", VoteKind.PREPARE, digest))
-    assert (VoteKind.PREPARE, 0) in table.machine._state.certified
+    assert (VoteKind.PREPARE, 0) in table.machine._voter.state.certified
     table.give("p3", table.vote("p3", VoteKind.PREPARE, digest))
     table.give("p3", table.vote("p3", VoteKind.PREPARE, b"?" * 32))
     assert accused(table) == ["p3"]
@@ -137,7 +137,7 @@ def test_a_false_signature_makes_its_sender_suspected() -> None:
     table.give("p2", replace(vote, digest=b"e" * 32))
     assert suspected(table) == [], "said once"
     table.give("p2", table.vote("p2", VoteKind.PREPARE, b"d" * 32))
-    assert table.machine._state.slot(VoteKind.PREPARE, View(0)).keys() == {"p2"}
+    assert table.machine._voter.state.slot(VoteKind.PREPARE, View(0)).keys() == {"p2"}
 
 
 def test_a_vote_in_the_name_of_another_suspects_the_sender_not_the_name() -> None:
@@ -167,7 +167,7 @@ def test_a_stranger_is_not_heard() -> None:
     table.keys["stranger"] = SigningKey.derive(bytes(32), "stranger")
     table.give("stranger", table.vote("stranger", VoteKind.PREPARE, b"d" * 32))
     assert table.effects == []
-    assert table.machine._state.votes == {}
+    assert table.machine._voter.state.votes == {}
 
 
 MALFORMED = "malformed-message"
@@ -190,7 +190,7 @@ def test_what_has_not_its_form_is_dropped(make, fault: str) -> None:
     table = ScriptedValidators()
     table.give("p2", make(table))
     assert suspected(table) == [("p2", fault)]
-    assert not any(table.machine._state.votes.values())
+    assert not any(table.machine._voter.state.votes.values())
 
 
 def test_a_time_out_with_a_false_certificate_is_dropped() -> None:
@@ -203,7 +203,7 @@ def test_a_time_out_with_a_false_certificate_is_dropped() -> None:
         table = ScriptedValidators()
         table.give("p2", Timeout(vote, bad))
         assert suspected(table) == [("p2", "bad-time-out")]
-        assert table.machine._state.signed.high is None
+        assert table.machine._voter.state.signed.high is None
 
 
 def test_a_false_time_out_certificate_moves_nobody() -> None:
@@ -240,7 +240,7 @@ def test_noise_is_suspected_and_harmless() -> None:
     for noise in (b"", b"\x00", b"\xc1" * 50, b"\xff" * 5_000_000):
         table.give_bytes("p2", noise)
         assert table.machine.height == 1
-    assert table.machine._accusations._suspected == {("p2", MALFORMED)}
+    assert table.machine._out._suspected == {("p2", MALFORMED)}
 
 
 def test_huge_numbers_take_no_room() -> None:
@@ -253,7 +253,7 @@ def test_huge_numbers_take_no_room() -> None:
     table.give("p3", HeightStatus(Height(top)))
     assert table.machine.view == 0
     table.wait(30)
-    assert len(table.machine._state.votes) <= 2
+    assert len(table.machine._voter.state.votes) <= 2
 
 
 def test_accepted_blocks_go_on_while_liars_shout() -> None:

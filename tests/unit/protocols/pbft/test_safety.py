@@ -14,13 +14,13 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.safety import (
     VotingRecord,
-    contradict,
+    are_conflicting,
+    justification_error,
     may_finalize,
     may_prepare,
     may_propose,
     may_time_out,
     required_digest,
-    unjustified,
 )
 
 A, B = b"A" * 32, b"B" * 32
@@ -77,17 +77,17 @@ def test_after_a_time_out_nothing_is_signed_in_that_view_or_before() -> None:
     ("view", "digest", "justification", "reason"),
     [
         (0, A, None, None),
-        (0, A, timeouts(0), "needs no time-outs"),
-        (1, A, None, "lacks"),
+        (0, A, timeouts(0), "must not carry"),
+        (1, A, None, "missing"),
         (1, A, timeouts(0), None),
-        (2, A, timeouts(0), "lacks"),
-        (2, A, timeouts(2), "lacks"),
+        (2, A, timeouts(0), "missing"),
+        (2, A, timeouts(2), "missing"),
         (2, A, timeouts(1, certificate(0, A)), None),
         (2, B, timeouts(1, certificate(0, A)), "differs"),
     ],
 )
 def test_rule_2_what_justifies_a_proposal(view, digest, justification, reason) -> None:
-    found = unjustified(View(view), digest, justification)
+    found = justification_error(View(view), digest, justification)
     assert found is None if reason is None else reason in found
     assert may_prepare(VotingRecord(), View(view), digest, justification) == (reason is None)
 
@@ -134,8 +134,8 @@ def test_rule_4_a_time_out_speaks_of_the_highest_certificate() -> None:
     ],
 )
 def test_what_contradicts(first: Vote, second: Vote, expected: bool) -> None:
-    assert contradict(first, second) is expected
-    assert contradict(second, first) is expected
+    assert are_conflicting(first, second) is expected
+    assert are_conflicting(second, first) is expected
 
 
 def test_no_order_of_events_makes_an_honest_validator_contradict_itself() -> None:
@@ -157,7 +157,7 @@ def test_no_order_of_events_makes_an_honest_validator_contradict_itself() -> Non
             if made is not None:
                 state.record(made)
                 votes.append(made)
-        assert not any(contradict(a, b) for a in votes for b in votes)
+        assert not any(are_conflicting(a, b) for a in votes for b in votes)
 
 
 def react(state: VotingRecord, what: str, view: View, digest: bytes) -> Vote | None:

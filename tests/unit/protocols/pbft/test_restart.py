@@ -2,6 +2,7 @@
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.effects import Broadcast
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import Height
@@ -139,9 +140,9 @@ def test_votes_beyond_the_blocks_count_when_their_height_comes() -> None:
 
 def test_lost_signing_state_halts() -> None:
     table = with_blocks(2)
-    with pytest.raises(HaltError, match="signed votes is missing") as caught:
+    with raises(HaltError, "vote-log-missing") as caught:
         table.restart({"blocks": table.records["blocks"]})
-    assert "rotated" in caught.value.hint
+    assert caught.value.hint
 
 
 @pytest.mark.parametrize("fields", [(bytes(32), None), (None, bytes(32))])
@@ -149,33 +150,36 @@ def test_signing_state_of_another_key_or_run_halts(fields) -> None:
     table = ScriptedValidators()
     run_id, public = fields
     own = (run_id or table.run_id, public or table.keys["p0"].public)
-    with pytest.raises(HaltError, match="another key or run"):
+    with raises(HaltError, "vote-log-mismatch"):
         table.restart({"votes": [encode(SignerRecord(*own))]})
 
 
 def test_a_log_that_begins_elsewhere_halts() -> None:
     table = ScriptedValidators()
     table.give("p1", table.proposal(table.block(b"1")))
-    with pytest.raises(HaltError, match="does not begin"):
+    with raises(HaltError, "vote-log-missing"):
         table.restart({"votes": table.records["votes"][1:]})
-    with pytest.raises(HaltError, match="does not begin"):
+    with raises(HaltError, "vote-log-missing"):
         table.restart({"votes": table.records["votes"][:1] * 2})
 
 
 def test_an_unreadable_record_is_named() -> None:
     table = ScriptedValidators()
-    with pytest.raises(StorageError, match="votes: record 1 is unreadable"):
+    with raises(StorageError, "unreadable-record") as caught:
         table.restart({"votes": [*table.records["votes"], b"\x00"]})
+    assert caught.value.where == "votes"
+    assert "record 1" in caught.value.what
     table = ScriptedValidators()
-    with pytest.raises(StorageError, match="blocks: a block is unreadable"):
+    with raises(StorageError, "unreadable-record") as caught:
         table.restart({"votes": table.records["votes"], "blocks": [b"\x00"]})
+    assert caught.value.where == "blocks"
 
 
 def test_blocks_that_do_not_chain_halt() -> None:
     table = with_blocks(3)
     first, second, third = table.records["blocks"]
     for blocks in ([first, third], [second], [first, first]):
-        with pytest.raises(HaltError, match="blocks: block"):
+        with raises(HaltError, "broken-block-chain"):
             table.restart({"votes": table.records["votes"], "blocks": blocks})
 
 
@@ -183,7 +187,7 @@ def test_an_application_with_a_past_is_our_own_mistake() -> None:
     table = with_blocks(1)
     application = table.application
     arguments = (table.config, table.keys["p0"], table.validators, application, lambda p: True)
-    with pytest.raises(MisuseError, match="genesis"):
+    with pytest.raises(MisuseError, match="height 1"):
         type(table.machine)(*arguments, {})
 
 
@@ -202,8 +206,9 @@ def test_signing_state_older_than_the_ledger_halts() -> None:
     assert mine.signature in decode_finalized(finalized).certificate.signatures
     whole = table.records
     table.restart(backup)
-    with pytest.raises(HaltError, match="lacks one of height 1"):
+    with raises(HaltError, "vote-log-stale") as caught:
         table.give("p1", BlockBatch(Height(2), (finalized,)))
+    assert "height 1" in caught.value.what
     table.restart({"votes": whole["votes"]})
     table.give("p1", BlockBatch(Height(2), (finalized,)))
     assert table.machine.height == 2, "with the whole log all is well"

@@ -107,7 +107,7 @@ def test_one_who_does_not_lead_does_not_propose() -> None:
 def test_an_application_that_proposes_too_much_is_our_own_mistake() -> None:
     table = led_by_me()
     table.application.prepare_proposal = lambda *a: [bytes(60_000)] * 20
-    with pytest.raises(MisuseError, match="more than fits"):
+    with pytest.raises(MisuseError, match="1200000"):
         table.give_tx(b"1")
 
 
@@ -150,7 +150,7 @@ def test_a_block_with_one_wrong_field_is_not_prepared(field: str, value: object)
     block = replace(table.block(b"tx"), **{field: value})
     table.give(table.leader(), table.proposal(block))
     assert table.voted(VoteKind.PREPARE) == []
-    assert block_digest(block) not in table.machine._state.bodies
+    assert block_digest(block) not in table.machine._voter.state.bodies
 
 
 def test_a_block_that_the_application_refuses_is_not_prepared() -> None:
@@ -429,7 +429,7 @@ def test_far_time_outs_of_one_author_take_bounded_room() -> None:
     table = led_by_p1()
     for view in range(20, 60):
         table.give("p2", table.timeout("p2", view=view))
-    held = [slot for slot, votes in table.machine._state.votes.items() if votes]
+    held = [slot for slot, votes in table.machine._voter.state.votes.items() if votes]
     assert held == [(VoteKind.TIME_OUT, 59)]
 
 
@@ -531,7 +531,7 @@ def test_an_idle_validator_asks_one_peer_at_a_time_how_far_it_is() -> None:
 
 def test_what_is_no_input_is_our_own_mistake() -> None:
     table = led_by_p1()
-    with pytest.raises(MisuseError, match="is not an input"):
+    with pytest.raises(MisuseError, match="str"):
         table.machine.handle("tick", 0.0)
     table.machine.handle(Tick(), 0.0)
 
@@ -575,7 +575,7 @@ def test_validator_updates_are_in_force_two_heights_later() -> None:
     table.give("p1", BlockBatch(Height(3), (encode(certificate_of_two),)))
     assert table.machine.validators.names == ("p0", "p1", "p2")
     table.give("p3", table.vote("p3", VoteKind.PREPARE, b"x" * 32))
-    assert table.machine._state.slot(VoteKind.PREPARE, 0) == {}
+    assert table.machine._voter.state.slot(VoteKind.PREPARE, 0) == {}
 
 
 def test_a_key_that_joins_votes_from_its_first_height_on_and_not_before() -> None:
@@ -613,4 +613,4 @@ def test_messages_of_a_validator_to_be_are_kept_until_its_first_height() -> None
     table.give("p8", early)
     table.application.finalize_block = lambda *a: FinalizeResult((), b"h" * 32, ())
     table.give("p1", BlockBatch(Height(3), (encode(table.finalized(table.block(b"2"))),)))
-    assert table.machine._state.slot(VoteKind.PREPARE, 0) == {"p9": early}
+    assert table.machine._voter.state.slot(VoteKind.PREPARE, 0) == {"p9": early}

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from checks import raises
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.evidence import BANNING_FAULTS, Evidence
@@ -65,7 +66,6 @@ def test_counts_are_sums_of_power() -> None:
 @pytest.mark.parametrize(
     "members",
     [
-        [],
         [validator("a"), validator("a")],
         [validator("a"), Validator(PeerId("b"), key("a").public)],
         [validator("a", 0)],
@@ -73,8 +73,13 @@ def test_counts_are_sums_of_power() -> None:
     ],
 )
 def test_a_set_that_cannot_be_is_refused(members: list[Validator]) -> None:
-    with pytest.raises(PreconditionError):
+    with raises(PreconditionError, "invalid-validator-set"):
         ValidatorSet(members)
+
+
+def test_empty_set() -> None:
+    with pytest.raises(PreconditionError):
+        ValidatorSet([])
 
 
 def test_updates_add_change_and_remove() -> None:
@@ -102,16 +107,16 @@ def test_a_certificate_of_a_quorum_is_valid(table: ScriptedValidators) -> None:
 
 def flaws(certificate):
     yield "expected", replace(certificate, kind=VoteKind.FINALIZE)
-    yield "false", replace(certificate, digest=b"e" * 32)
-    yield "false", replace(certificate, height=Height(2))
-    yield "false", replace(certificate, view=View(1))
-    yield "false", replace(certificate, signers=(0, 2, 3, 4, 5))
+    yield "invalid signature", replace(certificate, digest=b"e" * 32)
+    yield "invalid signature", replace(certificate, height=Height(2))
+    yield "invalid signature", replace(certificate, view=View(1))
+    yield "invalid signature", replace(certificate, signers=(0, 2, 3, 4, 5))
     yield "differ", replace(certificate, signers=(1, 2, 3, 4, 5, 6))
     yield "differ", replace(certificate, signatures=certificate.signatures[:-1])
     yield "order", replace(certificate, signers=(1, 2, 3, 4, 4))
     yield "order", replace(certificate, signers=(2, 1, 3, 4, 5))
     yield "not a validator", replace(certificate, signers=(1, 2, 3, 4, 7))
-    yield "false", replace(certificate, signatures=certificate.signatures[::-1])
+    yield "invalid signature", replace(certificate, signatures=certificate.signatures[::-1])
     four = certificate.signers[:4]
     yield "quorum", replace(certificate, signers=four, signatures=certificate.signatures[:4])
     yield "quorum", replace(certificate, signers=(), signatures=())
@@ -122,7 +127,7 @@ def test_a_certificate_with_a_flaw_is_refused_and_says_why(table: ScriptedValida
     for reason, bad in flaws(certificate):
         assert reason in certificate_error(bad, VoteKind.PREPARE, table.validators, table.run_id)
     other_run = certificate_error(certificate, VoteKind.PREPARE, table.validators, bytes(32))
-    assert "false" in other_run
+    assert "invalid signature" in other_run
 
 
 def test_power_makes_a_quorum_not_heads() -> None:

@@ -112,7 +112,7 @@ def test_invented_evidence_convicts_nobody(
 
 
 def test_too_much_is_refused_before_it_is_read() -> None:
-    with pytest.raises(DecodeError, match="at most"):
+    with pytest.raises(DecodeError, match=str(MAX_RECORD_BYTES)):
         decode_record(bytes(MAX_RECORD_BYTES + 1))
     assert len(encode(CometSignedVote("fuzz", FOUND.first))) < 300
 
