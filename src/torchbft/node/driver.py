@@ -471,7 +471,7 @@ class PeerHost:
             return
         if delivery is None:
             port.gone()
-            self._lock.alone()
+            self._lock.allow_takeover()
             if self._ending.code is None:
                 self._chronicle.notice(
                     "the trainer of this peer is gone; the node goes on without it"

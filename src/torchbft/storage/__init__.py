@@ -1,1 +1,4 @@
-"""What must survive a crash: append-only logs, payloads, checkpoints, and the folder's lock."""
+"""Durable storage of a peer: write-ahead logs, payloads, checkpoints, keys and the directory lock.
+
+``docs/reference/peer-directory.md`` lists every file.
+"""

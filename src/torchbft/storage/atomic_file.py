@@ -1,8 +1,8 @@
-"""One value that is replaced whole: after a crash the file holds the old one or the new one.
+"""A file that holds one checksummed value and is replaced atomically.
 
-    file = magic (16) sha256(value) (32) value
+    file = magic (16) | sha256(value) (32) | value
 
-The digest tells a damaged file from a good one; a half-written one is never seen under this name.
+The digest detects damage. A partly written file never appears under the final name.
 """
 
 from __future__ import annotations
@@ -15,22 +15,30 @@ from torchbft.storage.fsync import replace_file, storage_error
 
 MAGIC = b"torchbft-value/1"
 MAX_VALUE_BYTES = 32 * 1024 * 1024
-"""A ledger state of 64 members (16 MiB), with room; bounds memory when reading."""
+"""Largest file that is read. The ledger state of 64 members takes 16 MiB."""
 
 
 def save_value(path: Path, value: bytes) -> None:
-    """Replace the value, durably. Raises StorageError, and the old value is still there."""
+    """Replace the stored value durably.
+
+    Raises:
+        StorageError: The write failed. The old value is still there.
+    """
     content = MAGIC + sha256("saved/value", value) + value
 
-    def fill(temporary: Path) -> None:
-        temporary.write_bytes(content)
-
-    replace_file(path, fill)
+    replace_file(path, lambda temporary: temporary.write_bytes(content))
 
 
 def load_value(path: Path, hint: str) -> bytes | None:
-    """The value; None where none was saved yet. Raises StorageError, with ``hint`` if the file is
-    damaged."""
+    """Return the stored value, or None if the file does not exist.
+
+    Args:
+        path: The file.
+        hint: The remedy to put into the error if the file is damaged.
+
+    Raises:
+        StorageError: The file is unreadable or damaged.
+    """
     try:
         with path.open("rb") as file:
             content = file.read(MAX_VALUE_BYTES + 1)
@@ -41,5 +49,5 @@ def load_value(path: Path, hint: str) -> bytes | None:
     start = len(MAGIC) + DIGEST_BYTES
     value = content[start:]
     if len(content) > MAX_VALUE_BYTES or content[:start] != MAGIC + sha256("saved/value", value):
-        raise StorageError("this file is damaged", where=str(path), hint=hint)
+        raise StorageError("this file is damaged", where=str(path), hint=hint, code="corrupt-file")
     return value

@@ -1,7 +1,7 @@
-"""Saved states by round; the newest few are kept.
+"""Checkpoints of the agreed state, one file per round. Only the newest few are kept.
 
-The last one that the members signed is always among them (case C26): a peer computes one round
-from it, and no further.
+The newest state with a signed root is always among them, because a peer never computes more than
+one round beyond it.
 """
 
 from __future__ import annotations
@@ -15,26 +15,33 @@ from torchbft.primitives.ids import Round
 from torchbft.storage.fsync import replace_file, storage_error
 
 CHECKPOINTS_KEPT = 3
-"""Checkpoints kept: of the round in work, of the signed one before it, a spare."""
+"""The round in progress, the signed round before it, and one spare."""
 
 _NAME = re.compile(r"round-(\d{1,19})\.safetensors")
 
 
 def checkpoint_name(round: Round) -> str:
-    """The file of a round's state, for who only reads a folder that a node may be writing to."""
+    """Return the file name of the checkpoint taken after ``round`` rounds.
+
+    Readers use this instead of a ``CheckpointStore``, which modifies the directory when it opens.
+    """
     return f"round-{round}.safetensors"
 
 
 class CheckpointStore:
-    """Files ``round-R.safetensors`` in one folder. All methods raise StorageError on disk faults.
+    """The ``round-R.safetensors`` files of one directory.
 
-    A file that exists is whole (it is renamed into place); what it holds is the caller's to check
-    against the signed root.
+    A file is renamed into place, so one that exists is complete. The caller must still check its
+    root against the signed one. Disk failures raise ``StorageError``.
+
+    Args:
+        folder: The directory, created if it is missing.
+        keep: How many checkpoints to keep.
     """
 
     def __init__(self, folder: Path, keep: int = CHECKPOINTS_KEPT) -> None:
         if keep < 1:
-            raise MisuseError(f"at least one checkpoint is kept, not {keep}")
+            raise MisuseError(f"keep must be at least 1, got {keep}")
         self.folder, self._keep = folder, keep
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -44,20 +51,25 @@ class CheckpointStore:
             raise storage_error(error, folder, "opening the checkpoints") from error
 
     def path(self, round: Round) -> Path:
+        """Return the path of a round's checkpoint, whether or not it exists."""
         return self.folder / checkpoint_name(round)
 
     def rounds(self) -> list[Round]:
-        """Rounds that have a checkpoint, in order."""
+        """Return the rounds that have a checkpoint, in ascending order."""
         names = (_NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return sorted(Round(int(match[1])) for match in names if match)
 
     def save(self, round: Round, content: bytes | Iterable[memoryview]) -> Path:
-        """Save a round's state, given whole or in pieces, durably."""
+        """Write a checkpoint durably, delete the oldest ones, and return its path.
+
+        Args:
+            round: The number of rounds before this state.
+            content: The encoded state, whole or in chunks.
+        """
         path = self.path(round)
         replace_file(path, lambda temporary: _write(temporary, content))
-        for old in self.rounds()[
-            : -self._keep
-        ]:  # one that a crash leaves behind goes the next time
+        # A file that a crash leaves behind here is deleted by the next save.
+        for old in self.rounds()[: -self._keep]:
             self.path(old).unlink(missing_ok=True)
         return path
 

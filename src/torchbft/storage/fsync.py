@@ -1,4 +1,4 @@
-"""The few steps that make bytes survive a crash, and the one place that words disk errors."""
+"""Crash-safe file writes, and the translation of ``OSError`` into ``StorageError``."""
 
 from __future__ import annotations
 
@@ -10,27 +10,33 @@ from pathlib import Path
 from torchbft.primitives.errors import StorageError
 
 _HINTS = {
-    errno.ENOSPC: "free space on this disk and start again; what was durable is still there",
-    errno.EDQUOT: "raise the quota or free space, and start again; what was durable is still there",
-    errno.EROFS: "mount this disk writable, or choose another folder",
-    errno.EACCES: "give this user the right to read and write here, or choose another folder",
-    errno.EIO: "this disk fails: copy the peer's folder elsewhere before using it again",
+    errno.ENOSPC: "free some space on this disk and restart; no durable data was lost",
+    errno.EDQUOT: "raise the quota or free some space and restart; no durable data was lost",
+    errno.EROFS: "mount this disk read-write, or choose another directory",
+    errno.EACCES: "give this user read and write permission here, or choose another directory",
+    errno.EIO: "this disk is failing: copy the peer directory elsewhere before using it again",
 }
-_FULL = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
+_FULL = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is exceeded"}
 
 
 def storage_error(error: OSError, path: Path, doing: str) -> StorageError:
-    """The one line for a disk error: what, where, what to do."""
-    cause = _FULL.get(error.errno or 0, error.strerror or str(error))
-    return StorageError(f"{doing} failed: {cause}", where=str(path), hint=_hint(error))
+    """Return a ``StorageError`` for a failed disk operation, with a hint that fits its errno.
 
-
-def _hint(error: OSError) -> str:
-    return _HINTS.get(error.errno or 0, "check this path and its disk, then start again")
+    Args:
+        error: The failure.
+        path: The file or directory that was accessed.
+        doing: The operation, such as ``"reading a log"``.
+    """
+    number = error.errno or 0
+    hint = _HINTS.get(number, "check this path and its disk, then restart")
+    what = f"{doing} failed: {_FULL.get(number, error.strerror or str(error))}"
+    if number in _FULL:
+        return StorageError(what, where=str(path), hint=hint, code="disk-full")
+    return StorageError(what, where=str(path), hint=hint, code="disk-error")
 
 
 def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
-    """Write every byte at an offset; a short write (a disk filling up) is continued or raises."""
+    """Write all of ``data`` at ``offset``, continuing after short writes."""
     view = memoryview(data)
     while view.nbytes:
         written = os.pwrite(descriptor, view, offset)
@@ -38,7 +44,7 @@ def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
 
 
 def sync_directory(folder: Path) -> None:
-    """Make created, renamed and removed names in a folder durable."""
+    """Fsync a directory, which makes created, renamed and deleted entries durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -46,10 +52,17 @@ def sync_directory(folder: Path) -> None:
         os.close(descriptor)
 
 
-def replace_file(path: Path, fill: Callable[[Path], None]) -> None:
-    """Create or replace a file in one step: after a crash it is the old one or the new one, whole.
+def replace_file(path: Path, fill: Callable[[Path], object]) -> None:
+    """Create or replace a file atomically and durably.
 
-    fill: writes the new content to the path it is given. Raises StorageError.
+    After a crash, the path holds either the complete old content or the complete new content.
+
+    Args:
+        path: The file to replace.
+        fill: Writes the new content to the temporary path that it is given.
+
+    Raises:
+        StorageError: The write failed.
     """
     temporary = path.with_name(path.name + ".tmp")
     try:

@@ -1,8 +1,7 @@
-"""What a member's folder holds beside its logs: its own entry, further voting keys, and the changes
-of the membership that its operator is for.
+"""A member's own entry, voting keys and membership proposals in its peer directory.
 
-Wishes are files, one per change, that ``torchbft vote`` writes and takes away; the node reads them
-at its start and whenever it is told to look (``wish.py``).
+Each proposal is a file that ``torchbft vote`` creates or deletes. The node reads them when it
+starts and whenever it receives the admin signal (``torchbft.node.admin``).
 """
 
 from __future__ import annotations
@@ -23,28 +22,31 @@ from torchbft.protocols.round.changes import Change
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 PROPOSALS_DIR = "wishes"
-"""Folder of the changes that this member's operator is for."""
+"""Directory of the membership changes that this member's operator votes for."""
 VOTING_KEY = "voting.key"
 ROTATED = "voting-*.key"
-"""Voting keys of after a rotation, beside the first one."""
+"""File names of the voting keys created by rotations."""
 MAX_ROTATED = 64
-"""Voting keys of one member that are read."""
+"""Most rotated keys that one member can have."""
 MAX_KEY_BYTES = 256
-"""Of a key's file: 64 digits and a line's end; or the mark below and a public key."""
+"""Longest key file: 64 hex digits and a newline, or ``ERASED`` and a public key."""
 ERASED = b"# erased after its rotation: the voting key with the public half "
-"""What takes the place of a voting key. Its first byte is in no file of a key."""
+"""Replaces the content of an erased key file. No valid key file contains its first byte."""
 
 
 def own_entry(folder: Path) -> tuple[Member, ...]:
-    """What ``torchbft init`` wrote of this folder's member: one entry, or none."""
+    """Return the entry that ``torchbft init`` wrote to ``member.toml``, as a tuple of zero or one."""
     with suppress(OSError, UnicodeDecodeError, DecodeError):
         return (decode_toml((folder / "member.toml").read_text(), Member),)
     return ()
 
 
 def member_entry(run: RunSpec, folder: Path, name: str) -> Member:
-    """A member's entry: of the run file, or for one that is admitted during the run its own.
-    Raises ConfigError if there is neither."""
+    """Return a member's entry from the run file, or from ``member.toml`` if it was admitted later.
+
+    Raises:
+        ConfigError: Neither file has a member of that name.
+    """
     for member in (*run.members, *own_entry(folder)):
         if member.name == name:
             return member
@@ -59,30 +61,42 @@ def _rotated_files(folder: Path) -> list[Path]:
 
 
 def rotated_keys(folder: Path) -> list[SigningKey]:
-    """The voting keys made for rotations and not erased since, oldest first."""
+    """Return the rotated voting keys that have not been erased, oldest first."""
     kept = [path for path in _rotated_files(folder) if not is_erased(path)]
     return [load_key(path) for path in kept[:MAX_ROTATED]]
 
 
 def oldest_voting_key(folder: Path) -> SigningKey:
-    """The first voting key, or the oldest after it that is not erased. Raises ConfigError."""
+    """Return the oldest voting key that has not been erased.
+
+    Raises:
+        ConfigError: The key file is missing or invalid.
+    """
     first = folder / VOTING_KEY
     later = rotated_keys(folder) if is_erased(first) else []
     return later[0] if later else load_key(first)
 
 
 def load_keyring(voting: SigningKey, folder: Path) -> SigningKey | KeyRing:
-    """The voting key, unless it was erased, with those of rotations if there are any."""
+    """Return ``voting`` together with the rotated keys, leaving it out if it has been erased."""
     later = rotated_keys(folder)
     kept = [] if later and is_erased(folder / VOTING_KEY) else [voting]
     return KeyRing(*kept, *later) if later else voting
 
 
 def create_rotated_key(folder: Path) -> SigningKey:
-    """Make and save a further voting key. Raises ConfigError after too many."""
+    """Generate and save the next voting key.
+
+    Raises:
+        ConfigError: The member already has ``MAX_ROTATED`` rotated keys.
+    """
     count = len(_rotated_files(folder))
     if count >= MAX_ROTATED:
-        raise ConfigError("has had too many voting keys", where=str(folder))
+        raise ConfigError(
+            f"a member can rotate its voting key at most {MAX_ROTATED} times",
+            where=str(folder),
+            code="too-many-voting-keys",
+        )
     key = SigningKey.generate()
     save_key(folder / f"voting-{count + 2}.key", key)
     sync_directory(folder)
@@ -90,19 +104,24 @@ def create_rotated_key(folder: Path) -> SigningKey:
 
 
 def is_erased(path: Path) -> bool:
-    """Whether a voting key's file holds no key any more. So it is from the first byte on that was
-    overwritten, since a crash may come between any two."""
+    """Return whether a voting key has been erased.
+
+    One overwritten byte is enough, because a crash can interrupt the overwrite anywhere.
+    """
     with suppress(OSError), path.open("rb") as file:
         return ERASED[:1] in file.read(MAX_KEY_BYTES)
     return False
 
 
 def erase_key(folder: Path, public: bytes) -> bool:
-    """Erase the file of a voting key: overwrite it where it lies, durably, then put a line in its
-    place that says so, since a file that is only missing could be lost. Whatever of it a crash
-    leaves undone, the key is whole, or ``is_erased``. False if no file here holds it.
+    """Erase the voting key with this public key, and return whether a file held it.
 
-    Raises StorageError. Whether the disk itself forgets is beyond us: ``docs/guarantees.md``.
+    The file is overwritten in place and synced, then replaced by a marker, so that an erased key is
+    not mistaken for a lost one. After a crash the key is either intact or ``is_erased``. The disk
+    itself may retain old blocks; see ``docs/protocol/threat-model.md``.
+
+    Raises:
+        StorageError: The file could not be written.
     """
     for path in (folder / VOTING_KEY, *_rotated_files(folder)):
         if path.exists() and not is_erased(path) and load_key(path).public == public:
@@ -126,17 +145,17 @@ def _erase(path: Path, public: bytes) -> None:
     replace_file(path, fill)
 
 
-# --- wishes ---------------------------------------------------------------------------------------
+# --- membership proposals -------------------------------------------------------------------------
 
 
-def _path(folder: Path, change: Change) -> Path:
+def _proposal_path(folder: Path, change: Change) -> Path:
     digest = hashlib.sha256(encode(change)).hexdigest()[:16]
     return folder / PROPOSALS_DIR / f"{change.name}-{digest}"
 
 
 def save_proposal(folder: Path, change: Change) -> Path:
-    """Write a change down as wanted."""
-    path = _path(folder, change)
+    """Record that the operator votes for ``change``, and return the path of the file."""
+    path = _proposal_path(folder, change)
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_suffix(".part")
     draft.write_bytes(encode(change))
@@ -145,19 +164,19 @@ def save_proposal(folder: Path, change: Change) -> Path:
 
 
 def remove_proposal(folder: Path, change: Change) -> bool:
-    """Want a change no more; whether it was wanted."""
-    path = _path(folder, change)
-    there = path.exists()
+    """Withdraw a proposal, and return whether it existed."""
+    path = _proposal_path(folder, change)
+    existed = path.exists()
     path.unlink(missing_ok=True)
-    return there
+    return existed
 
 
 def load_proposals(folder: Path) -> tuple[Change, ...]:
-    """All changes that are wanted; files that are none are passed over."""
-    return tuple(_read(folder))
+    """Return all saved proposals. Unreadable and malformed files are skipped."""
+    return tuple(_read_proposals(folder))
 
 
-def _read(folder: Path) -> Iterator[Change]:
+def _read_proposals(folder: Path) -> Iterator[Change]:
     for path in sorted((folder / PROPOSALS_DIR).glob("*-*")):
         with suppress(OSError, DecodeError), path.open("rb") as file:
             yield cast(Change, decode(file.read(MAX_ITEM_BYTES + 1), Change))  # type: ignore[arg-type]

@@ -1,9 +1,11 @@
-"""One process per peer folder: a second one could sign a slot twice.
+"""An exclusive lock on a peer directory: two processes with the same key could double-sign.
 
-The kernel's ``flock`` alone decides who holds a folder. The number in the file only says whom to
-tell the user about, or to signal: it is written after the lock was taken, so the number of a dead
-holder may still stand there, and it counts only while that process has the file open. Behind it
-stands ``alone`` if the node's trainer is gone: such a node makes room for one that has a trainer.
+Only the kernel's ``flock`` decides who holds the lock. The holder then writes its PID into the
+file, for error messages and signals. That PID can be stale, so it is believed only while the
+process has the file open.
+
+A node whose trainer has exited appends the word ``alone``. A new process may stop such a node and
+take the lock over.
 """
 
 from __future__ import annotations
@@ -20,55 +22,58 @@ from torchbft.storage.fsync import storage_error
 
 LOCK_NAME = "lock"
 
-LOOKS, LOOK_SECONDS = 100, 0.01
-"""Tries while the file is between two states: who asks for the holder shares the lock for an
-instant, and a new holder needs another to write its number. A second is far more than either."""
+POLL_ATTEMPTS, POLL_SECONDS = 100, 0.01
+"""Retries that cover two brief states: ``lock_holder`` probing with a shared lock, and a new holder
+that has not yet written its PID."""
 
 ALONE = b"alone"
 
 LEAVE_SECONDS = 15.0
-"""A node closes its logs and connections well within this."""
+"""Time that a node gets to close its logs and connections after SIGTERM."""
 
 
 def lock_holder(folder: Path) -> int | None:
-    """The process that holds a folder's lock; None if nobody does.
+    """Return the PID of the process that holds a directory's lock, or None if it is free.
 
-    Raises StorageError when it is held and the holder cannot be told, as from another container.
+    Raises:
+        StorageError: The lock is held by a process that cannot be identified, for example one in
+            another container.
     """
     try:
         descriptor = os.open(folder / LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
     try:
-        for _ in range(LOOKS):
-            if _lock(descriptor, fcntl.LOCK_SH):
+        for _ in range(POLL_ATTEMPTS):
+            if _try_lock(descriptor, fcntl.LOCK_SH):
                 return None
-            pid = _named(descriptor)
+            pid = _recorded_pid(descriptor)
             if pid is not None:
                 return pid
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
     finally:
         os.close(descriptor)
     raise StorageError(
-        "a process that cannot be seen from here uses the folder",
+        "the directory is locked by a process that is not visible from here",
         where=str(folder),
-        hint="look for it where the folder is shared with: another container, user or machine",
+        hint="look for it in the other containers, accounts or machines that share the directory",
+        code="lock-holder-unknown",
     )
 
 
 def stop_lock_holder(folder: Path, pid: int) -> bool:
-    """Ask the process that holds a folder to end cleanly; whether it let go in time."""
-    with contextlib.suppress(ProcessLookupError):  # it went by itself
+    """Send SIGTERM to the lock holder, and return whether it released the lock in time."""
+    with contextlib.suppress(ProcessLookupError):  # it has already exited
         os.kill(pid, signal.SIGTERM)
     until = time.monotonic() + LEAVE_SECONDS
     while lock_holder(folder) == pid:
         if time.monotonic() > until:
             return False
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
     return True
 
 
-def _lock(descriptor: int, kind: int) -> bool:
+def _try_lock(descriptor: int, kind: int) -> bool:
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -76,8 +81,8 @@ def _lock(descriptor: int, kind: int) -> bool:
     return True
 
 
-def _named(descriptor: int) -> int | None:
-    """The process whose number is in the file, if it has the file open."""
+def _recorded_pid(descriptor: int) -> int | None:
+    """Return the PID in the lock file, if that process has the file open."""
     text = os.pread(descriptor, 32, 0).partition(b" ")[0].strip()
     if not text.isdigit():
         return None
@@ -86,7 +91,7 @@ def _named(descriptor: int) -> int | None:
         links = list(os.scandir(f"/proc/{pid}/fd")) if Path("/proc/self/fd").exists() else None
     except OSError:
         return None
-    if links is None:  # a system that does not show it
+    if links is None:  # no /proc on this system
         return pid
     return pid if any(_is_file(link.path, file) for link in links) else None
 
@@ -98,10 +103,13 @@ def _is_file(path: str, file: os.stat_result) -> bool:
 
 
 class DirectoryLock:
-    """Holds ``flock`` on a file in the folder until ``release`` or the end of the process.
+    """Holds ``flock`` on a directory's lock file until ``release`` is called or the process exits.
 
-    The kernel frees it when the process dies, so a crash leaves no stale lock. Raises StorageError
-    that names the process which holds it. A forked child shares the lock: fork before taking it.
+    The kernel releases the lock when the process dies, so a crash leaves no stale lock. A forked
+    child shares the lock, so fork before taking it.
+
+    Raises:
+        StorageError: Another process holds the lock. The message names its PID.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -109,48 +117,48 @@ class DirectoryLock:
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise storage_error(error, path, "locking the peer's folder") from error
+            raise storage_error(error, path, "locking the peer directory") from error
         if not self._take() and not self._take_over(folder):
             self.release()
             raise StorageError(
-                f"the folder is in use by process {_told(folder)}",
+                f"the directory is in use by process {_describe_holder(folder)}",
                 where=str(folder),
-                hint="stop that process first (torchbft leave): two with one key could sign two"
-                " different votes",
+                hint="stop it with torchbft leave; two processes with one key could double-sign",
+                code="directory-locked",
             )
-        with contextlib.suppress(OSError):  # on a full disk the lock holds all the same
+        with contextlib.suppress(OSError):  # the lock still works on a full disk
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
 
     def _take(self) -> bool:
-        """The lock; False when another holds it, rather than asks for its holder."""
-        for _ in range(LOOKS):
-            if _lock(self._descriptor, fcntl.LOCK_EX):
+        """Take the lock. Retry while others only probe it, and return False if one holds it."""
+        for _ in range(POLL_ATTEMPTS):
+            if _try_lock(self._descriptor, fcntl.LOCK_EX):
                 return True
-            if not _lock(self._descriptor, fcntl.LOCK_SH):
+            if not _try_lock(self._descriptor, fcntl.LOCK_SH):
                 return False
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
         return False
 
     def _take_over(self, folder: Path) -> bool:
-        """The lock, once a node without a trainer has stopped; False where there is none such."""
+        """Stop a holder that has no trainer and take its lock. Return False for any other holder."""
         if ALONE not in os.pread(self._descriptor, 32, 0):
             return False
         holder = lock_holder(folder)
         if holder is not None:
             if os.pread(self._descriptor, 32, 0).strip() != b"%d %s" % (holder, ALONE):
-                return False  # another's by now
+                return False  # another process has taken it meanwhile
             stop_lock_holder(folder, holder)
         return self._take()
 
-    def alone(self) -> None:
-        """Say that this process makes room for another."""
+    def allow_takeover(self) -> None:
+        """Mark the holder as a node without a trainer, which a new process may stop."""
         if self._descriptor >= 0:
             os.pwrite(self._descriptor, b"%d %s\n" % (os.getpid(), ALONE), 0)
 
     def release(self) -> None:
-        """Give the folder free. May be called twice."""
+        """Release the lock. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -162,8 +170,8 @@ class DirectoryLock:
         self.release()
 
 
-def _told(folder: Path) -> str:
+def _describe_holder(folder: Path) -> str:
     try:
-        return str(lock_holder(folder) or "(just gone: try again)")
+        return str(lock_holder(folder) or "(it has just exited; try again)")
     except StorageError:
         return "(unknown)"

@@ -1,20 +1,20 @@
-"""Payloads on disk, named by their root: what the ledger's digests point at.
+"""Content-addressed store of payloads, which the ledger refers to by their Merkle root.
 
-    folder/ROUND/ROOT       a whole, checked, durable payload of that round
-    folder/passing/ROOT     one of use for a while only: a copy of the agreed state
-    folder/incoming/ROOT-N  one that is still arriving
+    ROUND/ROOT       a complete, verified, durable payload of that round
+    passing/ROOT     a transient payload: a copy of the agreed state for state sync
+    incoming/ROOT-N  a download in progress
 
-What is passing or incoming is removed when the store is opened.
+Opening the store deletes transient and incoming files, and treats all others as contributions.
 
-A payload becomes visible under its root only by a rename after its bytes are durable, so ``has``
-means: held, whole, and still there after a crash. That is what an attestation claims.
+A payload is renamed to its root only after its bytes are durable. ``has`` therefore means that the
+payload is complete and survives a crash, which is what an attestation claims.
 
-``release`` evicts old rounds from memory: they are no longer found or served. The files of
-contributions stay, because the verifier aggregates every round again from them. State copies are
-deleted, and so is what a member pushed and the ledger never named, or a Byzantine member could fill
-the disk. Files that the store finds when it opens count as contributions.
+``release`` evicts old rounds from the index, so they are no longer found or served. The files of
+contributions stay on disk, because the verifier replays every round from them. State copies are
+deleted. So are payloads that a member pushed but never revealed on the ledger, or a Byzantine
+member could fill the disk.
 
-With a budget, ``prune`` also deletes contributions, oldest round first. It keeps no record: each
+With a budget, ``prune`` also deletes contributions, oldest round first. It keeps no journal: each
 step is one unlink, so after a crash the directory itself shows where to continue.
 """
 
@@ -30,7 +30,6 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
 
 from torchbft.primitives.digests import (
     DIGEST_BYTES,
@@ -54,23 +53,23 @@ DIGEST_LISTS = 64
 """Chunk digest lists kept in memory: one round of a large run. 32 bytes per 64 KiB of payload."""
 
 READ_BYTES = 1024 * 1024
-"""Block in which a payload is read to be hashed or sent: whole chunks, and fits a core's cache."""
+"""Block size for hashing and sending a payload: a multiple of the chunk size that fits a CPU cache.
+"""
 
 WRITE_BYTES = 1024 * READ_BYTES
 """Largest single write: macOS rejects writes of 2 GiB and more."""
 
 
 class IncomingPayload:
-    """The file of a payload that is arriving: each byte written once, then finished or dropped.
+    """The temporary file of a download. Write each byte once, then call ``finish`` or ``drop``.
 
-    Not visible in the store before ``finish``, which refuses if a write failed or is missing.
-    Raises StorageError on disk faults.
+    The payload is not visible in the store before ``finish``. Disk failures raise ``StorageError``.
     """
 
     def __init__(self, store: PayloadStore, root: bytes, length: int) -> None:
         self._store, self.root, self._length = store, root, length
         self._written = 0
-        self._fault: OSError | None = None
+        self._sync_error: OSError | None = None
         self.path = store.folder / INCOMING / f"{root.hex()}-{next(store._serial)}"
         try:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -79,7 +78,7 @@ class IncomingPayload:
             raise storage_error(error, self.path, "receiving a payload") from error
 
     def write(self, offset: int, data: bytes | memoryview) -> None:
-        """Write checked bytes at their offset; not yet durable."""
+        """Write verified bytes at their offset, without syncing."""
         try:
             write_all(self._descriptor, data, offset)
         except OSError as error:
@@ -87,33 +86,46 @@ class IncomingPayload:
         self._written += memoryview(data).nbytes
 
     def flush(self) -> None:
-        """Make durable what was written so far, so that little is left for the end. Raises nothing:
-        a system tells a fault of its disk only once, and ``finish`` has to know it."""
+        """Sync what has been written so far, so that ``finish`` has little left to sync.
+
+        A failure is saved for ``finish`` to raise, because the kernel reports it only once.
+        """
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
-            self._fault = error
+            self._sync_error = error
 
     def finish(self, round: Round, chunks: list[bytes], *, passing: bool = False) -> None:
-        """Make the payload durable and visible; its chunk digests, checked, are remembered."""
+        """Make the payload durable and add it to the store.
+
+        Args:
+            round: The round that the payload belongs to.
+            chunks: Its verified chunk digests, which the store caches.
+            passing: The payload is transient; see ``PayloadStore.put``.
+
+        Raises:
+            StorageError: Bytes are missing, or a write or sync failed.
+        """
         if self._written != self._length:
             raise StorageError(
-                f"{self._written} of {self._length} bytes were written", where=str(self.path)
+                f"only {self._written} of the payload's {self._length} bytes were written",
+                where=str(self.path),
+                code="payload-incomplete",
             )
         self.flush()
         try:
-            if self._fault is not None:
-                raise self._fault
+            if self._sync_error is not None:
+                raise self._sync_error
             self._close()
-            with self._store._names:
-                self._store._adopt(self.path, self.root, self._length, round, passing)
-                self._store._remember(self.root, chunks)
+            with self._store._file_lock:
+                self._store._install(self.path, self.root, self._length, round, passing)
+                self._store._cache_chunks(self.root, chunks)
                 self._store._fit_budget()
         except OSError as error:
             raise storage_error(error, self.path, "storing a payload") from error
 
     def drop(self) -> None:
-        """Give up: remove what has arrived."""
+        """Abort the download and delete its file."""
         self._close()
         self.path.unlink(missing_ok=True)
 
@@ -124,19 +136,20 @@ class IncomingPayload:
 
 
 @dataclass(slots=True)
-class _Held:
+class _StoredPayload:
     path: Path
     length: int
     round: Round
-    """The last one that it is kept for. Its file stays where it was put, for it may be open; after
-    a restart it is kept for the round of its folder."""
+    """The last round that needs the payload. The file stays in its first round's directory, because
+    it may be open; after a restart, that directory's round applies.
+    """
 
 
 class PayloadStore:
-    """A folder of payloads. Calls block on the disk, and may come from several threads.
+    """A directory of payloads. Thread-safe; methods block on the disk unless they say otherwise.
 
-    All methods raise StorageError on disk faults; those that take
-    a root raise it too when no such payload is held.
+    Disk failures raise ``StorageError``, and so does asking for the file of a payload that is not
+    stored.
 
     Args:
         folder: The directory, created if it is missing.
@@ -146,33 +159,33 @@ class PayloadStore:
     def __init__(self, folder: Path, budget: int | None = None) -> None:
         self.folder, self.budget = folder, budget
         self._round_bytes: Counter[int] = Counter()
-        """Bytes in each round's directory, evicted payloads included. Guarded by ``_names``."""
+        """Bytes in each round's directory, evicted payloads included. Guarded by ``_file_lock``."""
         self._needed_from = 0
         """First round that must not be pruned."""
-        self._held: dict[bytes, _Held] = {}
+        self._held: dict[bytes, _StoredPayload] = {}
         self._chunks: OrderedDict[bytes, list[bytes]] = OrderedDict()
-        self._named: dict[bytes, Round] = {}
-        """Payloads that are of use to a verifier, held or on their way, with their last round."""
+        self._revealed: dict[bytes, Round] = {}
+        """Last round of each payload, stored or expected, that the verifier will need."""
         self._serial = itertools.count()
-        self._names = threading.Lock()
-        """Held while files change their names, so that none is moved and removed at once."""
-        self._lock = threading.Lock()
-        """Held while what is known of them changes: never while the disk works."""
+        self._file_lock = threading.Lock()
+        """Serializes renames and deletions."""
+        self._index_lock = threading.Lock()
+        """Guards the in-memory index. Never held during disk I/O."""
         try:
             for name in (INCOMING, TRANSIENT):
                 shutil.rmtree(folder / name, ignore_errors=True)
                 (folder / name).mkdir(parents=True)
-            self._index()
+            self._build_index()
         except OSError as error:
             raise storage_error(error, folder, "opening the payload store") from error
 
-    def _index(self) -> None:
+    def _build_index(self) -> None:
         for round, root, length in sorted(stored_files(self.folder)):
-            self._held[root] = _Held(self.folder / str(round) / root.hex(), length, round)
-            self._named[root] = round
+            self._held[root] = _StoredPayload(self.folder / str(round) / root.hex(), length, round)
+            self._revealed[root] = round
             self._round_bytes[round] += length
 
-    def _adopt(self, path: Path, root: bytes, length: int, round: Round, passing: bool) -> None:
+    def _install(self, path: Path, root: bytes, length: int, round: Round, passing: bool) -> None:
         folder = self.folder / (TRANSIENT if passing else str(round))
         if not folder.exists():
             folder.mkdir(exist_ok=True)
@@ -183,12 +196,14 @@ class PayloadStore:
         if is_new:
             self._round_bytes[round] += length
         sync_directory(folder)
-        with self._lock:
+        with self._index_lock:
             known = self._held.get(root)
-            self._held[root] = _Held(target, length, max(round, known.round) if known else round)
+            self._held[root] = _StoredPayload(
+                target, length, max(round, known.round) if known else round
+            )
 
-    def _remember(self, root: bytes, chunks: list[bytes]) -> None:
-        with self._lock:
+    def _cache_chunks(self, root: bytes, chunks: list[bytes]) -> None:
+        with self._index_lock:
             self._chunks[root] = chunks
             if len(self._chunks) > DIGEST_LISTS:
                 self._chunks.popitem(last=False)
@@ -217,100 +232,76 @@ class PayloadStore:
             raise
         return root
 
-    def put_file(self, source: Path | BinaryIO, round: Round, *, passing: bool = False) -> bytes:
-        """Store a copy of a file as a payload, block by block, and return its root.
+    def keep(self, root: bytes, round: Round, *, pushed: bool = False) -> bool:
+        """Retain a payload through ``round``, and return whether it is stored. Does no disk I/O.
 
         Args:
-            source: A path, or an open file. An open file is read from its first byte; it stays
-                open and keeps its position, so other threads may share it.
-            round: The round that the payload belongs to.
-            passing: As for ``put``.
+            root: The payload's root.
+            round: The last round that needs it.
+            pushed: Only a member's push refers to the payload so far. Otherwise it counts as a
+                contribution, whose file outlives ``release``, even if it arrives later.
         """
-        try:
-            if isinstance(source, Path):
-                with source.open("rb") as file:
-                    return self._copy_in(file.fileno(), round, passing)
-            return self._copy_in(source.fileno(), round, passing)
-        except OSError as error:
-            path = source if isinstance(source, Path) else Path(str(source.name))
-            raise storage_error(error, path, "reading a file to store it") from error
-
-    def _copy_in(self, descriptor: int, round: Round, passing: bool) -> bytes:
-        """Hash the very bytes that are written, so the root is right even if the source changes."""
-        length, chunks = os.fstat(descriptor).st_size, list[bytes]()
-        incoming = IncomingPayload(self, b"", length)
-        try:
-            for offset in range(0, length, READ_BYTES):
-                block = os.pread(descriptor, min(READ_BYTES, length - offset), offset)
-                chunks += chunk_digests(block)
-                incoming.write(offset, block)
-            incoming.root = root_of_chunks(length, chunks)
-            if not self.keep(incoming.root, round):
-                incoming.finish(round, chunks, passing=passing)
-        finally:
-            incoming.drop()  # nothing is left to drop after ``finish``
-        return incoming.root
-
-    def keep(self, root: bytes, round: Round, *, pushed: bool = False) -> bool:
-        """Keep a held payload for a later round as well; False when it is not held. Never touches
-        the disk.
-
-        pushed: on a member's word alone. Else its file stays, held now or later.
-        """
-        with self._lock:
+        with self._index_lock:
             if not pushed:
-                self._named[root] = max(round, self._named.get(root, round))
+                self._revealed[root] = max(round, self._revealed.get(root, round))
             held = self._held.get(root)
             if held is not None:
                 held.round = max(round, held.round)
             return held is not None
 
     def make_permanent(self, root: bytes) -> None:
-        """Let the file of a held payload stay, though it came as one that is of use for a while:
-        whoever offers a model's copy chooses what it sends."""
-        with self._names:
+        """Turn a transient payload into a contribution. Does nothing for other payloads.
+
+        A Byzantine member can deliver a contribution's bytes as its answer to a state sync request,
+        and the file must not be deleted for that.
+        """
+        with self._file_lock:
             held = self._held.get(root)
             if held is None or not self.is_transient(root):
                 return
             try:
-                self._adopt(held.path, root, held.length, held.round, False)
+                self._install(held.path, root, held.length, held.round, False)
             except OSError as error:
                 raise storage_error(error, held.path, "keeping a payload") from error
 
     def is_transient(self, root: bytes) -> bool:
-        """Whether a held payload's file goes with its round. Never touches the disk."""
+        """Return whether a payload is stored as transient. Does no disk I/O."""
         held = self._held.get(root)
         return held is not None and held.path.parent.name == TRANSIENT
 
     def receive(self, root: bytes, length: int) -> IncomingPayload:
-        """Begin a payload that arrives in pieces."""
+        """Start storing a payload that arrives in pieces."""
         return IncomingPayload(self, root, length)
 
     def known_chunks(self, root: bytes) -> list[bytes] | None:
-        """The chunk digests, where they are in memory. Never touches the disk."""
+        """Return the chunk digests if they are cached. Does no disk I/O."""
         return self._chunks.get(root)
 
     def has(self, root: bytes) -> bool:
-        """Whether the payload is held whole and durable. Never touches the disk."""
+        """Return whether the payload is stored, complete and durable. Does no disk I/O."""
         return root in self._held
 
     def roots(self) -> dict[bytes, Round]:
-        """Every payload held, with the last round it is kept for."""
+        """Return the root of every stored payload, with the last round that needs it."""
         return {root: held.round for root, held in list(self._held.items())}
 
-    def _found(self, root: bytes) -> _Held:
+    def _lookup(self, root: bytes) -> _StoredPayload:
         held = self._held.get(root)
         if held is None:
-            raise StorageError(f"payload {root.hex()[:16]}… is not held", where=str(self.folder))
+            raise StorageError(
+                f"payload {root.hex()[:16]}… is not in the store",
+                where=str(self.folder),
+                code="payload-missing",
+            )
         return held
 
     def path(self, root: bytes) -> Path:
-        """The file that holds exactly the payload's bytes."""
-        return self._found(root).path
+        """Return the path of the file that holds exactly the payload's bytes."""
+        return self._lookup(root).path
 
     def length(self, root: bytes) -> int:
-        """Bytes of a held payload."""
-        return self._found(root).length
+        """Return the size of a stored payload in bytes."""
+        return self._lookup(root).length
 
     def get(self, root: bytes) -> bytes:
         """The payload, checked against its root; a damaged file raises and is never returned."""
@@ -324,39 +315,43 @@ class PayloadStore:
         return payload
 
     def chunks(self, root: bytes) -> list[bytes]:
-        """Digests of the payload's 64 KiB chunks; from memory, or from one pass over the file."""
+        """Return the digests of the payload's 64 KiB chunks, hashing the file if they are not
+        cached.
+        """
         known = self._chunks.get(root)
         return self.check(root) if known is None else known
 
     def check(self, root: bytes) -> list[bytes]:
-        """Hash the payload's file again and return its chunk digests; a damaged file raises."""
+        """Hash the payload's file again and return its chunk digests. Raises if it is damaged."""
         path = self.path(root)
         try:
-            length, chunks = digests_of(path)
+            length, chunks = hash_file(path)
         except OSError as error:
             raise storage_error(error, path, "reading a payload") from error
         if root_of_chunks(length, chunks) != root:
             raise _damaged(path)
-        self._remember(root, chunks)
+        self._cache_chunks(root, chunks)
         return chunks
 
     def release(self, before: Round) -> None:
-        """Evict payloads whose last round is earlier. See the module for which files stay."""
-        with self._names:
+        """Evict payloads that no round from ``before`` onward needs. Contributions keep their
+        files.
+        """
+        with self._file_lock:
             self._evict(lambda root, held: held.round < before)
-            with self._lock:
-                self._named = {
+            with self._index_lock:
+                self._revealed = {
                     root: last
-                    for root, last in self._named.items()
+                    for root, last in self._revealed.items()
                     if last >= before or root in self._held
                 }
 
-    def _is_contribution(self, root: bytes, held: _Held) -> bool:
-        return root in self._named and held.path.parent.name != TRANSIENT
+    def _is_contribution(self, root: bytes, held: _StoredPayload) -> bool:
+        return root in self._revealed and held.path.parent.name != TRANSIENT
 
-    def _evict(self, chosen: Callable[[bytes, _Held], bool]) -> None:
+    def _evict(self, chosen: Callable[[bytes, _StoredPayload], bool]) -> None:
         """Forget the chosen payloads, and delete those that are not contributions."""
-        with self._lock:
+        with self._index_lock:
             old = {root: held for root, held in self._held.items() if chosen(root, held)}
             for root in old:
                 self._forget(root)
@@ -382,7 +377,7 @@ class PayloadStore:
         """
         if self.budget is None:
             return
-        with self._names:
+        with self._file_lock:
             before = self._needed_from = max(self._needed_from, current - ROUNDS_NEEDED + 1)
             self._evict(lambda r, held: held.round < before and not self._is_contribution(r, held))
             self._fit_budget()
@@ -402,20 +397,20 @@ class PayloadStore:
         """Unrevealed pushes do not count: a Byzantine member could displace history with them."""
         if self.budget is None:
             return False
-        with self._lock:
-            unnamed = sum(
+        with self._index_lock:
+            unrevealed = sum(
                 held.length
                 for root, held in self._held.items()
-                if root not in self._named and held.path.parent.name != TRANSIENT
+                if root not in self._revealed and held.path.parent.name != TRANSIENT
             )
-        return self._round_bytes.total() - unnamed > self.budget
+        return self._round_bytes.total() - unrevealed > self.budget
 
     def _delete_round(self, round: int) -> None:
         """Delete a round's files, except the only copy of a payload that a later round uses too."""
         directory, left = self.folder / str(round), 0
         for _, root, length in list(stored_files(self.folder, str(round))):
             path = directory / root.hex()
-            with self._lock:
+            with self._index_lock:
                 held = self._held.get(root)
                 if held is not None and held.path == path:
                     if held.round > round:
@@ -427,11 +422,11 @@ class PayloadStore:
             self._round_bytes[round] = left
             return
         del self._round_bytes[round]
-        with contextlib.suppress(OSError):  # files that are not ours keep the directory
+        with contextlib.suppress(OSError):  # unrelated files keep the directory alive
             directory.rmdir()
 
-    def _link_to_last_round(self, root: bytes, held: _Held) -> None:
-        """Give a repeated payload a second name, under which it outlives its first round.
+    def _link_to_last_round(self, root: bytes, held: _StoredPayload) -> None:
+        """Hard-link a repeated payload into its last round, so that it outlives its first.
 
         A rename would break readers that hold the old path.
         """
@@ -440,8 +435,8 @@ class PayloadStore:
             try:
                 os.link(held.path, link)
             except OSError:  # a file system without hard links
-                replace_file(link, lambda copy: _copy(held.path, copy))
-            self._adopt(link, root, held.length, held.round, False)
+                replace_file(link, lambda copy: shutil.copyfile(held.path, copy))
+            self._install(link, root, held.length, held.round, False)
         except OSError as error:
             raise storage_error(error, held.path, "keeping a payload") from error
 
@@ -455,12 +450,8 @@ def stored_files(folder: Path, rounds: str = "*") -> Iterator[tuple[Round, bytes
                 yield Round(int(path.parent.name)), bytes.fromhex(path.name), length
 
 
-def _copy(source: Path, target: Path) -> None:
-    shutil.copyfile(source, target)
-
-
-def digests_of(path: Path) -> tuple[int, list[bytes]]:
-    """Length and chunk digests of a payload's file, which is never in memory whole."""
+def hash_file(path: Path) -> tuple[int, list[bytes]]:
+    """Return the length and chunk digests of a file, reading it block by block."""
     length, chunks = 0, list[bytes]()
     with path.open("rb") as file:
         while block := file.read(READ_BYTES):
@@ -480,5 +471,6 @@ def _damaged(path: Path) -> StorageError:
     return StorageError(
         "the payload's bytes do not match its root",
         where=str(path),
-        hint="delete this file: the peer fetches the payload again from the others",
+        hint="delete this file; the peer then fetches the payload again",
+        code="payload-corrupt",
     )

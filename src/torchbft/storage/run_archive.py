@@ -1,7 +1,9 @@
-"""A member's folder serves one run after another: what a run left is set aside for the next.
+"""Archive the files of the previous run when a peer directory is reused for another one.
 
-It comes back with its run, for who forgot what it signed there could sign something else. Keys and
-the logs of processes stay. A crash on the way is made good at the next start.
+The files move to ``earlier/RUN_ID/`` and move back if that run is joined again, because a peer that
+lost the record of what it signed could sign a conflicting message. Keys, TOML files and process
+logs stay in place. The ``run-id`` file records a move in progress, so the next start completes a
+move that a crash interrupted.
 """
 
 from __future__ import annotations
@@ -11,58 +13,72 @@ from pathlib import Path
 
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
-MARK = "run-id"
-"""Whose files lie in the folder, and behind it whether they are being moved."""
+RUN_ID_FILE = "run-id"
+"""Holds the id of the run that owns the files, followed by ``LEAVING`` or ``RETURNING`` during a
+move.
+"""
 ARCHIVE_DIR = "earlier"
-"""Holds a folder for the files of each other run."""
+"""Has one subdirectory per archived run."""
 LEAVING, RETURNING = "leaving", "returning"
-STAYS = ("*.key", "*.toml", "*.tmp", "lock", "node.log", "trainer.log", MARK, ARCHIVE_DIR)
+NOT_ARCHIVED = (
+    "*.key",
+    "*.toml",
+    "*.tmp",
+    "lock",
+    "node.log",
+    "trainer.log",
+    RUN_ID_FILE,
+    ARCHIVE_DIR,
+)
 
 
 def archive_previous_run(folder: Path, run_id: bytes) -> Path | None:
-    """Make a locked folder that of a run; returns where it set another run's files aside, if any.
+    """Switch a locked peer directory to a run, restoring that run's files if they were archived.
 
-    Without a mark they are taken for this run's. Raises StorageError.
+    Files in a directory without a ``run-id`` file are assumed to belong to this run.
+
+    Returns:
+        The directory to which another run's files were moved, or None if there were none.
+
+    Raises:
+        StorageError: A file could not be moved.
     """
-    mark, place, wanted = folder / MARK, folder / ARCHIVE_DIR, run_id.hex()
+    id_file, archive, wanted = folder / RUN_ID_FILE, folder / ARCHIVE_DIR, run_id.hex()
     try:
-        held, _, moving = mark.read_text().partition(" ") if mark.exists() else ("", "", "")
-        if (held, moving) == (wanted, ""):
+        owner, _, moving = id_file.read_text().partition(" ") if id_file.exists() else ("", "", "")
+        if (owner, moving) == (wanted, ""):
             return None
         if moving == RETURNING:
-            _move(place / held, folder)
-        if held and (held, moving) != (wanted, RETURNING):
-            _write(mark, f"{held} {LEAVING}")
-            _move(folder, place / held)
-        if (place / wanted).is_dir():
-            _write(mark, f"{wanted} {RETURNING}")
-            _move(place / wanted, folder)
-        _write(mark, wanted)
+            _move(archive / owner, folder)
+        if owner and (owner, moving) != (wanted, RETURNING):
+            _write(id_file, f"{owner} {LEAVING}")
+            _move(folder, archive / owner)
+        if (archive / wanted).is_dir():
+            _write(id_file, f"{wanted} {RETURNING}")
+            _move(archive / wanted, folder)
+        _write(id_file, wanted)
     except OSError as error:
-        raise storage_error(error, folder, "setting aside what an earlier run left") from error
-    return place / held if held not in ("", wanted) else None
+        raise storage_error(error, folder, "archiving the previous run") from error
+    return archive / owner if owner not in ("", wanted) else None
 
 
 def belongs_to_run(folder: Path, run_id: bytes) -> bool:
-    """Whether the files in a folder may be this run's."""
-    mark = folder / MARK
-    return not mark.exists() or mark.read_text() == run_id.hex()
+    """Return whether the files in a peer directory may belong to this run."""
+    id_file = folder / RUN_ID_FILE
+    return not id_file.exists() or id_file.read_text() == run_id.hex()
 
 
-def _write(mark: Path, text: str) -> None:
-    def fill(temporary: Path) -> None:
-        temporary.write_text(text)
-
-    replace_file(mark, fill)
+def _write(id_file: Path, text: str) -> None:
+    replace_file(id_file, lambda temporary: temporary.write_text(text))
 
 
 def _move(source: Path, target: Path) -> None:
-    """Move a run's files; again is harmless."""
+    """Move a run's files. Idempotent."""
     target.mkdir(parents=True, exist_ok=True)
     if not source.exists():
         return
     for path in source.iterdir():
-        if not any(path.match(pattern) for pattern in STAYS):
+        if not any(path.match(pattern) for pattern in NOT_ARCHIVED):
             os.rename(path, target / path.name)
     sync_directory(target)
     sync_directory(source)

@@ -1,15 +1,17 @@
-"""An append-only log of records that tells a torn tail from damage.
+"""A hash-chained, append-only write-ahead log that distinguishes a torn write from corruption.
 
     file   = magic (16) record*
     record = length u32 | crc32(chain, length) u32 | body | chain' (32)
     chain' = sha256(chain, body); the first chain is sha256(magic)
 
-The length has a check of its own, so that damage to it is not taken for a torn tail: a record is
-*torn* when the file ends before the record does, or holds nothing but zeros from one of the
-record's pages on, and *corrupt* when its bytes are all there and do not fit. A torn tail is what a
-crash leaves of a write; it was never acknowledged, and is dropped at opening. Corruption is never
-repaired. The chain covers the order of records and every byte. A file cut exactly between two
-records cannot be told from a shorter log; the ledger's certificates can.
+A record is *torn* if the file ends inside it, or holds only zeros from one of its pages onward. A
+crash during a write leaves such a tail. It was never acknowledged, so opening the log drops it.
+
+A record is *corrupt* if all of its bytes are present and a checksum fails. Corruption is never
+repaired. The length has its own checksum so that a damaged length is not mistaken for a torn tail.
+
+The chain covers every byte and the order of the records. Truncation exactly at a record boundary is
+undetectable here; only the ledger's certificates reveal it.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from torchbft.storage.fsync import storage_error, sync_directory, write_all
 MAGIC = b"torchbft-log/1\r\n"
 HEAD_BYTES = 8
 PAGE_BYTES = 4096
-"""What file systems write at once; larger pages begin at a multiple of it as well."""
+"""The unit in which file systems write. Larger pages are also aligned to it."""
 TAIL_BYTES = 4 * 1024 * 1024
-"""How much of its end a log writes again at opening."""
+"""How much of the log's tail is rewritten when it is opened."""
 MAX_RECORD_BYTES = 16 * 1024 * 1024
-"""A finalized block (1 MiB) and its certificate, with room; bounds memory when reading."""
+"""Bounds memory when reading. A finalized block takes 1 MiB plus its certificate."""
 
 _CHAIN_START = sha256("log/start", MAGIC)
 
@@ -47,13 +49,13 @@ class _Torn(Exception):
 
 
 class _Scan:
-    """Walks a log from its start. ``offset`` and ``chain`` stand after the last good record."""
+    """Sequential reader. ``offset`` and ``chain`` describe the end of the last valid record."""
 
     def __init__(self, file: BinaryIO, path: Path) -> None:
         self._file, self._path = file, path
         self.offset, self.chain = 0, _CHAIN_START
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         data = self._file.read(count)
         if len(data) < count:
             raise _Torn
@@ -62,7 +64,8 @@ class _Scan:
     def _corrupt(self, what: str) -> CorruptLogError:
         return CorruptLogError(what, where=str(self._path), offset=self.offset)
 
-    def magic(self) -> None:
+    def read_magic(self) -> None:
+        """Check the file header. Raises ``_Torn`` or ``CorruptLogError``."""
         data = self._file.read(len(MAGIC))
         if not MAGIC.startswith(data):
             raise self._corrupt("this is not a torchbft log, or its first bytes are damaged")
@@ -70,8 +73,8 @@ class _Scan:
             raise _Torn
         self.offset = len(MAGIC)
 
-    def record(self) -> bytes | None:
-        """The next record, None at the end. Raises _Torn or CorruptLogError."""
+    def read_record(self) -> bytes | None:
+        """Return the next record, or None at the end. Raises ``_Torn`` or ``CorruptLogError``."""
         head = self._file.read(HEAD_BYTES)
         if not head:
             return None
@@ -80,8 +83,8 @@ class _Scan:
         length = int.from_bytes(head[:4], "big")
         if head != _head(self.chain, length) or length > MAX_RECORD_BYTES:
             raise self._damaged("a record's length is damaged")
-        body = self._exactly(length)
-        chain = self._exactly(DIGEST_BYTES)
+        body = self._read_exactly(length)
+        chain = self._read_exactly(DIGEST_BYTES)
         if chain != sha256("log/record", self.chain, body):
             raise self._damaged("a record is damaged")
         self.chain = chain
@@ -89,8 +92,10 @@ class _Scan:
         return body
 
     def _damaged(self, what: str) -> Exception:
-        """Damage; or a write that a power cut ended: the file has its new length then, and zeros
-        from one of its pages on."""
+        """Classify a failed checksum as corruption or as a torn write.
+
+        After a power failure the file can have its new length but only zeros in its last pages.
+        """
         last_page = (self._file.tell() - 1) // PAGE_BYTES * PAGE_BYTES
         unwritten = self._only_zeros_from(max(last_page, self.offset))
         return _Torn() if unwritten else self._corrupt(what)
@@ -104,17 +109,22 @@ class _Scan:
 
 
 def read_log(path: Path, *, strict: bool = True) -> Iterator[bytes]:
-    """The records of a log, in order, checked one by one; the file is only read.
+    """Yield the records of a log in order, verifying each. The file is not modified.
 
-    strict: a torn tail is an error too (a finished log has none). Raises CorruptLogError with the
-    offset of the first bad record, or StorageError when the file cannot be read.
+    Args:
+        path: The log file.
+        strict: Treat a torn tail as an error. A cleanly closed log has none.
+
+    Raises:
+        CorruptLogError: A record is damaged. The error holds its offset.
+        StorageError: The file cannot be read.
     """
     try:
         with path.open("rb") as file:
             scan = _Scan(file, path)
             try:
-                scan.magic()
-                while (record := scan.record()) is not None:
+                scan.read_magic()
+                while (record := scan.read_record()) is not None:
                     yield record
             except _Torn:
                 if strict:
@@ -126,16 +136,23 @@ def read_log(path: Path, *, strict: bool = True) -> Iterator[bytes]:
 
 
 class AppendLog(Sequence[bytes]):
-    """A log open for appending: one writer, which the folder's lock guarantees.
+    """A log that is open for appending. The directory lock guarantees a single writer.
 
-    A sequence of its records, which are read from the disk and checked anew each time; only their
-    places are in memory, 8 bytes each. ``dropped`` is the size in bytes of a torn tail that opening
-    removed. Opening raises CorruptLogError on damage, and StorageError when the disk refuses.
+    The log is also a sequence of its records. Only their offsets are in memory, 8 bytes each; every
+    access reads and verifies the record again.
+
+    Attributes:
+        path: The log file.
+        dropped: Size in bytes of the torn tail that was removed when the log was opened.
+
+    Raises:
+        CorruptLogError: An existing record is damaged.
+        StorageError: The file cannot be opened.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._places = array("Q")
+        self._offsets = array("Q")
         self._broken: StorageError | None = None
         try:
             fresh = not path.exists()
@@ -151,26 +168,29 @@ class AppendLog(Sequence[bytes]):
             raise
 
     def _recover(self) -> int:
-        """Find the end of the good records and cut what a crash left behind it."""
+        """Index the valid records, truncate a torn tail, and return its size."""
         with os.fdopen(os.dup(self._descriptor), "rb") as file:
             scan = _Scan(file, self.path)
             try:
-                scan.magic()
-                place = scan.offset
-                while scan.record() is not None:
-                    self._places.append(place)
-                    place = scan.offset
+                scan.read_magic()
+                offset = scan.offset
+                while scan.read_record() is not None:
+                    self._offsets.append(offset)
+                    offset = scan.offset
             except _Torn:
                 pass
         self._size, self._chain = scan.offset, scan.chain
         torn = os.fstat(self._descriptor).st_size - self._size
-        self._settle()
+        self._sync_recovered()
         return torn
 
-    def _settle(self) -> None:
-        """Make durable what was read. A process that was killed before its ``sync`` left records in
-        the system's memory only, and they would be acted on now. Where that ``sync`` had failed the
-        system may take them for written, so the last ones are written again."""
+    def _sync_recovered(self) -> None:
+        """Make the recovered records durable before anything acts on them.
+
+        A process that was killed before ``sync`` leaves records that exist only in the page cache.
+        If its ``sync`` failed, the kernel may even consider those pages clean, so the tail is
+        rewritten first.
+        """
         try:
             os.ftruncate(self._descriptor, self._size)
             start = max(0, self._size - TAIL_BYTES)
@@ -183,52 +203,57 @@ class AppendLog(Sequence[bytes]):
             raise storage_error(error, self.path, "opening a log") from error
 
     def append(self, record: bytes) -> None:
-        """Write a record; durable after ``sync``. On StorageError the log is as it was before."""
+        """Append a record. It is durable after the next ``sync``.
+
+        Raises:
+            StorageError: The write failed. The log is unchanged.
+        """
         if len(record) > MAX_RECORD_BYTES:
-            raise MisuseError(f"a record of {len(record)} bytes; at most {MAX_RECORD_BYTES}")
-        self._usable()
+            raise MisuseError(f"a record has at most {MAX_RECORD_BYTES} bytes, got {len(record)}")
+        self._check_usable()
         chain = sha256("log/record", self._chain, record)
         framed = b"".join((_head(self._chain, len(record)), record, chain))
         try:
             write_all(self._descriptor, framed, self._size)
         except OSError as error:
             failure = storage_error(error, self.path, "writing a record")
-            self._take_back(failure)
+            self._undo_append(failure)
             raise failure from error
-        self._places.append(self._size)
+        self._offsets.append(self._size)
         self._size += len(framed)
         self._chain = chain
 
-    def _usable(self) -> None:
+    def _check_usable(self) -> None:
         if self._broken is not None:
             raise self._broken
 
-    def _take_back(self, failure: StorageError) -> None:
-        """Remove a half-written record; where even that fails, refuse to write after it."""
+    def _undo_append(self, failure: StorageError) -> None:
+        """Truncate a partly written record. If that fails too, reject all further writes."""
         try:
             os.ftruncate(self._descriptor, self._size)
         except OSError:
             self._broken = failure
 
     def sync(self) -> None:
-        """Make every appended record durable (fdatasync).
+        """Make every appended record durable (``fdatasync``).
 
         After a failed sync the kernel may have dropped the dirty pages, and a second sync would
-        report success over lost bytes; so the log refuses all further use until it is reopened.
+        report success although data was lost. The log therefore rejects all further writes until it
+        is reopened.
         """
-        self._usable()
+        self._check_usable()
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
-            self._broken = storage_error(error, self.path, "making a log durable")
+            self._broken = storage_error(error, self.path, "syncing a log")
             raise self._broken from error
 
     def __iter__(self) -> Iterator[bytes]:
-        """The records as they stand on the disk, in order."""
+        """Yield the records from disk, in order."""
         return read_log(self.path)
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._offsets)
 
     @overload
     def __getitem__(self, index: int) -> bytes: ...
@@ -237,31 +262,31 @@ class AppendLog(Sequence[bytes]):
     def __getitem__(self, index: slice) -> list[bytes]: ...
 
     def __getitem__(self, index: int | slice) -> bytes | list[bytes]:
-        """Records by position. Raises IndexError, CorruptLogError or StorageError."""
+        """Read records by index. Raises IndexError, CorruptLogError or StorageError."""
         if isinstance(index, slice):
-            return [self._read(place) for place in self._places[index]]
-        return self._read(self._places[index])
+            return [self._read(offset) for offset in self._offsets[index]]
+        return self._read(self._offsets[index])
 
-    def _read(self, place: int) -> bytes:
-        """The record at an offset; the chain before it stands right before it."""
+    def _read(self, offset: int) -> bytes:
+        """Read the record at ``offset``. The previous chain digest directly precedes it."""
         try:
             with self.path.open("rb") as file:
                 scan = _Scan(file, self.path)
-                scan.magic()
-                if place > scan.offset:
-                    file.seek(place - DIGEST_BYTES)
-                    scan.offset, scan.chain = place, file.read(DIGEST_BYTES)
-                record = scan.record()
+                scan.read_magic()
+                if offset > scan.offset:
+                    file.seek(offset - DIGEST_BYTES)
+                    scan.offset, scan.chain = offset, file.read(DIGEST_BYTES)
+                record = scan.read_record()
         except _Torn:
             record = None
         except OSError as error:
             raise storage_error(error, self.path, "reading a log") from error
         if record is None:
-            raise CorruptLogError("the log was cut", where=str(self.path), offset=place)
+            raise CorruptLogError("the log is truncated", where=str(self.path), offset=offset)
         return record
 
     def close(self) -> None:
-        """Close the file; does not sync. May be called twice."""
+        """Close the file without syncing. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -28,7 +28,7 @@ from torchbft.protocols.pbft.messages import (
     vote_is_signed,
 )
 from torchbft.protocols.round.messages import parse
-from torchbft.storage.payloads import INCOMING, TRANSIENT, digests_of
+from torchbft.storage.payloads import INCOMING, TRANSIENT, hash_file
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, read_log
 from torchbft.verify.findings import Findings
 from torchbft.verify.validator_sets import ValidatorSets
@@ -140,7 +140,7 @@ def check_payloads(folder: Path, findings: Findings, most: int) -> dict[bytes, P
             if not stat.S_ISREG(status.st_mode) or status.st_size > most:
                 findings.problem(str(path), f"is no file of at most {most:,} bytes")
                 continue
-            root = root_of_chunks(*digests_of(path))
+            root = root_of_chunks(*hash_file(path))
         except OSError as error:
             if os.path.lexists(path):  # else a running node just pruned it
                 findings.problem(str(path), f"cannot be read ({error.strerror})")

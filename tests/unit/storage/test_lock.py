@@ -128,7 +128,7 @@ from pathlib import Path
 from torchbft.storage.lock import FolderLock
 lock = FolderLock(Path(sys.argv[1]))
 if sys.argv[2] == "alone":
-    lock.alone()
+    lock.allow_takeover()
 print("held", flush=True)
 signal.pause()
 """
