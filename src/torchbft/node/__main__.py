@@ -1,14 +1,15 @@
-"""A node as a program: ``python -m torchbft.node RUN FOLDER``, with what ``launch.main`` takes."""
+"""Run a node as a standalone process. See ``torchbft.node.launch.main`` for the arguments."""
 
 import sys
 
 from torchbft.node.launch import main
-from torchbft.node.supervisor import EXIT_REJECTED
+from torchbft.node.supervisor import EXIT_REJECTED, configure_logging, log_error
 from torchbft.primitives.errors import TorchbftError
 
 if __name__ == "__main__":
+    configure_logging()
     try:
         sys.exit(main(sys.argv[1:]))
     except TorchbftError as error:
-        print(f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else ""), file=sys.stderr)
+        log_error(error)
         sys.exit(EXIT_REJECTED)

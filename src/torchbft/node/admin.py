@@ -1,6 +1,7 @@
-"""What a member's operator wishes of the running node: a file in its folder, and a signal to look.
+"""Operator commands for a running node: a file in the peer directory, then a signal to read it.
 
-Whoever may write the folder holds the member's keys as well, so nothing here is authenticated.
+Commands are not authenticated, because anyone who can write to the directory also holds the
+member's keys.
 """
 
 from __future__ import annotations
@@ -11,30 +12,30 @@ from contextlib import suppress
 from pathlib import Path
 
 ADMIN_SIGNAL = signal.SIGURG
-"""Ignored by a process without a handler for it: a node that has only begun to start lives on."""
+"""Ignored by default, so it cannot kill a node that has not installed its handler yet."""
 MAX_REASON = 120
-"""Characters of a reason that a vote to void carries."""
+"""Longest reason, in characters, that a vote to void carries."""
 _FILE = "prefer-void"
 
 
 def request_void(folder: Path, process: int, reason: str) -> None:
-    """Ask the node that holds ``folder`` to vote for voiding the round whose root is due."""
+    """Ask the node with PID ``process`` to vote to void the round that is waiting for its root."""
     (folder / _FILE).write_text(reason[:MAX_REASON], encoding="utf-8")
     os.kill(process, ADMIN_SIGNAL)
 
 
 def has_void_request(folder: Path) -> bool:
-    """Whether a wish lies there that no node has taken."""
+    """Return whether a request is waiting for the node to read it."""
     return (folder / _FILE).exists()
 
 
 def cancel_void_request(folder: Path) -> None:
-    """Drop a wish that was not taken."""
+    """Delete a pending request, if there is one."""
     (folder / _FILE).unlink(missing_ok=True)
 
 
 def pop_void_request(folder: Path) -> str | None:
-    """The reason of a wish to void, once; None if there is none."""
+    """Delete a pending request and return its reason, or return None if there is none."""
     with suppress(OSError), (folder / _FILE).open(encoding="utf-8", errors="replace") as file:
         reason = file.read(MAX_REASON)
         cancel_void_request(folder)

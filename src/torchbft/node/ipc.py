@@ -1,8 +1,16 @@
-"""Between a trainer and its node: two processes of one peer that share memory.
+"""The protocol between a trainer and its node, the two processes of one peer.
 
-Small headers travel over a stream socket; tensors and payloads lie in anonymous shared memory
-whose descriptor travels with the header, so nothing large is copied through a pipe. Both ends
-belong to one owner, but the decoder is the bounded one all the same.
+Small messages travel over a Unix stream socket. Tensors and payloads stay in shared memory or in a
+file whose descriptor is attached to the message as a *blob*, so nothing large is copied through the
+socket. Both ends have the same owner, but messages still go through the bounded wire decoder.
+
+    trainer                              node
+    TrainerHello               -->
+                               <--       BeginRun
+                               <--       OpenRound     |
+    SubmitUpdate or Abstain    -->                     | for each round
+                               <--       CloseRound    |
+                               <--       EndRun
 """
 
 from __future__ import annotations
@@ -20,19 +28,27 @@ from typing import Annotated
 import msgspec
 
 from torchbft.primitives import wire
-from torchbft.primitives.errors import ConfigError, DecodeError, HaltError, StorageError
+from torchbft.primitives.errors import (
+    ConfigError,
+    DecodeError,
+    HaltError,
+    StorageError,
+    TorchbftError,
+)
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 
 MAX_HEADER_BYTES = 64 * 1024
-"""Names of 64 members and a reason; everything larger is in shared memory."""
+"""Enough for 64 member names and a reason. Anything larger is a blob."""
 MAX_BLOBS = 2
 _LENGTH = struct.Struct("!II")
 
-Text = Annotated[str, msgspec.Meta(max_length=2000)]
+MAX_TEXT_CHARS = 2000
+"""Longest reason, hint or warning."""
+Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT_CHARS)]
 
 
 class TrainerHello(wire.Wire, frozen=True, tag="hello"):
-    """Trainer to node. Blob: its own initial ``AgreedState``."""
+    """Trainer to node: the first message. Blob: the trainer's initial ``AgreedState``."""
 
     root: wire.Bytes32
 
@@ -46,7 +62,7 @@ class SubmitUpdate(wire.Wire, frozen=True, tag="submit"):
 
 
 class Abstain(wire.Wire, frozen=True, tag="abstain"):
-    """Trainer to node, in place of ``SubmitUpdate``: there is no update for this round."""
+    """Trainer to node, instead of ``SubmitUpdate``: there is no update for this round."""
 
     round: wire.Count
     reason: Text
@@ -69,7 +85,7 @@ class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
 
 
 class Evaluation(wire.Wire, frozen=True, tag="evaluation"):
-    """Trainer to node: measured on the agreed model."""
+    """Trainer to node: the loss and accuracy of the agreed model."""
 
     round: wire.Count
     loss: float
@@ -83,14 +99,17 @@ class Leave(wire.Wire, frozen=True, tag="leave"):
 
 
 class BeginRun(wire.Wire, frozen=True, tag="begin"):
-    """Node to trainer. Blobs: the agreed state to go on from; in version 2 the start state."""
+    """Node to trainer. Blobs: the agreed state to continue from and, in version 2, the start state."""
 
     round: wire.Count
 
 
 class OpenRound(wire.Wire, frozen=True, tag="open"):
-    """Node to trainer: train this round. Blobs: the agreed state, empty if it is that of the
-    ``CloseRound`` before; positions (int64) if assigned."""
+    """Node to trainer: train this round.
+
+    Blobs: the agreed state, which is empty if the preceding ``CloseRound`` carried it, and the
+    sample positions as int64 if ``assigned``.
+    """
 
     round: wire.Count
     assigned: bool
@@ -99,7 +118,7 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):
-    """Node to trainer: how the round ended. Blob: the agreed state after it."""
+    """Node to trainer: the result of a round. Blob: the agreed state after it."""
 
     round: wire.Count
     accepted: bool
@@ -109,11 +128,15 @@ class CloseRound(wire.Wire, frozen=True, tag="close"):
 
 
 class EndRun(wire.Wire, frozen=True, tag="over"):
-    """Node to trainer: the run is over. Blob: the agreed state."""
+    """Node to trainer: the run is over. Blob: the agreed state.
+
+    If the node could not start, there is no blob, and ``hint`` and ``code`` are those of the error.
+    """
 
     status: Text
     reason: Text
     hint: Text
+    code: Text = ""
 
 
 IpcMessage = (
@@ -132,22 +155,19 @@ IpcMessage = (
 )
 
 
-MAX_TEXT_CHARS = 2000
-"""Characters of a reason or hint, as ``Text`` bounds them."""
-
-
 def startup_failure(error: BaseException) -> EndRun:
-    """The end of a run that could not be entered, for the trainer to raise again."""
+    """Return the message from which the trainer raises a startup error again."""
     kinds = {ConfigError: "refused", StorageError: "storage"}
     status = next((name for kind, name in kinds.items() if isinstance(error, kind)), "halted")
-    return EndRun(
-        status, str(error)[:MAX_TEXT_CHARS], str(getattr(error, "hint", ""))[:MAX_TEXT_CHARS]
-    )
+    hint, code = (error.hint, error.code) if isinstance(error, TorchbftError) else ("", "")
+    return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS], code)
 
 
 class Blob:
-    """A copy-on-write view of shared memory or of a file, unmapped by ``close`` or once nothing
-    refers to it. Takes the descriptor over; raises OSError if it cannot be mapped."""
+    """A copy-on-write mapping of shared memory or a file, unmapped by ``close`` or when collected.
+
+    Takes ownership of the descriptor, and raises OSError if it cannot be mapped.
+    """
 
     def __init__(self, descriptor: int) -> None:
         try:
@@ -156,8 +176,9 @@ class Blob:
             os.close(descriptor)
 
     def close(self) -> None:
+        """Unmap the memory, unless it is still in use."""
         mapping = self.view.obj
-        with suppress(BufferError):  # still in use, by a tensor or a traceback
+        with suppress(BufferError):  # a tensor or a traceback still refers to it
             self.view.release()
             if isinstance(mapping, FileMap):
                 mapping.close()
@@ -165,13 +186,13 @@ class Blob:
 
 @dataclass(frozen=True, slots=True)
 class IpcDelivery:
-    """One received message and its shared memory."""
+    """A received message with its blobs."""
 
     message: IpcMessage
     blobs: tuple[Blob, ...]
 
     def take(self, index: int = 0) -> bytes:
-        """Copy a blob out and unmap it."""
+        """Return a copy of a blob, and unmap it."""
         data = bytes(self.view(index))
         self.blobs[index].close()
         return data
@@ -179,11 +200,11 @@ class IpcDelivery:
     def view(self, index: int = 0) -> memoryview:
         """Return a blob without copying it."""
         if index >= len(self.blobs):
-            raise DecodeError("the message lacks its shared memory", where="trainer link")
+            raise DecodeError(f"the message has no blob {index}", where="trainer link")
         return self.blobs[index].view
 
 
-def _shared(data: bytes | memoryview | BufferedReader) -> int:
+def _descriptor_for(data: bytes | memoryview | BufferedReader) -> int:
     if isinstance(data, BufferedReader):
         return os.dup(data.fileno())
     view = memoryview(data).cast("B")
@@ -195,7 +216,7 @@ def _shared(data: bytes | memoryview | BufferedReader) -> int:
     return descriptor
 
 
-def _mapped(descriptors: Sequence[int]) -> tuple[Blob, ...]:
+def _map_blobs(descriptors: Sequence[int]) -> tuple[Blob, ...]:
     blobs: list[Blob] = []
     try:
         blobs += map(Blob, descriptors)
@@ -204,72 +225,82 @@ def _mapped(descriptors: Sequence[int]) -> tuple[Blob, ...]:
             blob.close()
         for descriptor in descriptors[len(blobs) + 1 :]:
             os.close(descriptor)
-        raise DecodeError("what came with it is no memory", where="trainer link") from None
+        raise DecodeError("an attached descriptor cannot be mapped", where="trainer link") from None
     return tuple(blobs)
 
 
 class IpcEndpoint:
-    """One end of the link, blocking. ``receive`` returns None once the other end is gone."""
+    """One blocking end of the socket."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
 
     def send(self, message: IpcMessage, *blobs: bytes | memoryview | BufferedReader) -> None:
-        """Send a header and its blobs, an open or mapped file without a copy; raises HaltError if
-        the other end is gone."""
+        """Send a message and its blobs. Open files and memory-mapped buffers are not copied.
+
+        Raises:
+            HaltError: The other process has closed the socket.
+        """
         body = wire.encode(message)
         descriptors: list[int] = []
         try:
-            descriptors += map(_shared, blobs)
+            descriptors += map(_descriptor_for, blobs)
             framed = _LENGTH.pack(len(body), len(blobs)) + body
             sent = socket.send_fds(self.socket, [framed], descriptors)
             if sent < len(framed):
                 self.socket.sendall(framed[sent:])
         except OSError as error:
             raise HaltError(
-                f"the other process of this peer is gone ({error.strerror})",
+                f"the other process of this peer has exited ({error.strerror})",
                 where="trainer link",
-                hint="its last lines in node.log say why",
+                hint="see the last lines of node.log",
+                code="ipc-closed",
             ) from None
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
 
     def receive(self) -> IpcDelivery | None:
-        """Wait for one message. None at end of stream; DecodeError breaks the link for good."""
+        """Wait for one message. Return None once the other process has closed the socket.
+
+        Raises:
+            DecodeError: The message is malformed. The socket is unusable afterwards.
+        """
         try:
             head, descriptors, _, _ = socket.recv_fds(self.socket, _LENGTH.size, MAX_BLOBS)
         except OSError:
             return None
-        blobs = _mapped(descriptors)
+        blobs = _map_blobs(descriptors)
         delivery = None
         try:
-            delivery = self._delivery(head, blobs)
+            delivery = self._read_delivery(head, blobs)
         finally:
             for blob in blobs if delivery is None else ():
                 blob.close()
         return delivery
 
     def has_message(self, timeout: float) -> bool:
-        """Whether ``receive`` has something to return, waiting up to ``timeout`` seconds."""
+        """Return whether ``receive`` has something to return, waiting up to ``timeout`` seconds."""
         poller = select.poll()
         poller.register(self.socket, select.POLLIN)
         return bool(poller.poll(1000 * max(timeout, 0.0)))
 
-    def _delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> IpcDelivery | None:
-        head += self._exactly(_LENGTH.size - len(head))
+    def _read_delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> IpcDelivery | None:
+        head += self._read_exactly(_LENGTH.size - len(head))
         if len(head) < _LENGTH.size:
             return None
         length, count = _LENGTH.unpack(head)
         if length > MAX_HEADER_BYTES or count != len(blobs):
-            raise DecodeError("a header that breaks its bounds", where="trainer link")
-        body = self._exactly(length)
+            raise DecodeError(
+                f"bad frame: {length} bytes, {len(blobs)} of {count} blobs", where="trainer link"
+            )
+        body = self._read_exactly(length)
         if len(body) < length:
             return None
         message: IpcMessage = wire.decode(body, IpcMessage, limit=MAX_HEADER_BYTES)  # type: ignore[arg-type]
         return IpcDelivery(message, blobs)
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         data = bytearray()
         while len(data) < count:
             try:
@@ -282,10 +313,11 @@ class IpcEndpoint:
         return bytes(data)
 
     def close(self) -> None:
+        """Close the socket."""
         self.socket.close()
 
 
 def endpoint_pair() -> tuple[IpcEndpoint, IpcEndpoint]:
-    """A connected pair, to be shared out between two processes."""
+    """Return two connected endpoints, one for each process."""
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     return IpcEndpoint(left), IpcEndpoint(right)

@@ -1,4 +1,4 @@
-"""Starts a node: in this process, in a forked child, or as a program of its own."""
+"""Load a peer's keys and start its node, in this process or as a subprocess."""
 
 from __future__ import annotations
 
@@ -32,16 +32,23 @@ if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
-"""In a peer's folder, in the order of the fields of ``PeerKeys``."""
+"""The key files of a peer directory, in the order of the fields of ``PeerKeys``."""
 
-YOUNG_OBJECTS = 50_000
-"""Made before a collection looks for cycles among them: some megabytes. With Python's 700 that is
-several times a block, for a tenth of a node's processor time."""
+GC_THRESHOLD = 50_000
+"""Allocations between two collections of the youngest generation, a few megabytes. With Python's
+default of 700, the collector runs several times per block and takes a tenth of a node's CPU time.
+"""
 
 
 @dataclass(frozen=True)
 class PeerKeys:
-    """A peer's three secrets: who it is, what it votes with, what salts and shares derive from."""
+    """The three secrets of a peer.
+
+    Attributes:
+        identity: Authenticates connections and signs the run file.
+        voting: Signs votes and round statements.
+        secret: Seeds commitment salts and beacon shares.
+    """
 
     identity: SigningKey
     voting: SigningKey
@@ -49,12 +56,12 @@ class PeerKeys:
 
     @staticmethod
     def generate() -> PeerKeys:
-        """Fresh keys, nowhere saved."""
+        """Return new keys without saving them."""
         return PeerKeys(*(SigningKey.generate() for _ in KEY_FILES))
 
     @staticmethod
     def create(folder: Path) -> PeerKeys:
-        """Make what is missing of a folder's keys (files of mode 0600), and read all of them."""
+        """Generate the keys that a directory is missing, with file mode 0600, and load all three."""
         PeerKeys.generate()._save(
             folder, [name for name in KEY_FILES if not (folder / name).exists()]
         )
@@ -62,12 +69,20 @@ class PeerKeys:
 
     @staticmethod
     def load(folder: Path) -> PeerKeys:
-        """Read a peer's keys; of voting keys the first not erased. Raises ConfigError."""
+        """Load a peer's keys, with the oldest voting key that has not been erased.
+
+        Raises:
+            ConfigError: A key file is missing or invalid.
+        """
         identity, _, secret = (folder / name for name in KEY_FILES)
         return PeerKeys(load_key(identity), oldest_voting_key(folder), load_key(secret))
 
     def save(self, folder: Path) -> None:
-        """Write all three key files. Raises ConfigError rather than overwrite one."""
+        """Write all three key files.
+
+        Raises:
+            ConfigError: A key file already exists.
+        """
         self._save(folder, KEY_FILES)
 
     def _save(self, folder: Path, names: Sequence[str]) -> None:
@@ -77,9 +92,18 @@ class PeerKeys:
             save_key(folder / name, keys[name])
 
     def check(self, run: RunSpec, name: str, folder: Path | None = None) -> None:
-        """Raise ConfigError unless these are the keys that the roster has under this name. With the
-        peer's ``folder`` a member that is admitted during the run is known by its own entry, and
-        the voting key of one whose first is erased there by the ledger alone."""
+        """Check that these are the keys that the roster lists for a member.
+
+        Args:
+            run: The run file.
+            name: The member's name.
+            folder: Its peer directory. With it, a member that was admitted during the run is
+                checked against its own entry, and the voting key is left to the ledger once the
+                first one has been erased.
+
+        Raises:
+            ConfigError: The member is unknown, or a key differs.
+        """
         member = member_entry(run, folder, name) if folder is not None else run.member(name)
         for what, key, listed in (
             ("identity", self.identity, member.identity),
@@ -92,13 +116,18 @@ class PeerKeys:
                 raise ConfigError(
                     f"the {what} key of {name!r} is not the one in the roster",
                     where=str(folder) if folder is not None else f"run file {run.name!r}",
-                    hint="use the folder with the keys that were admitted; for new ones:"
-                    f" {new}, torchbft request, and have that admitted",
+                    hint="use the directory with the admitted keys; to use new keys, run"
+                    f" {new} and torchbft request, and have the members admit the request",
+                    code="key-not-in-roster",
                 )
 
 
 def peer_name(run: RunSpec, folder: Path) -> PeerId:
-    """Which member a folder's keys belong to. Raises ConfigError if none."""
+    """Return the name of the member whose identity key is in ``folder``.
+
+    Raises:
+        ConfigError: No member has that key.
+    """
     identity = load_key(folder / KEY_FILES[0]).public.hex()
     for member in (*run.members, *own_entry(folder)):
         if member.identity == identity:
@@ -107,6 +136,7 @@ def peer_name(run: RunSpec, folder: Path) -> PeerId:
         f"no member of run {run.name!r} has the identity key in {folder}",
         where="run file",
         hint="ask the members to admit it: torchbft request run.toml, then torchbft admit",
+        code="key-not-in-roster",
     )
 
 
@@ -122,11 +152,21 @@ def run_node(
     head: str = "",
     metrics_port: int = 0,
 ) -> int:
-    """Run a node in this process until it ends; returns its exit code.
+    """Run a node in this process until it ends, and return its exit code.
 
-    ``build``: a test switch, see ``driver.BuildPeer``. ``head``: HEIGHT:HASH of a block to trust.
-    ``metrics_port``: of ``driver.PeerHost``.
-    Imports torch; uses one thread of it.
+    Imports torch and limits it to one thread. ``build``, ``listen`` and ``metrics_port`` are passed
+    to ``PeerHost``.
+
+    Args:
+        run: The signed run file.
+        me: This member's name.
+        folder: The peer directory.
+        sock: The socket to the trainer, or None to run without one.
+        keys: The peer's keys. Loaded from ``folder`` by default.
+        head: ``HEIGHT:HASH`` of a trusted CometBFT block, for state sync.
+
+    Raises:
+        TorchbftError: The node cannot start. The trainer is sent the same error.
     """
     import torch
 
@@ -136,14 +176,14 @@ def run_node(
 
     torch.set_num_threads(1)
 
-    async def host(mine: PeerKeys) -> int:
+    async def host(peer_keys: PeerKeys) -> int:
         peer = PeerHost(
             run,
             me,
             folder,
-            identity=mine.identity,
-            voting=mine.voting,
-            secret=mine.secret.seed(),
+            identity=peer_keys.identity,
+            voting=peer_keys.voting,
+            secret=peer_keys.secret.seed(),
             link=IpcEndpoint(sock) if sock is not None else None,
             build=build or create_peer,
             listen=listen,
@@ -152,24 +192,24 @@ def run_node(
         )
         return await peer.run()
 
-    with _told_to(sock):
+    with _forward_startup_errors(sock):
         run.check_signed()
-        mine = keys or PeerKeys.load(folder)
-        mine.check(run, me, folder)
+        peer_keys = keys or PeerKeys.load(folder)
+        peer_keys.check(run, me, folder)
         gc.collect()
-        gc.freeze()  # torch's objects live as long as the node: no collection has to walk them
+        gc.freeze()  # torch's objects live as long as the node, so never scan them
         before = gc.get_threshold()
-        gc.set_threshold(YOUNG_OBJECTS)
+        gc.set_threshold(GC_THRESHOLD)
         try:
-            return asyncio.run(host(mine))
+            return asyncio.run(host(peer_keys))
         finally:
-            gc.unfreeze()  # or libraries complain at the end of what was not collected
+            gc.unfreeze()  # or libraries warn at exit about objects that were never collected
             gc.set_threshold(*before)
 
 
 @contextmanager
-def _told_to(sock: socket.socket | None) -> Iterator[None]:
-    """What keeps a node from starting is told to its trainer as well."""
+def _forward_startup_errors(sock: socket.socket | None) -> Iterator[None]:
+    """Send an error that prevents the node from starting to its trainer, and raise it again."""
     try:
         yield
     except TorchbftError as error:
@@ -182,8 +222,14 @@ def _told_to(sock: socket.socket | None) -> Iterator[None]:
 def spawn(
     run_path: Path, folder: Path, listen: str = "", head: str = "", metrics_port: int = 0
 ) -> tuple[IpcEndpoint, subprocess.Popen[bytes]]:
-    """Start a node as a program of its own, which writes to ``node.log``. Returns the trainer's end
-    of its link and the process."""
+    """Start a node as a subprocess that writes to ``node.log``.
+
+    Returns:
+        The trainer's end of the IPC socket, and the process.
+
+    Raises:
+        StorageError: The log cannot be opened or the process cannot be created.
+    """
     ours, theirs = endpoint_pair()
     descriptor = theirs.socket.fileno()
     command = [sys.executable, "-m", "torchbft.node", str(run_path), str(folder), str(descriptor)]
@@ -195,7 +241,7 @@ def spawn(
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Control-C reaches the trainer, which tells its node
+                start_new_session=True,  # Ctrl-C goes to the trainer, which stops its node
             )
     except OSError as error:
         ours.close()
@@ -203,6 +249,7 @@ def spawn(
             f"cannot start the node ({error.strerror})",
             where=str(error.filename or folder),
             hint=f"check that {folder} is a writable directory and that memory is available",
+            code="node-spawn-failed",
         ) from error
     finally:
         theirs.close()
@@ -210,7 +257,7 @@ def spawn(
 
 
 def terminate(process: subprocess.Popen[bytes]) -> None:
-    """Stop a spawned node and wait for its exit; kills it if it does not stop in time."""
+    """Stop a spawned node and wait for it to exit. Kill it if it takes too long."""
     try:
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
@@ -221,14 +268,18 @@ def terminate(process: subprocess.Popen[bytes]) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """``python -m torchbft.node RUN FOLDER [DESCRIPTOR|-] [HOST:PORT|-] [HEAD|-] [METRICS]``."""
+    """Run a node from command-line arguments, and return its exit code.
+
+    Usage: ``python -m torchbft.node RUN DIRECTORY [FD|-] [HOST:PORT|-] [HEAD|-] [METRICS_PORT]``,
+    where ``FD`` is the file descriptor of the trainer socket.
+    """
     from torchbft.net.ports import parse_address
 
     run_path, folder = Path(arguments[0]), Path(arguments[1])
     run = load_run(run_path)
     descriptor, address, head, port = (*arguments[2:6], *("-", "-", "-", "0")[len(arguments) - 2 :])
     sock = None if descriptor == "-" else socket.socket(fileno=os.dup(int(descriptor)))
-    with _told_to(sock):
+    with _forward_startup_errors(sock):
         listen = parse_address(address) if address != "-" else None
         me = peer_name(run, folder)
     return run_node(

@@ -1,13 +1,12 @@
-"""The node's keeper of the agreed state: checks payloads, applies rounds, saves checkpoints.
+"""Hold the agreed state of one node: validate payloads, apply rounds and write checkpoints.
 
-Runs on one thread of its own, so that tensors never delay a vote. Payloads are validated and
-aggregated block by block from their files, and between rounds the state is only a mapping of its
-checkpoint, so memory does not grow with the number of members.
+The slow methods run on the worker thread, so that tensor work never delays a vote. Payloads are
+validated and aggregated block by block from their files, and between rounds the state is only a
+memory map of its checkpoint. Memory use therefore does not grow with the number of members.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from io import BufferedReader
@@ -15,9 +14,16 @@ from pathlib import Path
 
 import torch
 
-from torchbft.primitives.errors import DecodeError, HaltError, MisuseError, StorageError
+from torchbft.primitives.errors import (
+    ConfigError,
+    DecodeError,
+    HaltError,
+    MisuseError,
+    StorageError,
+)
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.state import LedgerSummary
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
@@ -29,221 +35,269 @@ from torchbft.tensors.state_file import START_FILE
 from torchbft.tensors.workspace import lazy_zeros
 
 START = START_FILE
-"""The state before round 0, never pruned: a verifier replays the run from it."""
+"""The file of the state before round 0. Never pruned, because the verifier replays the run from it.
+"""
 START_ROUNDING = 1e-4
-"""Of a tensor's largest value: normal values that AVX2 drew differ by 1e-6 from those without."""
-GONE = "no longer held"
-"""No verdict: the store let go of a payload before it was looked at, so nobody waits for it."""
+"""How far two initial models may differ, relative to a tensor's largest value. Normal samples drawn
+with and without AVX2 differ by about 1e-6.
+"""
+EVICTED = "evicted"
+"""Returned instead of a verdict for a payload that was evicted before it could be validated."""
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedRound:
-    """A round applied here: the new root, and what the rule made of each contribution."""
+    """The result of applying a round: the new root, and the rule's weight for each update."""
 
     round: int
     root: bytes
     advanced: Advanced
-    seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """The agreed state and the file that holds it, which stays readable after its name is gone:
-    given to the trainer, so that nobody encodes a model on the event loop."""
+    """An agreed state with its open file, which stays readable even after it is deleted.
+
+    The node passes the file to the trainer, so it never encodes a model on the event loop.
+    """
 
     state: AgreedState
     file: BufferedReader
     start: BufferedReader | None = None
-    """The start state of a version 2 run, which holds the frozen tensors."""
+    """In a version 2 run, the file of the start state, which holds the frozen tensors."""
 
 
 class ModelStore:
-    """Holds the agreed state after ``state.round`` rounds."""
+    """The agreed state after ``state.round`` rounds, backed by the checkpoints of a peer directory.
+
+    Args:
+        run: The run file.
+        pipeline: The run's codec, aggregation rule and outer optimizer.
+        folder: The peer directory.
+        store: Holds the payloads to validate and aggregate.
+    """
 
     def __init__(
-        self,
-        run: RunSpec,
-        recipe: UpdatePipeline,
-        folder: Path,
-        checkpoints: CheckpointStore,
-        store: PayloadStore,
+        self, run: RunSpec, pipeline: UpdatePipeline, folder: Path, store: PayloadStore
     ) -> None:
-        self._run, self._recipe, self._store = run, recipe, store
-        self._start, self._checkpoints = folder / START, checkpoints
-        self._own_start = self._start.with_suffix(".own")
-        self._valid: set[bytes] = set()
+        self._run, self._pipeline, self._store = run, pipeline, store
+        self._start_path, self._checkpoints = (
+            folder / START,
+            CheckpointStore(folder / "checkpoints"),
+        )
+        self._own_start_path = self._start_path.with_suffix(".own")
+        self._validated: set[bytes] = set()
         """Payloads that were validated since the last round was applied."""
-        self._first: StoredState | None = None
-        self._before: AgreedState | None = None
-        self._held: StoredState | None = None
-        self.unusable: list[str] = []
-        """One line for each saved state that could not be read."""
+        self._start: StoredState | None = None
+        self._previous: AgreedState | None = None
+        self._current: StoredState | None = None
+        self.load_errors: list[str] = []
+        """One message for each saved state that could not be read."""
 
     @property
     def ready(self) -> bool:
+        """Whether a state has been loaded, by ``resume`` or ``attach``."""
         return self.state is not None
 
     def current(self) -> AgreedState:
-        """The agreed state. Raises MisuseError before ``begin`` or ``resume``."""
+        """Return the agreed state. Raises MisuseError unless ``ready``."""
         return self.saved().state
 
     def saved(self) -> StoredState:
-        """The agreed state and its file. Raises MisuseError before ``begin`` or ``resume``."""
-        if self._held is None:
-            raise MisuseError("the model is not there yet", where="node")
-        return self._held
+        """Return the agreed state with its file. Raises MisuseError unless ``ready``."""
+        if self._current is None:
+            raise MisuseError("the model has not been loaded yet", where="node")
+        return self._current
 
     @property
     def state(self) -> AgreedState | None:
-        """The agreed state; None before ``begin`` or ``resume``."""
-        return self._held.state if self._held is not None else None
+        """The agreed state, or None unless ``ready``."""
+        return self._current.state if self._current is not None else None
+
+    @property
+    def max_payload_bytes(self) -> int:
+        """The size of the largest valid payload for this model and the run's codec."""
+        return self._pipeline.codec.max_bytes(self.current().layout)
 
     @property
     def _initial_values(self) -> Mapping[str, torch.Tensor]:
-        return self._first.state.initial_values if self._first else {}
+        return self._start.state.initial_values if self._start else {}
 
-    def _hold(self, state: AgreedState, path: Path) -> None:
-        """Go on with a state that was saved at ``path``."""
-        first = self._first if state.layout.version > 1 else None
-        self._held = StoredState(state, _open(path), first.file if first else None)
+    def _set_current(self, state: AgreedState, path: Path) -> None:
+        """Continue from a state that is saved at ``path``."""
+        first = self._start if state.layout.version > 1 else None
+        self._current = StoredState(state, _open(path), first.file if first else None)
 
-    def _begin_with(self, start: AgreedState, path: Path) -> None:
+    def _set_start(self, start: AgreedState, path: Path) -> None:
         start.save(path)
-        self._first = StoredState(start.remap(path, {}), _open(path))
-        self._hold(self._first.state, path)
+        self._start = StoredState(start.remap(path, {}), _open(path))
+        self._set_current(self._start.state, path)
 
     def _load(self, path: Path) -> AgreedState | None:
-        """A state on the disk; one that cannot be read is noted and passed over."""
+        """Load a state, or return None if its file is missing or unreadable."""
         try:
             if path.exists():
                 return AgreedState.load(path, initial_values=self._initial_values, trusted=True)
         except (DecodeError, StorageError) as error:
-            self.unusable.append(str(error))
+            self.load_errors.append(str(error))
         return None
 
     def resume(self) -> bool:
-        """Take up the newest usable checkpoint, and the one before it, for others may need that:
-        its root may be the newest that is signed. False if there is none: a fresh peer."""
-        if (start := self._load(self._start)) is not None:
-            self._first = StoredState(start, _open(self._start))
-        saved = self._on_disk()
+        """Load the newest readable checkpoint, and return whether there was one.
+
+        The checkpoint before it is loaded too. Its root may be the newest signed one, which lagging
+        peers request.
+        """
+        if (start := self._load(self._start_path)) is not None:
+            self._start = StoredState(start, _open(self._start_path))
+        saved = self._saved_states()
         for state, path in saved:
-            self._hold(state, path)
-            self._before = next((before for before, _ in saved), None)
+            self._set_current(state, path)
+            self._previous = next((before for before, _ in saved), None)
             break
         return self.ready
 
-    def _on_disk(self) -> Iterator[tuple[AgreedState, Path]]:
-        """The usable states on the disk, newest first."""
+    def _saved_states(self) -> Iterator[tuple[AgreedState, Path]]:
+        """Yield the readable states on disk, newest first."""
         for path in map(self._checkpoints.path, reversed(self._checkpoints.rounds())):
             if (state := self._load(path)) is not None:
                 yield state, path
-        if self._first is not None:
-            yield self._first.state, self._start
+        if self._start is not None:
+            yield self._start.state, self._start_path
 
-    def begin(self, initial: AgreedState) -> None:
-        """Start from the trainer's initial state; the run file may name another (``lacks``)."""
-        named = self._run.task.start_root
-        path = self._start if named in ("", initial.root().hex()) else self._own_start
-        self._begin_with(initial, path)
+    def attach(self, initial: AgreedState) -> bool:
+        """Start from the trainer's initial state, or check it against the resumed one.
+
+        The run file may name a different start state; see ``missing_start_root``.
+
+        Returns:
+            Whether ``initial`` became the agreed state.
+
+        Raises:
+            ConfigError: The resumed state has a different architecture.
+        """
+        if self.state is None:
+            is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
+            self._set_start(initial, self._start_path if is_start else self._own_start_path)
+            return True
+        if initial.layout.architecture != self.state.layout.architecture:
+            raise ConfigError(
+                "the model's architecture differs from the one in this run's checkpoints",
+                hint="a new model needs a new run: change the seed in run.toml, sign it with"
+                " torchbft admit, and start again",
+                code="model-mismatch",
+            )
+        return False
 
     @property
     def missing_start_root(self) -> bytes | None:
-        """The root of the start state, where the model here began with another and has to be
-        replaced by a copy of that one: equal seeds draw equal values on one kind of processor."""
+        """The run file's start root if the local initial model has another one, else None.
+
+        That state must then be fetched: equal seeds give bitwise identical weights only on the same
+        type of CPU.
+        """
         named, state = self._run.task.start_root, self.state
         if not named or state is None or state.round or state.root().hex() == named:
             return None
         return bytes.fromhex(named)
 
-    def inspect(self, root: bytes) -> str | None:
-        """Validate a stored payload: None, the reason why it is malformed, or ``GONE``."""
+    def payload_error(self, root: bytes) -> str | None:
+        """Return why a stored payload is malformed, None if it is valid, or ``EVICTED``."""
         try:
-            self._read(root)
+            self._open_payload(root)
         except DecodeError as error:
             return error.what
         except StorageError:
             if self._store.has(root):
                 raise
-            return GONE
+            return EVICTED
         return None
 
-    def _read(self, root: bytes) -> PayloadReader:
+    def _open_payload(self, root: bytes) -> PayloadReader:
         """Raises DecodeError for a malformed payload, and StorageError for a damaged file."""
-        layout, codec = self.current().layout, self._recipe.codec
-        most = min(self._run.transport.max_payload_bytes, codec.max_bytes(layout))
-        if self._store.length(root) > most:
+        layout, codec = self.current().layout, self._pipeline.codec
+        limit = min(self._run.transport.max_payload_bytes, self.max_payload_bytes)
+        if self._store.length(root) > limit:
             raise DecodeError("oversized")
         self._store.chunks(root)  # hashes a file that was stored before this process started
         try:
-            reader = codec.open(self._store.path(root), layout, validated=root in self._valid)
+            reader = codec.open(self._store.path(root), layout, validated=root in self._validated)
         except DecodeError:
-            self._store.check(root)  # the author is not to blame for this member's disk
+            self._store.check(root)  # do not blame the author for damage on the local disk
             raise
         self._store.make_permanent(root)
-        self._valid.add(root)
+        self._validated.add(root)
         return reader
 
     def by_root(self, root: bytes) -> AgreedState | None:
-        """The state of this root, if it is the newest, the one before, or the start."""
-        known = (self.state, self._before, self._first and self._first.state)
+        """Return the current, previous or start state if it has this root, else None."""
+        known = (self.state, self._previous, self._start and self._start.state)
         return next((state for state in known if state and state.root() == root), None)
 
     def adopt(self, state: AgreedState) -> None:
-        """Go on from a state whose root the caller has checked against a signed one. What was
-        saved of later rounds is removed, or a restart would take it up. Raises HaltError if the
-        trainer here has another model."""
+        """Continue from a state whose root the caller has checked against a signed one.
+
+        Checkpoints of later rounds are deleted, or a restart would resume from them.
+
+        Raises:
+            HaltError: The state belongs to a different model than the local trainer's.
+        """
         self._check_same_model(state)
         for later in self._checkpoints.rounds():
             if later > state.round:
                 self._checkpoints.path(later).unlink(missing_ok=True)
-        if self._first is not None and state.root() == self._first.state.root():
-            state = self._first.state
-            self._hold(state, self._start)
+        if self._start is not None and state.root() == self._start.state.root():
+            state = self._start.state
+            self._set_current(state, self._start_path)
         elif state.root().hex() == self._run.task.start_root:
-            self._begin_with(state, self._start)
+            self._set_start(state, self._start_path)
         else:
             self._save(state)
-        self._own_start.unlink(missing_ok=True)
-        self._before = None
+        self._own_start_path.unlink(missing_ok=True)
+        self._previous = None
 
     def _check_same_model(self, state: AgreedState) -> None:
         if self.state is not None and state.layout.architecture != self.state.layout.architecture:
             raise HaltError(
-                "this run has another model",
+                "the model's architecture differs from the other members'",
                 where="initial model",
                 hint="build it as the other members do, or use the run's task",
+                code="model-mismatch",
             )
-        if self.missing_start_root and not _is_rounding(self.current(), state):
+        if self.missing_start_root and not _differs_only_by_rounding(self.current(), state):
             raise HaltError(
-                f"this model starts at root {self.current().root().hex()[:16]}…, the run file names"
-                f" {state.root().hex()[:16]}…, and they differ by more than rounding",
+                f"the initial weights (root {self.current().root().hex()[:16]}…) differ from the"
+                f" run file's (root {state.root().hex()[:16]}…) by more than rounding",
                 where="initial model",
-                hint="use the task and the torch version that the run was made with",
+                hint="use the task and the torch version that the run was created with",
+                code="initial-weights-mismatch",
             )
-        if self.missing_start_root or self._first is None:
+        if self.missing_start_root or self._start is None:
             return
-        own, agreed = self._first.state.layout, state.layout
+        own, agreed = self._start.state.layout, state.layout
         for spec in agreed.frozen:
             if not own.is_initial(spec, agreed.initial_digest[spec.name]):
                 raise HaltError(
                     f"the frozen tensor {spec.name!r} differs from the other members'",
                     where="initial model",
                     hint="frozen tensors are not sent: load the same pretrained weights or use the"
-                    f" same seed, delete {self._start} and the checkpoints, and join again",
+                    f" same seed, delete {self._start_path} and the checkpoints, and join again",
+                    code="frozen-tensor-mismatch",
                 )
 
     def _save(self, state: AgreedState) -> None:
         path = self._checkpoints.save(Round(state.round), state.encode_chunks())
-        self._hold(state.remap(path, self._initial_values), path)
-        self._valid.clear()
+        self._set_current(state.remap(path, self._initial_values), path)
+        self._validated.clear()
 
     def rollback(self, round_: int) -> bool:
-        """Undo a round that votes voided after it was fixed; False if it was not applied here."""
+        """Undo a round that was voided after it was decided, and return whether it had been
+        applied.
+        """
         if self.state is None or self.state.round != round_ + 1:
             return False
-        saved = (state for state, _ in self._on_disk() if state.round <= round_)
-        before = self._before or next(saved, None)
+        saved = (state for state, _ in self._saved_states() if state.round <= round_)
+        before = self._previous or next(saved, None)
         if before is None:
             return False
         self.adopt(before)
@@ -257,36 +311,73 @@ class ModelStore:
         f: int,
         ledger: LedgerFields,
     ) -> AppliedRound | None:
-        """Apply a fixed round's accepted set (member, payload root) to the state of ``from_root``;
-        every payload was held. None if a copy took the place of that state meanwhile, or if the
-        round was pruned: the ledger is then two rounds ahead, and this member copies the state."""
+        """Aggregate a decided round, take the outer step and write the checkpoint.
+
+        Args:
+            round_: The round's number.
+            from_root: The root of the state that the round starts from.
+            accepted: The author and payload root of each accepted update. All were stored.
+            f: The number of Byzantine updates that the rule must tolerate.
+            ledger: The ledger's part of the new state.
+
+        Returns:
+            The result, or None if state sync has replaced the starting state or a payload has been
+            pruned. In the second case the ledger is two rounds ahead, and this peer will fetch the
+            state.
+
+        Raises:
+            HaltError: An accepted payload is malformed.
+        """
         before = self.current()
         if before.root() != from_root:
             return None
-        started, updates = time.perf_counter(), []
+        updates = []
         for peer, root in accepted:
             try:
-                updates.append((peer, self._read(root)))
+                updates.append((peer, self._open_payload(root)))
             except DecodeError as error:
                 raise HaltError(
-                    f"the accepted payload of {peer} is malformed: {error.what}", where="node"
+                    f"the accepted payload of {peer} is malformed: {error.what}",
+                    where="node",
+                    code="accepted-payload-malformed",
                 ) from None
             except StorageError:
                 if self._store.has(root):
                     raise
                 return None
         after, advanced = advance(
-            before, updates, rule=self._recipe.rule, f=f, outer=self._recipe.outer, ledger=ledger
+            before,
+            updates,
+            rule=self._pipeline.rule,
+            f=f,
+            outer=self._pipeline.outer,
+            ledger=ledger,
         )
         root = after.root()
         self._save(after)
-        self._before = before
-        return AppliedRound(round_, root, advanced, time.perf_counter() - started)
+        self._previous = before
+        return AppliedRound(round_, root, advanced)
 
 
-def _is_rounding(own: AgreedState, other: AgreedState) -> bool:
-    """Whether two start states are one draw, rounded by different processors: whoever wrote the run
-    file could otherwise name weights of its own making."""
+def ledger_fields(
+    run: RunSpec, before: AgreedState, round_: int, summary: LedgerSummary
+) -> LedgerFields:
+    """Return the ledger's part of the agreed state after a decided round."""
+    return LedgerFields(
+        round=round_ + 1,
+        inner_step=before.inner_step + run.training.inner_steps,
+        pass_index=summary.pass_index,
+        cursor=summary.cursor,
+        membership_digest=summary.membership_digest,
+        credit_digest=summary.credit_digest,
+    )
+
+
+def _differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
+    """Return whether two start states are the same random draw, rounded by different CPUs.
+
+    Without this check, the author of the run file could name initial weights of their own choosing.
+    """
     for spec in own.layout.all_tensors:
         mine, theirs = own.value(spec.name), other.value(spec.name)
         if not spec.size or spec.kind == "int_buffer":
@@ -294,15 +385,15 @@ def _is_rounding(own: AgreedState, other: AgreedState) -> bool:
                 return False
         elif not (mine.float() - theirs).abs().max() <= START_ROUNDING * mine.abs().max():
             return False
-    nothing_D = lazy_zeros(other.layout.parameter_count)
+    zeros_D = lazy_zeros(other.layout.parameter_count)
     alike = replace(
         own,
         layout=other.layout,
         parameters_D=other.parameters_D,
         float_buffers_B=other.float_buffers_B,
         int_buffers_I=other.int_buffers_I,
-        outer_momentum_D=nothing_D,
-        rule_state=dict.fromkeys(own.rule_state, nothing_D),
+        outer_momentum_D=zeros_D,
+        rule_state=dict.fromkeys(own.rule_state, zeros_D),
     )
     return alike.root() == other.root()
 

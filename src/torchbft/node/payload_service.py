@@ -1,93 +1,88 @@
-"""Offers, fetches and validates the payloads of a round, and reports verdicts to the machine."""
+"""Push, fetch and validate the payloads of a round, and report the verdicts to the machine."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-
-from torchbft.net.payloads.plane import DataPlane
-from torchbft.node.model_store import GONE, ModelStore
-from torchbft.node.state_sync.service import InThread
+from torchbft.node.context import NodeContext
+from torchbft.node.model_store import EVICTED
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.events import RevealsClosed
 from torchbft.protocols.round.state import PayloadRef
-from torchbft.storage.payloads import PayloadStore
 
 MAX_VERDICTS = 512
-"""Verdicts kept: those of 64 members in the four rounds around the current one, twice."""
+"""Cached verdicts: twice those of 64 members in the four rounds around the current one."""
 
 
 class PayloadService:
-    """Runs on the node's event loop; validation runs on the tensor thread.
+    """Connects the round machine to the data plane. Validation runs on the worker thread.
 
-    Args:
-        feed: Gives the round machine an input.
-        in_thread: Runs work on the tensor thread.
+    Attributes:
+        verdicts: By payload root, why the payload is malformed, or None if it is valid.
     """
 
-    def __init__(
-        self,
-        me: PeerId,
-        application: RoundApplication,
-        store: PayloadStore,
-        keeper: ModelStore,
-        data: DataPlane,
-        feed: Callable[[object], None],
-        in_thread: InThread,
-    ) -> None:
-        self._me, self._application = me, application
-        self._store, self._keeper, self._data = store, keeper, data
-        self._feed, self._in_thread = feed, in_thread
+    def __init__(self, node: NodeContext) -> None:
+        self._node, self._store, self._data = node, node.payloads, node.data
+        self._round = node.state.current.number
         self.verdicts: dict[bytes, str | None] = {}
-        """By payload root: why the payload is malformed, or None if it is valid."""
 
-    def offer(self, effect: rounds.OfferPayload, roster: Iterable[PeerId]) -> None:
-        """Push this member's payload to the others."""
-        to = effect.to or [name for name in roster if name != self._me]
-        self._data.push(effect.payload_root, to, (effect.round, self._me))
+    def offer(self, effect: rounds.OfferPayload) -> None:
+        """Push this member's payload to the recipients that the effect names, by default all."""
+        me = self._node.me
+        to = effect.to or [name for name in self._node.control.endpoint.roster if name != me]
+        self._data.push(effect.payload_root, to, (effect.round, me))
 
     def fetch(self, effect: rounds.FetchPayload) -> None:
-        """Download a payload that the ledger names, unless it is stored already."""
-        root = effect.payload_root
-        if self._store.keep(root, effect.round):
-            self.inspect(root)
+        """Download a payload that was revealed on the ledger, unless it is already stored."""
+        round_, author, root = effect.round, effect.author, effect.payload_root
+        if self._store.keep(root, round_):
+            self.validate(root)
         elif effect.length > self._data.max_payload:
-            self._feed(rounds.PayloadRejected(effect.round, effect.author, root, "oversized"))
+            self._node.effects.feed(rounds.PayloadRejected(round_, author, root, "oversized"))
         else:
-            self._data.fetch(root, effect.length, effect.holders, (effect.round, effect.author))
+            self._data.fetch(root, effect.length, effect.holders, (round_, author))
 
-    def inspect(self, root: bytes) -> None:
+    def validate(self, root: bytes) -> None:
         """Validate a stored payload, and report the verdict for every member that revealed it."""
-        if not self._keeper.ready or self._keeper.missing_start_root:
-            return  # ``inspect_all`` follows once the model is there
+        model = self._node.model
+        if not model.ready or model.missing_start_root:
+            return  # validate_all runs once the model is loaded
         if root in self.verdicts and not self._store.is_transient(root):
             self._report(root)
             return
 
-        def inspected(reason: str | None) -> None:
-            if reason == GONE:
+        def validated(reason: str | None) -> None:
+            if reason == EVICTED:
                 return
             if len(self.verdicts) >= MAX_VERDICTS:
                 self.verdicts.pop(next(iter(self.verdicts)))  # validated again if needed
             self.verdicts[root] = reason
             self._report(root)
 
-        self._in_thread(lambda: self._keeper.inspect(root), inspected)
+        self._node.effects.in_thread(lambda: model.payload_error(root), validated)
 
-    def inspect_all(self) -> None:
+    def validate_all(self) -> None:
         """Validate every stored payload of the previous and the current round."""
         for number, item in self._revealed():
             if self._store.keep(item.payload_root, Round(number)):
-                self.inspect(item.payload_root)
+                self.validate(item.payload_root)
 
-    def revealed(self, number: int, items: Sequence[PayloadRef]) -> None:
-        """Report the payloads that arrived before the ledger named them."""
-        for item in items:
-            held = self._store.keep(item.payload_root, Round(number))
-            if held and self._store.is_transient(item.payload_root):
-                self.inspect(item.payload_root)  # so that its file stays
-            elif held and item.payload_root in self.verdicts:
-                self._report_item(number, item)
+    def follow_round(self) -> None:
+        """Move the data plane to the ledger's current round, and cancel transfers of settled ones."""
+        before, self._round = self._round, self._node.state.current.number
+        self._data.advance(Round(self._round))
+        for settled in range(max(before - 1, 0), self._round - 1):
+            self._data.cancel(Round(settled))
+
+    def on_block(self, block: BlockCommitted) -> None:
+        """Report the payloads that arrived before this block revealed them."""
+        for event in (event for event in block.events if isinstance(event, RevealsClosed)):
+            for item in event.revealed:
+                stored = self._store.keep(item.payload_root, event.round)
+                if stored and self._store.is_transient(item.payload_root):
+                    self.validate(item.payload_root)  # which makes its file permanent
+                elif stored and item.payload_root in self.verdicts:
+                    self._report_item(event.round, item)
 
     def _report(self, root: bytes) -> None:
         for number, item in self._revealed():
@@ -98,13 +93,13 @@ class PayloadService:
         author, root = PeerId(item.author), item.payload_root
         reason = self.verdicts[root]
         if item.payload_length != self._store.length(root):
-            reason = "wrong-length"  # the claimed length sets timeouts
+            reason = "wrong-length"  # timeouts are computed from the claimed length
         if reason is None:
-            self._feed(rounds.PayloadStored(Round(number), author, root))
+            self._node.effects.feed(rounds.PayloadStored(Round(number), author, root))
         else:
-            self._feed(rounds.PayloadRejected(Round(number), author, root, reason))
+            self._node.effects.feed(rounds.PayloadRejected(Round(number), author, root, reason))
 
     def _revealed(self) -> list[tuple[int, PayloadRef]]:
-        state = self._application.state
-        known = [r for r in (state.previous, state.current) if r is not None]
-        return [(r.number, item) for r in known for item in r.revealed]
+        state = self._node.state
+        recent = [r for r in (state.previous, state.current) if r is not None]
+        return [(r.number, item) for r in recent for item in r.revealed]

@@ -1,102 +1,97 @@
-"""What a node does once its own part in a run is over: it serves those behind, then ends."""
+"""Keep serving blocks and payloads to lagging peers after the run has ended, then exit."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 
-from torchbft.net.control import ControlChannel
-from torchbft.node.supervisor import EXIT_FINISHED
-from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.node.context import NodeContext
+from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.state import RoundPhase
 from torchbft.protocols.round.timeouts import SLOWEST_LINK
 
 LINGER_SECONDS = 20.0
-"""Seconds for which blocks and payloads are still served after the end, unless the node is told to
-stop before: once, and once more after the last late member has come."""
+"""How long a node keeps serving once no member is known to be behind, and how often it checks."""
 LATE_SECONDS = 3600.0
-"""How long a finished node serves on for members that have not said that they finished: without it
-they would never get the model. The time to copy it over a slow link is added."""
+"""How long a finished node waits for members that have not confirmed the final state. They could
+not get the model otherwise. The time to transfer it over a slow link is added.
+"""
 FINISHED = b"\x05"
-"""A control message: its sender holds the last agreed state."""
+"""Control message: the sender holds the final agreed state."""
 
 
 class GracefulShutdown:
-    """The end of one peer, whose ``code`` is None while it takes part; ``end`` ends its node."""
+    """Delays a node's exit until all members hold the final state, or a time limit passes.
 
-    def __init__(
-        self,
-        me: PeerId,
-        application: RoundApplication,
-        control: ControlChannel,
-        chronicle: TelemetryRecorder,
-        end: Callable[[int], None],
-    ) -> None:
-        self._me, self._application = me, application
-        self._control, self._chronicle, self._end = control, chronicle, end
+    Args:
+        node: The node's shared resources.
+        on_done: Called when the node may exit.
+    """
+
+    def __init__(self, node: NodeContext, on_done: Callable[[], None]) -> None:
+        self._node, self._on_done = node, on_done
         self._finished: set[PeerId] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._was_over = application.state.phase == RoundPhase.FINISHED
-        """Whether the run was over when this process began: then the others may have gone."""
-        self.code: int | None = None
+        self._restarted_after_end = node.state.phase == RoundPhase.FINISHED
 
-    def finished(self, peer: PeerId) -> None:
-        """A peer holds the last agreed state; of this one the others are told."""
-        news = peer not in self._finished
+    def on_finished(self, peer: PeerId) -> None:
+        """Note that a peer holds the final state. If it is this peer, announce it."""
+        is_new = peer not in self._finished
         self._finished.add(peer)
-        if peer == self._me:
-            self._control.broadcast(FINISHED)
-        elif news and self._timer is not None and not self._lacking():
+        if peer == self._node.me:
+            self._node.control.broadcast(FINISHED)
+        elif is_new and self._timer is not None and not self._lagging():
             self._timer.cancel()
-            self._serve(0)  # all have it: the last span begins
+            self._linger(0)
 
-    def connected(self, peer: PeerId) -> None:
-        """Who was not connected at the end of this peer is told now."""
-        if self._me in self._finished:
-            self._control.send(peer, FINISHED)
+    def on_connected(self, peer: PeerId) -> None:
+        """Repeat this peer's announcement to a peer that may have missed it."""
+        if self._node.me in self._finished:
+            self._node.control.send(peer, FINISHED)
 
-    def serve(self) -> None:
-        """Serve those behind for a while; again is harmless."""
+    def start(self) -> None:
+        """Start the countdown. Idempotent."""
         if self._timer is None:
-            self._serve(0)
+            self._linger(0)
 
     def close(self) -> None:
-        """Do nothing more: the node ends."""
+        """Cancel the countdown."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _lacking(self) -> list[PeerId]:
-        """Members that may lack the last state: whoever had a part in the last round may have
-        crashed since."""
-        state = self._application.state
+    def _lagging(self) -> list[PeerId]:
+        """Return the members that may not have the final state.
+
+        Contributing to the last round proves nothing, because the member may have crashed since. It
+        counts only for a node that restarted after the end, when the others may be long gone.
+        """
+        state = self._node.state
         if state.phase != RoundPhase.FINISHED:
             return []
-        gone = {PeerId(member.name) for member in state.members if member.left}
-        if self._was_over:
-            gone |= {PeerId(item.author) for item in state.current.accepted}
-        return sorted({*self._control.endpoint.roster} - gone - self._finished - {self._me})
+        done = {PeerId(member.name) for member in state.members if member.left} | self._finished
+        if self._restarted_after_end:
+            done |= {PeerId(item.author) for item in state.current.accepted}
+        return sorted({*self._node.control.endpoint.roster} - done - {self._node.me})
 
-    def _patience(self) -> float:
-        """Seconds to serve members that are behind, who may need the last round's payloads."""
-        state = self._application.state
+    def _max_seconds(self) -> float:
+        """Return how long to wait for lagging members, which may need the last round's payloads."""
+        state = self._node.state
         last = state.current.accepted or (state.previous.accepted if state.previous else ())
         return LATE_SECONDS + sum(item.payload_length for item in last) / SLOWEST_LINK
 
-    def _serve(self, spans: int) -> None:
-        late = self._lacking()
-        if self._me in self._finished:
-            self._control.broadcast(FINISHED)  # a message may be lost
-        self._chronicle.show(force=True, late=late)
-        if late and spans == 1:
-            self._chronicle.notice(
-                f"{', '.join(late)} did not say that they have the last model: this node"
-                f" serves on until they have it, {self._patience() / 60:.0f} minutes at most,"
-                " or torchbft leave"
+    def _linger(self, periods: int) -> None:
+        node, late = self._node, self._lagging()
+        if node.me in self._finished:
+            node.control.broadcast(FINISHED)  # the previous one may have been lost
+        node.emit(StatusChanged({"late": late}, urgent=True))
+        if late and periods == 1:
+            node.notice(
+                f"{', '.join(late)} may not have the final model yet; this node keeps serving it"
+                f" for up to {self._max_seconds() / 60:.0f} minutes, or until torchbft leave"
             )
         loop = asyncio.get_running_loop()
-        if late and spans * LINGER_SECONDS < self._patience():
-            self._timer = loop.call_later(LINGER_SECONDS, self._serve, spans + 1)
+        if late and periods * LINGER_SECONDS < self._max_seconds():
+            self._timer = loop.call_later(LINGER_SECONDS, self._linger, periods + 1)
         else:
-            self._timer = loop.call_later(LINGER_SECONDS, self._end, self.code or EXIT_FINISHED)
+            self._timer = loop.call_later(LINGER_SECONDS, self._on_done)

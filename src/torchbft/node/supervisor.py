@@ -1,18 +1,19 @@
-"""Starts the two processes of each peer by forking, and brings back those that die.
+"""Fork the node and trainer processes of local peers, and restart those that crash.
 
-The parent has torch loaded, so that seven peers start in seconds and share its memory. It must
-not have run anything parallel before: a forked child would wait forever for threads it lacks.
+The parent has already imported torch, so seven peers start within seconds and share its memory. It
+must not have run any multithreaded operation: a forked child would wait forever for threads that it
+does not have.
 """
 
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import socket
 import sys
 import time
-import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,49 +22,70 @@ from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 
 MAX_RESTARTS = 100
-"""Per peer; a peer that dies more often is left down, and the run goes on without it."""
+"""Restarts per peer. After that the peer stays down, and the run continues without it."""
 MAX_BACKOFF = 5.0
-"""Seconds between restarts at the most."""
-QUICK_DEATH = 2.0
-"""Seconds: a peer that lived longer starts its back-off anew."""
+"""Longest delay before a restart, in seconds."""
+BACKOFF_RESET_SECONDS = 2.0
+"""A peer that ran longer than this restarts with the shortest delay."""
 STOP_GRACE = 5.0
-"""Seconds between asking and killing."""
+"""Seconds between SIGTERM and SIGKILL."""
 
 EXIT_FINISHED = 0
 EXIT_FAILED = 1
 EXIT_REJECTED = 2
 EXIT_HALTED = 3
 EXIT_RESTART = 75
-"""The node asks to be started again (a simulated crash)."""
+"""A simulated crash: the node asks to be restarted."""
 
 Role = Callable[[PeerId, socket.socket], int]
-"""Runs in the child with one end of the link; returns the exit code."""
+"""The main function of a child: takes the peer's name and its end of the IPC socket, and returns
+the exit code.
+"""
 
 
 @dataclass(slots=True)
 class PeerProcesses:
-    """One peer's processes as its supervisor sees them."""
+    """The processes of one peer. ``pids`` and ``codes`` are keyed by ``"node"`` and ``"trainer"``."""
 
     name: PeerId
     pids: dict[str, int] = field(default_factory=dict)
     codes: dict[str, int] = field(default_factory=dict)
     restarts: int = 0
     started: float = 0.0
-    start_again_at: float | None = None
+    restart_at: float | None = None
     backoff: float = 0.1
 
     @property
     def running(self) -> bool:
-        return bool(self.pids) or self.start_again_at is not None
+        """Whether a process is alive or a restart is scheduled."""
+        return bool(self.pids) or self.restart_at is not None
 
     @property
     def training(self) -> bool:
-        """Whether its trainer is up: one that has trained and evaluated the last round is not."""
+        """Whether the trainer is alive. It exits after it has evaluated the last round."""
         return "trainer" in self.pids
 
 
+def configure_logging() -> None:
+    """Send this process's log to stderr with timestamps and levels, replacing inherited handlers."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", force=True)
+    logging.getLogger("torchbft").setLevel(logging.INFO)
+
+
+def log_error(error: BaseException) -> None:
+    """Log a fatal error: a ``TorchbftError`` with its code and hint, any other with its traceback."""
+    if isinstance(error, TorchbftError):
+        hint = f"\nhint: {error.hint}" if error.hint else ""
+        logging.getLogger(__name__).error("%s [%s]%s", error, error.code, hint)
+    else:
+        logging.getLogger(__name__).error("unexpected error: %s", error, exc_info=error)
+
+
 def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, log: Path) -> int:
-    """Run a role in a child whose output goes to ``log``. Returns its pid."""
+    """Run ``role`` in a child process that appends its output to ``log``, and return the PID.
+
+    The child keeps ``sock`` and closes ``other``, the opposite end of the socket pair.
+    """
     sys.stdout.flush()
     sys.stderr.flush()
     pid = os.fork()
@@ -77,14 +99,13 @@ def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, lo
         descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         os.dup2(descriptor, 1)
         os.dup2(descriptor, 2)
+        configure_logging()
         code = role(name, sock)
-    except TorchbftError as error:
-        print(f"error: {error}" + (f"\nhint: {error.hint}" if error.hint else ""), file=sys.stderr)
-        code = EXIT_REJECTED
     except SystemExit as stop:
         code = stop.code if isinstance(stop.code, int) else EXIT_FAILED
-    except BaseException:
-        traceback.print_exc()
+    except BaseException as error:
+        log_error(error)
+        code = EXIT_REJECTED if isinstance(error, TorchbftError) else EXIT_FAILED
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
@@ -92,7 +113,16 @@ def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, lo
 
 
 class Supervisor:
-    """Keeps one node and one trainer per peer alive until the run is over."""
+    """Keeps one node and one trainer per peer alive until the run is over.
+
+    Args:
+        folders: The directory of each peer, which receives ``node.log`` and ``trainer.log``.
+        node: The main function of a node.
+        trainer: The main function of a trainer.
+
+    Attributes:
+        peers: The processes of each peer.
+    """
 
     def __init__(self, folders: Mapping[PeerId, Path], node: Role, trainer: Role) -> None:
         self._folders, self._node, self._trainer = dict(folders), node, trainer
@@ -101,56 +131,59 @@ class Supervisor:
     def start(self) -> None:
         """Fork every peer's processes."""
         gc.collect()
-        gc.freeze()  # children neither walk nor, by walking, copy what all share
-        for seat in self.peers.values():
-            self._start(seat)
+        gc.freeze()  # or a child's collector would touch, and so copy, the shared pages
+        for peer in self.peers.values():
+            self._start(peer)
 
-    def _start(self, seat: PeerProcesses) -> None:
+    def _start(self, peer: PeerProcesses) -> None:
         left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        folder = self._folders[seat.name]
-        seat.pids = {
-            "node": fork(self._node, seat.name, left, right, folder / "node.log"),
-            "trainer": fork(self._trainer, seat.name, right, left, folder / "trainer.log"),
+        folder = self._folders[peer.name]
+        peer.pids = {
+            "node": fork(self._node, peer.name, left, right, folder / "node.log"),
+            "trainer": fork(self._trainer, peer.name, right, left, folder / "trainer.log"),
         }
         left.close()
         right.close()
-        seat.codes, seat.started, seat.start_again_at = {}, time.monotonic(), None
+        peer.codes, peer.started, peer.restart_at = {}, time.monotonic(), None
 
     def poll(self) -> None:
-        """Reap what has ended and start again what should run. Call it a few times a second."""
-        for seat in self.peers.values():
-            self._reap(seat)
-            if seat.start_again_at is not None and time.monotonic() >= seat.start_again_at:
-                seat.restarts += 1
-                self._start(seat)
+        """Reap exited processes and start the restarts that are due. Call it a few times a second."""
+        for peer in self.peers.values():
+            self._reap(peer)
+            if peer.restart_at is not None and time.monotonic() >= peer.restart_at:
+                peer.restarts += 1
+                self._start(peer)
 
-    def _reap(self, seat: PeerProcesses) -> None:
-        for role, pid in list(seat.pids.items()):
+    def _reap(self, peer: PeerProcesses) -> None:
+        for role, pid in list(peer.pids.items()):
             done, status = os.waitpid(pid, os.WNOHANG)
             if done:
-                del seat.pids[role]
-                seat.codes[role] = os.waitstatus_to_exitcode(status)
-        self._end_half(seat)
-        if not seat.pids and seat.codes and seat.start_again_at is None:
-            self._consider_restart(seat)
+                del peer.pids[role]
+                peer.codes[role] = os.waitstatus_to_exitcode(status)
+        self._kill_partner(peer)
+        if not peer.pids and peer.codes and peer.restart_at is None:
+            self._schedule_restart(peer)
 
-    def _end_half(self, seat: PeerProcesses) -> None:
-        """Half a peer is started again as a whole, and what a trainer works on is of no use to
-        another node. Where none was killed each ends by itself."""
+    def _kill_partner(self, peer: PeerProcesses) -> None:
+        """If a signal killed one process of a peer, kill the other so that both restart.
+
+        A new node cannot use what the old trainer is computing. After a normal exit, the other
+        process ends by itself.
+        """
         for role, other in (("trainer", "node"), ("node", "trainer")):
-            if seat.codes.get(role, EXIT_FINISHED) < 0 and other in seat.pids:
-                os.kill(seat.pids[other], signal.SIGKILL)
+            if peer.codes.get(role, EXIT_FINISHED) < 0 and other in peer.pids:
+                os.kill(peer.pids[other], signal.SIGKILL)
 
-    def _consider_restart(self, seat: PeerProcesses) -> None:
+    def _schedule_restart(self, peer: PeerProcesses) -> None:
         final = {EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED}
-        if seat.codes.get("node") in final or seat.restarts >= MAX_RESTARTS:
+        if peer.codes.get("node") in final or peer.restarts >= MAX_RESTARTS:
             return
-        lived = time.monotonic() - seat.started
-        seat.backoff = 0.1 if lived > QUICK_DEATH else min(2 * seat.backoff, MAX_BACKOFF)
-        seat.start_again_at = time.monotonic() + seat.backoff
+        lived = time.monotonic() - peer.started
+        peer.backoff = 0.1 if lived > BACKOFF_RESET_SECONDS else min(2 * peer.backoff, MAX_BACKOFF)
+        peer.restart_at = time.monotonic() + peer.backoff
 
     def kill(self, name: PeerId, role: str = "node") -> bool:
-        """SIGKILL one process of a peer; it is started again. False if it was not running."""
+        """SIGKILL one process of a peer, which is then restarted. Return whether it was running."""
         pid = self.peers[name].pids.get(role)
         if pid is None:
             return False
@@ -159,26 +192,27 @@ class Supervisor:
 
     @property
     def running(self) -> list[PeerId]:
-        return [seat.name for seat in self.peers.values() if seat.running]
+        """The peers that are alive or about to be restarted."""
+        return [peer.name for peer in self.peers.values() if peer.running]
 
     def stop(self) -> None:
-        """Ask every process to leave, then kill what stays. Leaves no child behind."""
-        for seat in self.peers.values():
-            seat.start_again_at = None
-            seat.restarts = MAX_RESTARTS
+        """Send SIGTERM to every process, kill those that remain after ``STOP_GRACE``, and reap all."""
+        for peer in self.peers.values():
+            peer.restart_at = None
+            peer.restarts = MAX_RESTARTS
         self._signal(signal.SIGTERM)
         until = time.monotonic() + STOP_GRACE
-        while any(seat.pids for seat in self.peers.values()) and time.monotonic() < until:
+        while any(peer.pids for peer in self.peers.values()) and time.monotonic() < until:
             self.poll()
             time.sleep(0.02)
         self._signal(signal.SIGKILL)
-        gc.unfreeze()  # or libraries complain at the end of what was not collected
-        for seat in self.peers.values():
-            for pid in seat.pids.values():
+        gc.unfreeze()  # or libraries warn at exit about objects that were never collected
+        for peer in self.peers.values():
+            for pid in peer.pids.values():
                 os.waitpid(pid, 0)
-            seat.pids = {}
+            peer.pids = {}
 
     def _signal(self, number: signal.Signals) -> None:
-        for seat in self.peers.values():
-            for pid in seat.pids.values():
+        for peer in self.peers.values():
+            for pid in peer.pids.values():
                 os.kill(pid, number)

@@ -1,8 +1,8 @@
-"""The node's side of its trainer: which round it works on, and what it is told when.
+"""The node's end of the trainer socket: decides which message the trainer gets next.
 
-A trainer is slower than the protocol: it may hand over a round that was decided long ago. It is
-answered in the order in which it asks: ``CloseRound`` for the round that it submitted, then ``OpenRound`` for
-the newest round to train.
+A trainer can be much slower than the protocol, and may submit a round that was decided long ago. It
+is answered in the order in which it reads: ``CloseRound`` for the round that it submitted, then
+``OpenRound`` for the newest round. Rounds in between are skipped.
 """
 
 from __future__ import annotations
@@ -15,38 +15,18 @@ from io import BufferedReader
 
 import numpy as np
 
-from torchbft.node.ipc import (
-    MAX_TEXT_CHARS,
-    BeginRun,
-    CloseRound,
-    EndRun,
-    IpcDelivery,
-    IpcEndpoint,
-    IpcMessage,
-    OpenRound,
-    TrainerWarning,
-    startup_failure,
-)
+from torchbft.node import ipc
 from torchbft.node.model_store import StoredState
 from torchbft.primitives.errors import DecodeError, HaltError
+from torchbft.protocols.round.results import RoundResult
 
-SAME = b""
-"""In the place of a state that the trainer was told a message before."""
-
-
-@dataclass(frozen=True, slots=True)
-class ContributionResult:
-    """How a round ended for this peer's contribution."""
-
-    accepted: bool
-    void: bool
-    reason: str
-    members: tuple[str, ...] = ()
+UNCHANGED = b""
+"""Sent instead of a state that the previous message already carried."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainingAssignment:
-    """A round to train: sample positions, or None with data of the peer's own."""
+    """A round to train. ``positions`` are sample indices, or None if the data is private."""
 
     round: int
     positions: Sequence[int] | None
@@ -54,144 +34,136 @@ class TrainingAssignment:
 
 
 class TrainerPort:
-    """Reads the link on a thread of its own; everything else happens on the event loop.
+    """Sequences the node's messages to its trainer. Call its methods on the event loop.
 
-    ``warnings`` is polled only when the trainer is about to read, so that a trainer that is busy
-    for hours cannot fill the socket and block the node.
+    Args:
+        endpoint: The socket to the trainer. With None, the port acts as if the trainer had exited.
+        peers: The names of the run's members.
+        state: Returns the current agreed state and its file.
+        result_of: Returns how a round turned out for this peer.
+        warnings: Returns new warnings. Polled only when the trainer is about to read, so that a
+            trainer that is busy for hours cannot fill the socket and block the node.
     """
 
     def __init__(
         self,
-        endpoint: IpcEndpoint,
-        loop: asyncio.AbstractEventLoop,
-        on_message: Callable[[IpcDelivery | None], None],
+        endpoint: ipc.IpcEndpoint | None,
         peers: tuple[str, ...],
+        state: Callable[[], StoredState],
+        result_of: Callable[[int], RoundResult],
         warnings: Callable[[], Sequence[str]] = tuple,
     ) -> None:
-        self._endpoint, self._loop, self._on_message = endpoint, loop, on_message
-        self._peers, self._warnings = peers, warnings
-        self._working: int | None = None
-        self._submitted = False
+        self._endpoint, self._peers = endpoint, peers
+        self._state, self._result_of, self._warnings = state, result_of, warnings
+        self._training: int | None = None
+        """The round that the trainer was last given, until it is closed."""
         self._next: TrainingAssignment | None = None
-        self._over: EndRun | None = None
-        self._told_over = False
-        self._gone = False
-        self._begun = False
-        threading.Thread(target=self._read, daemon=True, name="trainer-link").start()
+        self._end: ipc.EndRun | None = None
+        self._begun = self._submitted = False
+        self.is_idle = endpoint is None
+        """Whether nothing remains to be sent: the trainer has exited or has been sent ``EndRun``.
+        """
 
-    def _read(self) -> None:
-        while True:
-            try:
-                delivery = self._endpoint.receive()
-            except DecodeError:
-                delivery = None
-            try:
-                self._loop.call_soon_threadsafe(self._on_message, delivery)
-            except RuntimeError:  # the loop has ended
-                return
-            if delivery is None:
-                return
+    def listen(self, on_message: Callable[[ipc.IpcDelivery | None], None]) -> None:
+        """Read the socket on a thread, and call ``on_message`` on the event loop.
 
-    @property
-    def attached(self) -> bool:
-        return self._begun and not self._gone
+        The last call passes None, when the socket closes or a message is malformed.
+        """
+        loop = asyncio.get_running_loop()
 
-    @property
-    def idle(self) -> bool:
-        """Whether nothing is left to tell or to receive."""
-        return self._gone or self._told_over
+        def read(endpoint: ipc.IpcEndpoint) -> None:
+            while True:
+                try:
+                    delivery = endpoint.receive()
+                except DecodeError:
+                    delivery = None
+                try:
+                    loop.call_soon_threadsafe(on_message, delivery)
+                except RuntimeError:  # the event loop is closed
+                    return
+                if delivery is None:
+                    return
 
-    def begin(self, ended: Callable[[int], ContributionResult], state: StoredState) -> None:
-        """Answer the trainer's ``Hello``; a round may wait for it already, as after a restart."""
-        self._begun = True
+        if self._endpoint is not None:
+            threading.Thread(
+                target=read, args=[self._endpoint], daemon=True, name="trainer-link"
+            ).start()
+
+    def begin(self) -> None:
+        """Answer ``TrainerHello``. After a restart, a round may already be waiting."""
+        self._begun, state = True, self._state()
         start = [state.start] if state.start is not None else []
-        self._send(BeginRun(state.state.round), state.file, *start)
-        self._go_on(ended, state)
+        self._send(ipc.BeginRun(state.state.round), state.file, *start)
+        self._send_pending()
 
-    def refuse(self, error: BaseException) -> None:
-        """Answer ``Hello`` with the reason why there is no run."""
-        self._send(startup_failure(error))
+    def reject(self, error: BaseException) -> None:
+        """Answer ``TrainerHello`` with an error, unless it has already been answered."""
+        if not self._begun:
+            self._send(ipc.startup_failure(error))
 
-    def assign(
-        self,
-        assigned: TrainingAssignment,
-        ended: Callable[[int], ContributionResult],
-        state: StoredState,
-    ) -> None:
-        """A round to train from ``state``; closes the one before, if the trainer waits for it."""
-        self._next = assigned
-        self._go_on(ended, state)
+    def assign(self, assignment: TrainingAssignment) -> None:
+        """Queue the next round, closing the previous one if the trainer is waiting for it."""
+        self._next = assignment
+        self._send_pending()
 
-    def submitted(
-        self, round_: int, ended: Callable[[int], ContributionResult], state: StoredState
-    ) -> None:
-        """The trainer handed over a round and waits for its end; it may have ended already."""
+    def submitted(self) -> None:
+        """Note that the trainer has submitted its round and waits for the result."""
         self._submitted = True
-        self._go_on(ended, state)
+        self._send_pending()
 
-    def finish(
-        self,
-        status: str,
-        reason: str,
-        ended: Callable[[int], ContributionResult],
-        state: StoredState,
-    ) -> None:
-        """No further round. A trainer is told at once, in the middle of a round as well, unless
-        the run finished without it: then it is answered for its own round first. A run that
-        finished with a reason was stopped early, which drops the round that was open."""
-        self._over = EndRun(status, reason[:MAX_TEXT_CHARS], "")
-        self._next = None
+    def finish(self, status: str, reason: str) -> None:
+        """Announce the end of the run.
+
+        The trainer is interrupted, even in the middle of a round, with one exception: if the run
+        completed all its rounds without it, it first gets the result of its own round. A finished
+        run with a ``reason`` was stopped early, which drops the round that was open.
+        """
+        self._end, self._next = ipc.EndRun(status, reason[: ipc.MAX_TEXT_CHARS], ""), None
         early = status == "finished" and bool(reason)
-        dropped = early and self._working is not None and self._working >= state.state.round
+        training = self._training
+        dropped = early and training is not None and training >= self._state().state.round
         if dropped or ((early or status != "finished") and not self._submitted):
-            self._working = None
-        self._go_on(ended, state)
+            self._training = None
+        self._send_pending()
 
-    def gone(self) -> None:
-        self._gone = True
+    def disconnected(self) -> None:
+        """Note that the trainer has closed its socket."""
+        self.is_idle = True
 
-    def _go_on(self, ended: Callable[[int], ContributionResult], state: StoredState) -> None:
-        if not self.attached or self._told_over:
+    def _send_pending(self) -> None:
+        if not self._begun or self.is_idle:
             return
-        held: bytes | BufferedReader = state.file
-        if self._working is not None and self._submitted and self._is_past(self._working):
-            end = ended(self._working)
-            closed = CloseRound(
-                self._working, end.accepted, end.void, end.reason[:MAX_TEXT_CHARS], end.members
+        state: bytes | BufferedReader = self._state().file
+        if self._training is not None and self._submitted and self._has_ended(self._training):
+            round_, result = self._training, self._result_of(self._training)
+            reason = result.reason[: ipc.MAX_TEXT_CHARS]
+            self._send_warnings()
+            self._send(
+                ipc.CloseRound(round_, result.accepted, result.void, reason, result.members), state
             )
-            self._warn()
-            self._send(closed, held)
-            self._working, self._submitted, held = None, False, SAME
-        if self._working is not None:
+            self._training, self._submitted, state = None, False, UNCHANGED
+        if self._training is not None:
             return
-        if self._over is not None:
-            self._told_over = True
-            self._warn()
-            self._send(self._over, held)
-        elif self._next is not None:
-            self._open(self._next, held)
-            self._next = None
+        if self._end is not None:
+            self.is_idle = True
+            self._send_warnings()
+            self._send(self._end, state)
+        elif (work := self._next) is not None:
+            positions = np.asarray(work.positions or (), dtype="<i8").tobytes()
+            message = ipc.OpenRound(work.round, work.positions is not None, self._peers, work.seed)
+            self._training, self._submitted, self._next = work.round, False, None
+            self._send(message, state, positions)
 
-    def _warn(self) -> None:
+    def _send_warnings(self) -> None:
         for warning in self._warnings():
-            self._send(TrainerWarning(warning[:MAX_TEXT_CHARS]))
+            self._send(ipc.TrainerWarning(warning[: ipc.MAX_TEXT_CHARS]))
 
-    def _is_past(self, round_: int) -> bool:
-        return self._over is not None or (self._next is not None and self._next.round > round_)
+    def _has_ended(self, round_: int) -> bool:
+        return self._end is not None or (self._next is not None and self._next.round > round_)
 
-    def _open(self, assigned: TrainingAssignment, held: bytes | BufferedReader) -> None:
-        positions = np.asarray(assigned.positions or (), dtype="<i8").tobytes()
-        opened = OpenRound(
-            assigned.round, assigned.positions is not None, self._peers, assigned.seed
-        )
-        self._working, self._submitted = assigned.round, False
-        self._send(opened, held, positions)
-
-    def _send(self, message: IpcMessage, *blobs: bytes | BufferedReader) -> None:
+    def _send(self, message: ipc.IpcMessage, *blobs: bytes | BufferedReader) -> None:
         try:
-            self._endpoint.send(message, *blobs)
+            if self._endpoint is not None:
+                self._endpoint.send(message, *blobs)
         except HaltError:
-            self._gone = True
-
-    def close(self) -> None:
-        self._endpoint.close()
+            self.is_idle = True

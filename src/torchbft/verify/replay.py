@@ -46,7 +46,8 @@ from torchbft.protocols.round.outcomes import (
     check_malformed,
     payload_holders,
 )
-from torchbft.protocols.round.state import PayloadRef, RoundState, equivocators
+from torchbft.protocols.round.queries import equivocators
+from torchbft.protocols.round.state import PayloadRef, RoundState
 from torchbft.protocols.round.validation import check_equivocation
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.advance import LedgerFields, advance

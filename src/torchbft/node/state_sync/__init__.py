@@ -1,1 +1,1 @@
-"""Transfer of the agreed model state to a peer that lags behind."""
+"""Transfer of the agreed state to a peer that is behind or has diverged."""

@@ -1,9 +1,12 @@
-"""Copies of the agreed state between peers, for those that are behind or diverged.
+"""The state sync protocol, by which a peer that is behind or has diverged gets the agreed state.
 
-Who needs a state asks holders of its signed root; a holder stores the state's bytes as a payload
-and answers with their root and length; the data plane brings them. The copy is adopted only if its
-own root is the signed one, so a lying holder costs time and nothing else. Messages may be lost and
-holders die, so who needs a state asks all of them, and again until it has it (case C27).
+- Upon needing the state with a signed root, send ``StateWanted`` to every holder. Repeat until the
+  state arrives, because messages can be lost and holders can crash.
+- Upon ``StateWanted``, store the encoded state as a transient payload, and answer with
+  ``StateOffered``.
+- Upon a holder's first ``StateOffered``, fetch that payload on the data plane.
+- Upon receiving the payload, adopt the state if its root is the signed one. A Byzantine holder can
+  therefore only cost time.
 """
 
 from __future__ import annotations
@@ -25,14 +28,14 @@ from torchbft.tensors.tensor_file import evict_tensor
 
 
 class StateWanted(Wire, frozen=True, tag="state.wanted"):
-    """Who has the agreed state of this root?"""
+    """Request for the agreed state with this root."""
 
     round: Count
     root: Bytes32
 
 
 class StateOffered(Wire, frozen=True, tag="state.offered"):
-    """Its bytes are held as this payload."""
+    """Reply: the encoded state is available as the payload ``payload_root``."""
 
     round: Count
     root: Bytes32
@@ -40,111 +43,111 @@ class StateOffered(Wire, frozen=True, tag="state.offered"):
     length: Count
 
 
-RETRY_SECONDS = 3.0
-"""Until the next question, if no copy came: a restarted peer is connected well within this."""
-ANSWERS_KEPT = 3
-"""Roots whose payload is remembered: the states that a keeper can give out."""
+OFFERS_KEPT = 3
+"""Cached offers, one for each state that ``ModelStore.by_root`` can return."""
 GROWTH, HEADER_SLACK = 2, 64 * 1024
-"""A copy larger than this many times the own state, and so many bytes, is no state of this model:
-only counters and the rule's history differ in size."""
+"""An offer may be at most ``GROWTH`` times the size of the local state, plus ``HEADER_SLACK``
+bytes. Two states of one model differ in size only by their counters and the rule's history.
+"""
 
 
 @dataclass(slots=True)
-class _Want:
+class _Request:
     round: Round
     root: bytes
     holders: tuple[PeerId, ...]
     offers: dict[PeerId, StateOffered]
-    """The first offer of each holder: equal states have equal bytes, so only a liar has two, and
-    each would take disk."""
+    """Each holder's first offer. Equal states encode to equal bytes, so only a Byzantine holder
+    sends a second one, and fetching it would use disk space.
+    """
 
 
 class StateSyncProtocol:
-    """Asks, answers and adopts. Works on the tensor thread where it touches states."""
+    """Both sides of state sync, without networking. ``on_message`` and ``adopt`` block on the disk."""
 
-    def __init__(self, keeper: ModelStore, store: PayloadStore) -> None:
-        self._keeper, self._store = keeper, store
-        self._want: _Want | None = None
-        self._answers: dict[bytes, tuple[bytes, int]] = {}
+    def __init__(self, model: ModelStore, store: PayloadStore) -> None:
+        self._model, self._store = model, store
+        self._request: _Request | None = None
+        self._offers: dict[bytes, tuple[bytes, int]] = {}
 
-    def want(
-        self, round_: int, root: bytes, holders: Sequence[PeerId]
-    ) -> list[tuple[PeerId, bytes]]:
-        """Begin to look for a state; the messages to send, one per holder."""
-        self._want = _Want(Round(max(round_, 0)), root, tuple(holders), {})
-        return self.ask()
+    def want(self, round_: int, root: bytes, holders: Sequence[PeerId]) -> None:
+        """Start looking for the state with this root, replacing any earlier request."""
+        self._request = _Request(Round(max(round_, 0)), root, tuple(holders), {})
 
-    def ask(self) -> list[tuple[PeerId, bytes]]:
-        """The messages to send, again after RETRY_SECONDS; empty once nothing is wanted."""
-        want = self._want
-        if want is None:
+    def requests(self) -> list[tuple[PeerId, bytes]]:
+        """Return the request to send to each holder, or nothing if no state is wanted."""
+        request = self._request
+        if request is None:
             return []
-        asked = encode(StateWanted(want.round, want.root))
-        return [(holder, asked) for holder in want.holders]
+        message = encode(StateWanted(request.round, request.root))
+        return [(holder, message) for holder in request.holders]
 
     def expects(self, payload_root: bytes) -> bool:
-        """Whether a stored payload is the copy that is looked for."""
-        offers = self._want.offers.values() if self._want is not None else ()
+        """Return whether a holder offered this payload as the wanted state."""
+        offers = self._request.offers.values() if self._request is not None else ()
         return any(payload_root == offered.payload_root for offered in offers)
 
-    def received(self, sender: PeerId, message: bytes) -> bytes | StateOffered | None:
-        """Bytes to answer with, an offer to fetch, or nothing."""
+    def on_message(self, sender: PeerId, message: bytes) -> bytes | StateOffered | None:
+        """Handle a message, and return a reply to send, an offer to fetch, or None."""
         try:
             value = decode(message, cast("type[StateWanted]", StateWanted | StateOffered))
         except DecodeError:
             return None
         if isinstance(value, StateWanted):
             try:
-                return self._answer(value)
+                return self._offer(value)
             except (DecodeError, StorageError):
-                return None  # a question stops no peer whose disk is full, or has damaged a state
-        offered, want = cast(StateOffered, value), self._want
-        if want is None or sender not in want.holders:
+                return None  # a full or damaged disk must not let a request stop this node
+        offered, request = cast(StateOffered, value), self._request
+        if request is None or sender not in request.holders:
             return None
-        if (offered.round, offered.root) != (want.round, want.root):
+        if (offered.round, offered.root) != (request.round, request.root):
             return None
-        if offered.length > self._longest():
+        if offered.length > self._max_state_bytes():
             return None
-        first = want.offers.setdefault(sender, offered)
+        first = request.offers.setdefault(sender, offered)
         return offered if first == offered else None
 
-    def _longest(self) -> int:
-        if not self._keeper.ready:
+    def _max_state_bytes(self) -> int:
+        if not self._model.ready:
             return 0
-        saved = self._keeper.saved()
+        saved = self._model.saved()
         frozen = sum(spec.size for spec in saved.state.layout.frozen)  # may have been unfrozen
         return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + HEADER_SLACK
 
-    def _answer(self, wanted: StateWanted) -> bytes | None:
-        known = self._answers.get(wanted.root)
+    def _offer(self, wanted: StateWanted) -> bytes | None:
+        known = self._offers.get(wanted.root)
         if known is None or not self._store.has(known[0]):
-            state = self._keeper.by_root(wanted.root)
+            state = self._model.by_root(wanted.root)
             if state is None:
                 return None
             data = state.mapped or state.encode()
             known = (self._store.put(data, Round(state.round), passing=True), len(data))
             if isinstance(data, memoryview):
                 evict_tensor(torch.frombuffer(data, dtype=torch.uint8))
-            self._answers[wanted.root] = known
-            if len(self._answers) > ANSWERS_KEPT:
-                del self._answers[next(iter(self._answers))]
+            self._offers[wanted.root] = known
+            if len(self._offers) > OFFERS_KEPT:
+                del self._offers[next(iter(self._offers))]
         return encode(StateOffered(wanted.round, wanted.root, *known))
 
     def adopt(self, payload_root: bytes) -> str | None:
-        """Take a fetched copy if its root is the signed one; else says why not. A state that the
-        keeper has left behind by itself is no longer wanted."""
-        want = self._want
-        if want is None:
-            return "no copy is wanted any more"
+        """Adopt a fetched state and return None, or return why it was discarded.
+
+        The request ends with the first state that has the signed root, even if this peer has passed
+        that round by itself in the meantime.
+        """
+        request = self._request
+        if request is None:
+            return "it is no longer needed"
         try:
             state = AgreedState.load(self._store.path(payload_root), initial_values={})
         except (DecodeError, StorageError) as error:
             return error.what
-        if state.root() != want.root:
+        if state.root() != request.root:
             return "it does not have the signed root"
-        if self._want is want:
-            self._want = None
-        if self._keeper.state is not None and self._keeper.state.round > state.round:
-            return "this peer has computed a later state meanwhile"
-        self._keeper.adopt(state)
+        if self._request is request:
+            self._request = None
+        if self._model.state is not None and self._model.state.round > state.round:
+            return "this peer has since computed a later state"
+        self._model.adopt(state)
         return None

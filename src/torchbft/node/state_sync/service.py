@@ -1,103 +1,99 @@
-"""Brings copies of the agreed state to a peer that is behind or diverged, and gives them out.
+"""Run ``StateSyncProtocol`` on a node.
 
-``StateSyncProtocol`` decides; here its messages travel over the control channel and its states over the
-data plane, and what touches states runs on the tensor thread.
+Requests and offers travel on the control channel and the state on the data plane. Everything that
+reads or writes a state runs on the worker thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+import logging
+from collections.abc import Callable
 
-from torchbft.net.payloads.plane import DataPlane
-from torchbft.node.state_sync.protocol import RETRY_SECONDS, StateOffered, StateSyncProtocol
+from torchbft.node.context import NodeContext
+from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol
+from torchbft.node.telemetry.events import NodeNotice
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.interface import GENESIS_ROUND, CatchUp, Diverged
 
 STATE = b"\x03"
-"""First byte of control messages about copies of the agreed state."""
-
-
-class InThread(Protocol):
-    def __call__(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
-        """Run ``work`` on the tensor thread, then ``then`` on the loop."""
+"""First byte of a state sync message on the control channel."""
+RETRY_SECONDS = 3.0
+"""Interval between requests. A restarted peer reconnects well within it."""
 
 
 class StateSyncService:
-    """One per host, on its loop.
+    """Fetches the agreed state for this peer, and serves it to others.
 
-    send: hands a control message to a peer. adopted: called with None once a copy has become this
-    peer's agreed state, or with the reason why one was left.
+    Args:
+        node: The node's shared resources.
+        on_adopted: Called when a fetched state has become this peer's agreed state.
     """
 
-    def __init__(
-        self,
-        copies: StateSyncProtocol,
-        data: DataPlane,
-        send: Callable[[PeerId, bytes], None],
-        in_thread: InThread,
-        adopted: Callable[[str | None], None],
-    ) -> None:
-        self._copies, self._data, self._send = copies, data, send
-        self._in_thread, self._adopted = in_thread, adopted
-        self._asking: asyncio.TimerHandle | None = None
+    def __init__(self, node: NodeContext, on_adopted: Callable[[], None]) -> None:
+        self._node, self._on_adopted = node, on_adopted
+        self._protocol = StateSyncProtocol(node.model, node.payloads)
+        self._retry: asyncio.TimerHandle | None = None
         self._answering: set[PeerId] = set()
 
-    def want(self, round_: int, root: bytes, holders: Sequence[PeerId]) -> None:
-        """Look for the state of this signed root, until a copy is there."""
-        self._copies.want(round_, root, holders)
+    def request(self, effect: CatchUp | Diverged) -> None:
+        """Request the state with the effect's signed root from its holders, until it arrives."""
+        root = effect.root if isinstance(effect, CatchUp) else effect.signed_root
+        self._protocol.want(effect.round, root, effect.holders)
         self.close()
-        self._ask()
-
-    def follow(self, effect: CatchUp | Diverged) -> str:
-        """Look for the state that the round's machine asks for, or for the start; says so."""
-        signed = effect.root if isinstance(effect, CatchUp) else effect.signed_root
-        self.want(effect.round, signed, effect.holders)
-        what = f"of root {signed.hex()[:16]}… from {', '.join(effect.holders) or 'nobody'}"
+        self._send_requests()
+        source = f"with root {root.hex()[:16]}… from {', '.join(effect.holders) or 'nobody'}"
         if effect.round == GENESIS_ROUND:
-            return (
-                "this model starts with other values than the run file names, as on another kind of"
-                f" processor or with another torch version: copying the state {what}; if no member"
-                " has it, use the task and the torch version that the run was made with"
+            text = (
+                "the initial weights differ from the run file's, which another CPU type or torch"
+                f" version can cause: fetching the state {source}; if no member has it, use the"
+                " task and the torch version that the run was created with"
             )
-        why = "is behind" if isinstance(effect, CatchUp) else "diverged"
-        return f"this peer {why} at round {effect.round}: copying the agreed state {what}"
+        else:
+            why = "is behind" if isinstance(effect, CatchUp) else "diverged"
+            text = f"this peer {why} at round {effect.round}: fetching the agreed state {source}"
+        self._node.emit(NodeNotice(text, logging.WARNING, effect.holders))
 
-    def _ask(self) -> None:
-        """Ask again and again, for messages may be lost and holders die."""
-        messages = self._copies.ask()
-        for holder, message in messages:
-            self._send(holder, STATE + message)
-        if messages:
-            loop = asyncio.get_running_loop()
-            self._asking = loop.call_later(RETRY_SECONDS, self._ask)
-
-    def received(self, sender: PeerId, message: bytes) -> None:
-        """A message of a member about copies, without its first byte."""
+    def on_message(self, sender: PeerId, message: bytes) -> None:
+        """Handle a member's request or offer, without its first byte."""
         if sender in self._answering:
-            return  # one question at a time; who needs more asks again
+            return  # one message per member at a time; a requester retries
         self._answering.add(sender)
 
-        def answered(reply: bytes | StateOffered | None) -> None:
+        def handled(reply: bytes | StateOffered | None) -> None:
             self._answering.discard(sender)
             if isinstance(reply, bytes):
-                self._send(sender, STATE + reply)
+                self._node.control.send(sender, STATE + reply)
             elif reply is not None:
                 label = (Round(reply.round), sender)
-                self._data.fetch(reply.payload_root, reply.length, [sender], label, passing=True)
+                self._node.data.fetch(
+                    reply.payload_root, reply.length, [sender], label, passing=True
+                )
 
-        self._in_thread(lambda: self._copies.received(sender, message), answered)
+        self._node.effects.in_thread(lambda: self._protocol.on_message(sender, message), handled)
 
-    def stored(self, root: bytes) -> bool:
-        """A payload is held whole: whether it was a copy, which is then adopted if it is good."""
-        if not self._copies.expects(root):
+    def on_stored(self, root: bytes) -> bool:
+        """Adopt a completed download if it is an offered state, and return whether it was one."""
+
+        def checked(error: str | None) -> None:
+            if error is None:
+                self._on_adopted()
+            else:
+                self._node.notice(f"discarded a fetched state: {error}", logging.WARNING)
+
+        if not self._protocol.expects(root):
             return False
-        self._in_thread(lambda: self._copies.adopt(root), self._adopted)
+        self._node.effects.in_thread(lambda: self._protocol.adopt(root), checked)
         return True
 
     def close(self) -> None:
-        """Ask no more."""
-        if self._asking is not None:
-            self._asking.cancel()
-            self._asking = None
+        """Stop retrying."""
+        if self._retry is not None:
+            self._retry.cancel()
+
+    def _send_requests(self) -> None:
+        requests = self._protocol.requests()
+        for holder, message in requests:
+            self._node.control.send(holder, STATE + message)
+        if requests:
+            self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._send_requests)

@@ -1,1 +1,4 @@
-"""Event trace, status file and Prometheus metrics of a node."""
+"""A node's trace, status file and Prometheus metrics. None of it is signed or affects training.
+
+``docs/reference/trace-and-metrics.md`` describes the output.
+"""

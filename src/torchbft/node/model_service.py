@@ -1,0 +1,82 @@
+"""Keep this peer's copy of the agreed state in step with the ledger."""
+
+from __future__ import annotations
+
+import logging
+
+from torchbft.node.context import NodeContext
+from torchbft.node.model_store import AppliedRound, ledger_fields
+from torchbft.node.payload_service import PayloadService
+from torchbft.node.state_sync.service import StateSyncService
+from torchbft.node.telemetry.events import NodeStarted
+from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.round import interface as rounds
+
+
+class ModelService:
+    """Applies and rolls back rounds on the worker thread, and reports each new root to the machine.
+
+    Attributes:
+        state_sync: Fetches the agreed state when this peer cannot compute it.
+    """
+
+    def __init__(self, node: NodeContext, payloads: PayloadService) -> None:
+        self._node, self._model, self._payloads = node, node.model, payloads
+        self._pending: rounds.Advance | None = None
+        """A round that was decided before the model was loaded."""
+        self.state_sync = StateSyncService(node, self.publish_state)
+
+    def resume(self) -> None:
+        """Load the newest readable checkpoint, if there is one."""
+        self._node.emit(NodeStarted(0))
+        self._model.resume()
+        for error in self._model.load_errors:
+            self._node.notice(f"skipped an unreadable checkpoint: {error}", logging.WARNING)
+
+    def publish_state(self) -> None:
+        """Report a state that was loaded, restored or fetched, and resume the work that needs it.
+
+        If the initial model is not the one that the run file names, fetch that one instead.
+        """
+        node, state = self._node, self._model.current()
+        if (start_root := self._model.missing_start_root) is not None:
+            others = tuple(PeerId(m.name) for m in node.run.members if m.name != node.me)
+            self.state_sync.request(rounds.CatchUp(rounds.GENESIS_ROUND, start_root, others))
+            return
+        node.data.limit(self._model.max_payload_bytes)
+        node.effects.feed(rounds.StateAdvanced(Round(state.round - 1), state.root()))
+        self._payloads.validate_all()
+        self._apply_pending()
+
+    def advance(self, effect: rounds.Advance) -> None:
+        """Aggregate a decided round and take the outer step, as soon as the model is loaded."""
+        self._node.emit(effect)
+        self._pending = effect
+        self._apply_pending()
+
+    def drop_round(self, effect: rounds.DropRound) -> None:
+        """Roll a void round back if it has already been applied."""
+
+        def finished(rolled_back: bool) -> None:
+            if rolled_back:
+                self.publish_state()
+
+        self._node.emit(effect)
+        self._node.effects.in_thread(lambda: self._model.rollback(effect.round), finished)
+
+    def _apply_pending(self) -> None:
+        effect = self._pending
+        if effect is None or not self._model.ready:
+            return
+        self._pending = None
+        accepted = [(PeerId(item.author), item.payload_root) for item in effect.accepted]
+        fields = ledger_fields(self._node.run, self._model.current(), effect.round, effect.ledger)
+        self._node.effects.in_thread(
+            lambda: self._model.apply(effect.round, effect.from_root, accepted, effect.f, fields),
+            self._on_applied,
+        )
+
+    def _on_applied(self, applied: AppliedRound | None) -> None:
+        if applied is not None:  # otherwise state sync supplies the state, and reports it
+            self._node.emit(applied)
+            self._node.effects.feed(rounds.StateAdvanced(Round(applied.round), applied.root))

@@ -1,0 +1,35 @@
+"""Telemetry events that a node's services emit, in addition to the machine's own effects."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+
+class NodeNotice(NamedTuple):
+    """A line for the log and the trace, with its ``logging`` level and the peers it waits for."""
+
+    text: str
+    level: int = logging.INFO
+    waiting_for: tuple[str, ...] = ()
+
+
+class NodeStarted(NamedTuple):
+    """The node has started. Emitted again once the model's ``parameters`` have been counted."""
+
+    parameters: int
+
+
+class UpdateStored(NamedTuple):
+    """This peer's payload for a round is durable: its size, and the time of the inner steps."""
+
+    round: int
+    payload_bytes: int
+    train_seconds: float
+
+
+class StatusChanged(NamedTuple):
+    """New values for keys of ``status.json``. An ``urgent`` change bypasses the rate limit."""
+
+    fields: dict[str, object]
+    urgent: bool = False

@@ -1,0 +1,138 @@
+"""Translate the events of a running node into trace records and status updates."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+from torchbft.net.control import ControlChannel
+from torchbft.node.context import HostedPeer
+from torchbft.node.ipc import Evaluation
+from torchbft.node.model_store import AppliedRound
+from torchbft.node.telemetry.events import NodeNotice, NodeStarted, StatusChanged, UpdateStored
+from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.primitives import telemetry
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.evidence import Fault
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.peer import BlockCommitted, PeerSuspected
+from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.membership import vote_counts
+from torchbft.protocols.round.state import RoundPhase
+
+NO_PEER_CONNECTED = (
+    "; they have not started, are unreachable (run torchbft doctor), or have finished the run."
+    " A finished node serves the others for an hour, and again after another torchbft join"
+)
+
+
+class TelemetrySubscriber:
+    """The only writer of a running node's telemetry.
+
+    It reads the ledger state and the connection status to complete its records, and changes
+    neither.
+    """
+
+    def __init__(
+        self,
+        recorder: TelemetryRecorder,
+        run: RunSpec,
+        machine: HostedPeer,
+        control: ControlChannel,
+    ) -> None:
+        self._recorder, self._run, self._machine, self._control = recorder, run, machine, control
+        self._round = machine.application.state.current.number
+        """The round that was current before the next block."""
+        self._votes: tuple[telemetry.VoteCount, ...] = ()
+        self._ended = False
+
+    def handle(self, event: object) -> None:
+        """Record one event.
+
+        Raises:
+            MisuseError: The event's type is unknown.
+        """
+        recorder, state = self._recorder, self._machine.application.state
+        now = asyncio.get_running_loop().time()
+        match event:
+            case NodeNotice():
+                recorder.notice(*event)
+            case StatusChanged():
+                recorder.update_status(force=event.urgent, **event.fields)
+            case NodeStarted():
+                recorder.run_started(self._run, event.parameters)
+            case rounds.StartTraining():
+                recorder.mark(event.round, "start", now)
+                recorder.update_status(phase="train", round=event.round, waiting_for=(), until=None)
+            case UpdateStored():
+                recorder.trained(*event, now)
+            case Evaluation():
+                recorder.evaluated(event)
+            case BlockCommitted():
+                self._on_block(event, now)
+            case rounds.Advance():
+                recorder.mark(event.round, "fetch", now)
+            case AppliedRound():
+                recorder.aggregated(event.round, event.advanced, now)
+            case rounds.RootAgreed():
+                recorder.mark(event.round, "root", now)
+                recorder.round_ended(event.round, state.round_of(event.round), root=event.root)
+            case rounds.DropRound():
+                recorder.notice(f"round {event.round} is void: {event.reason}", logging.WARNING)
+                recorder.round_ended(event.round, state.round_of(event.round), void=event.reason)
+            case rounds.Waiting():
+                self._on_waiting(event, now)
+            case rounds.ReportFault():
+                away = event.fault == Fault.ABSENT and event.peer not in self._control.connected()
+                reason = telemetry.NOT_CONNECTED if away else event.reason
+                recorder.accuse(event.peer, event.fault, event.round, event.named, reason)
+            case PeerSuspected():
+                recorder.accuse(event.peer, event.fault, state.current.number, False, event.reason)
+            case telemetry.Certified():
+                if event.view:
+                    recorder.write(event)
+            case telemetry.RunEnded():
+                self._ended = True
+                recorder.write(event)
+                recorder.update_status(
+                    force=True, phase=event.status, waiting_for=(), until=None, root=event.root
+                )
+            case _:
+                name = type(event).__name__
+                raise MisuseError(f"unknown telemetry event {name}", code="unhandled-event")
+
+    def _on_block(self, block: BlockCommitted, now: float) -> None:
+        recorder, state = self._recorder, self._machine.application.state
+        round_, self._round = self._round, state.current.number
+        recorder.block(block, round_, self._machine.last_commitment(round_), now)
+        before, self._votes = self._votes, vote_counts(state)
+        for count in self._votes:
+            if count not in before:
+                recorder.notice(str(count))
+        # The ledger can finish before this peer has computed or fetched the final state.
+        phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase
+        recorder.update_status(
+            force=self._votes != before,
+            phase=recorder.status["phase"] if self._ended else str(phase),
+            round=self._round,
+            leader=str(getattr(self._machine, "leader", "")),  # CometBFT peers have none
+            votes=self._votes,
+            quorum=state.current.voting.quorum,
+        )
+
+    def _on_waiting(self, event: rounds.Waiting, now: float) -> None:
+        current, connected = self._machine.application.state.current, self._control.connected()
+        whom = ", ".join(event.for_whom) or "the ledger"
+        if away := sorted({*event.for_whom} - connected - {self._control.endpoint.me}):
+            quorum = current.voting.quorum
+            needed = max(quorum - len(current.members) + len(event.for_whom), 1)
+            whom = f"{needed} more of quorum {quorum}: {whom} (not connected: {', '.join(away)})"
+            whom += "" if connected else NO_PEER_CONNECTED
+        limit = f", at most {max(event.until - now, 0):.0f} s more" if event.until else ""
+        text = f"round {event.round}, {event.phase}: waiting for {whom}{limit}"
+        self._recorder.notice(text, logging.INFO, event.for_whom)
+        until = time.time() + event.until - now if event.until else None
+        self._recorder.update_status(
+            force=True, phase=event.phase, waiting_for=event.for_whom, until=until
+        )

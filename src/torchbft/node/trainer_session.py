@@ -1,0 +1,116 @@
+"""Handle the trainer's messages, and assign it the rounds that the machine opens."""
+
+from __future__ import annotations
+
+import logging
+
+from torchbft.node import ipc
+from torchbft.node.context import NodeContext
+from torchbft.node.fingerprints import Fingerprints
+from torchbft.node.lifecycle import NodeLifecycle
+from torchbft.node.model_service import ModelService
+from torchbft.node.telemetry.events import NodeStarted, UpdateStored
+from torchbft.node.trainer_port import TrainingAssignment
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.assignment import sample_indices
+from torchbft.protocols.round.messages import derive_secret
+from torchbft.storage.lock import DirectoryLock
+from torchbft.tensors.state import AgreedState
+
+
+class TrainerSession:
+    """Connects the trainer to the round machine. ``TrainerPort`` orders the replies.
+
+    Args:
+        lock: The peer directory's lock, which becomes open to takeover when the trainer exits.
+        secret: The peer's secret, from which the trainer's seed for each round is derived.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        model: ModelService,
+        lifecycle: NodeLifecycle,
+        fingerprints: Fingerprints,
+        lock: DirectoryLock,
+        secret: bytes,
+    ) -> None:
+        self._node, self._model, self._lifecycle = node, model, lifecycle
+        self._fingerprints, self._lock, self._secret = fingerprints, lock, secret
+        self._port = lifecycle.trainer
+
+    def listen(self) -> None:
+        """Start reading the trainer's messages."""
+        self._port.listen(self._on_delivery)
+
+    def start_round(self, effect: rounds.StartTraining) -> None:
+        """Assign a round to the trainer, with its samples and its seed."""
+        run, positions = self._node.run, None
+        self._node.emit(effect)
+        if run.data.mode != "private":
+            positions = [index for part in effect.assignment for index in sample_indices(part)]
+        seed = derive_secret(self._secret, "trainer-seed", run.run_id, effect.round)
+        self._port.assign(TrainingAssignment(effect.round, positions, seed))
+
+    def _on_delivery(self, delivery: ipc.IpcDelivery | None) -> None:
+        node, lifecycle = self._node, self._lifecycle
+        if node.effects.stopped:
+            return
+        if delivery is None:
+            self._port.disconnected()
+            self._lock.allow_takeover()
+            if not lifecycle.is_over:
+                node.notice(
+                    "the trainer has exited; the node continues without it", logging.WARNING
+                )
+            lifecycle.exit_when_idle()
+            return
+        match message := delivery.message:
+            case ipc.TrainerHello():
+                self._on_hello(delivery.view())
+            case ipc.SubmitUpdate():
+                self._on_update(message, delivery)
+            case ipc.Abstain():
+                node.notice(f"round {message.round}: abstaining: {message.reason}", logging.WARNING)
+                self._submitted(rounds.Abstained(Round(message.round), message.reason))
+            case ipc.VoteStop():
+                node.effects.feed(rounds.StopRequested())
+            case ipc.DataDigest():
+                self._fingerprints.announce("data", message.digest)
+            case ipc.Evaluation():
+                node.emit(message)
+            case ipc.Leave() if not lifecycle.is_over:
+                lifecycle.stop("this peer left")
+
+    def _on_hello(self, encoded: memoryview) -> None:
+        node = self._node
+
+        def attached(is_first: bool) -> None:
+            if is_first:
+                node.emit(NodeStarted(node.model.current().layout.parameter_count))
+                if not node.run.task.start_root:
+                    self._fingerprints.announce("model", node.model.current().root())
+            self._port.begin()
+            self._model.publish_state()
+            self._lifecycle.exit_when_idle()
+
+        node.effects.in_thread(
+            lambda: node.model.attach(AgreedState.decode(encoded, trusted=True)), attached
+        )
+
+    def _on_update(self, message: ipc.SubmitUpdate, delivery: ipc.IpcDelivery) -> None:
+        round_, payload = Round(message.round), delivery.view()
+        length = len(payload)
+
+        def stored(root: bytes) -> None:
+            delivery.blobs[0].close()
+            self._node.emit(UpdateStored(round_, length, message.seconds))
+            self._submitted(rounds.Trained(round_, length, root, message.trace_root))
+
+        self._node.effects.in_thread(lambda: self._node.payloads.put(payload, round_), stored)
+
+    def _submitted(self, event: rounds.Trained | rounds.Abstained) -> None:
+        self._port.submitted()
+        self._lifecycle.exit_when_idle()
+        self._node.effects.feed(event)
