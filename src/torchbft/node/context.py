@@ -22,7 +22,7 @@ from torchbft.storage.payloads import PayloadStore
 
 
 class HostedPeer(EffectMachine, Protocol):
-    """The machine that a node runs: the result of ``create_peer``, or an adversary that wraps one."""
+    """The machine that a node runs: from ``create_peer``, possibly wrapped in an adversary."""
 
     @property
     def application(self) -> RoundApplication:

@@ -99,7 +99,7 @@ class Leave(wire.Wire, frozen=True, tag="leave"):
 
 
 class BeginRun(wire.Wire, frozen=True, tag="begin"):
-    """Node to trainer. Blobs: the agreed state to continue from and, in version 2, the start state."""
+    """Node to trainer. Blobs: the current agreed state and, in version 2, the start state."""
 
     round: wire.Count
 

@@ -61,7 +61,7 @@ class PeerKeys:
 
     @staticmethod
     def create(folder: Path) -> PeerKeys:
-        """Generate the keys that a directory is missing, with file mode 0600, and load all three."""
+        """Generate a directory's missing keys, with file mode 0600, and load all three."""
         PeerKeys.generate()._save(
             folder, [name for name in KEY_FILES if not (folder / name).exists()]
         )

@@ -66,7 +66,7 @@ class MembershipService:
         self._loaded_keys: set[bytes] = set()
 
     def reload(self) -> None:
-        """Give the machine any new voting keys and the current proposals from the peer directory."""
+        """Read new voting keys and the current proposals, and give them to the machine."""
         for key in keystore.rotated_keys(self._node.folder):
             if key.public not in self._loaded_keys:
                 self._loaded_keys.add(key.public)

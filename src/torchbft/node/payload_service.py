@@ -68,7 +68,7 @@ class PayloadService:
                 self.validate(item.payload_root)
 
     def follow_round(self) -> None:
-        """Move the data plane to the ledger's current round, and cancel transfers of settled ones."""
+        """Move the data plane to the current round, and cancel transfers of settled rounds."""
         before, self._round = self._round, self._node.state.current.number
         self._data.advance(Round(self._round))
         for settled in range(max(before - 1, 0), self._round - 1):

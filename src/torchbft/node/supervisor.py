@@ -45,7 +45,7 @@ the exit code.
 
 @dataclass(slots=True)
 class PeerProcesses:
-    """The processes of one peer. ``pids`` and ``codes`` are keyed by ``"node"`` and ``"trainer"``."""
+    """The processes of one peer. ``pids`` and ``codes`` are keyed by role: node or trainer."""
 
     name: PeerId
     pids: dict[str, int] = field(default_factory=dict)
@@ -67,13 +67,13 @@ class PeerProcesses:
 
 
 def configure_logging() -> None:
-    """Send this process's log to stderr with timestamps and levels, replacing inherited handlers."""
+    """Log to stderr with timestamps and levels, replacing any inherited handlers."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", force=True)
     logging.getLogger("torchbft").setLevel(logging.INFO)
 
 
 def log_error(error: BaseException) -> None:
-    """Log a fatal error: a ``TorchbftError`` with its code and hint, any other with its traceback."""
+    """Log a fatal error with its code and hint, or with its traceback if it is unexpected."""
     if isinstance(error, TorchbftError):
         hint = f"\nhint: {error.hint}" if error.hint else ""
         logging.getLogger(__name__).error("%s [%s]%s", error, error.code, hint)
@@ -147,7 +147,7 @@ class Supervisor:
         peer.codes, peer.started, peer.restart_at = {}, time.monotonic(), None
 
     def poll(self) -> None:
-        """Reap exited processes and start the restarts that are due. Call it a few times a second."""
+        """Reap exited processes and restart peers that are due. Call it a few times a second."""
         for peer in self.peers.values():
             self._reap(peer)
             if peer.restart_at is not None and time.monotonic() >= peer.restart_at:
@@ -196,7 +196,7 @@ class Supervisor:
         return [peer.name for peer in self.peers.values() if peer.running]
 
     def stop(self) -> None:
-        """Send SIGTERM to every process, kill those that remain after ``STOP_GRACE``, and reap all."""
+        """Terminate and reap every process, with SIGKILL after ``STOP_GRACE`` seconds."""
         for peer in self.peers.values():
             peer.restart_at = None
             peer.restarts = MAX_RESTARTS

@@ -35,7 +35,7 @@ ERASED = b"# erased after its rotation: the voting key with the public half "
 
 
 def own_entry(folder: Path) -> tuple[Member, ...]:
-    """Return the entry that ``torchbft init`` wrote to ``member.toml``, as a tuple of zero or one."""
+    """Return the entry in ``member.toml`` as a 1-tuple, or an empty tuple if there is none."""
     with suppress(OSError, UnicodeDecodeError, DecodeError):
         return (decode_toml((folder / "member.toml").read_text(), Member),)
     return ()

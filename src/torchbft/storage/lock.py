@@ -142,7 +142,7 @@ class DirectoryLock:
         return False
 
     def _take_over(self, folder: Path) -> bool:
-        """Stop a holder that has no trainer and take its lock. Return False for any other holder."""
+        """Stop a holder that has no trainer and take its lock. Return False for other holders."""
         if ALONE not in os.pread(self._descriptor, 32, 0):
             return False
         holder = lock_holder(folder)

@@ -1,9 +1,10 @@
-"""A run's chain as CometBFT ordered it, proven from the run file alone, without CometBFT.
+"""Verify a chain that CometBFT produced, without running CometBFT.
 
-The genesis is derived from the signed run file (``node/ordering/genesis.py``); from there on every
-header, commit, set of validators, transaction and piece of evidence is checked against what came
-before it (``protocols/chain/checks.py``), and the hashes that the application owes (its state, its
-results, its changes of validators) against our own application, fed with the same blocks.
+The genesis is derived from the signed run file. Every header, commit, validator set, transaction
+and piece of evidence is then checked against its predecessor
+(``torchbft.protocols.cometbft.checks``). The hashes that depend on the application (its state,
+results and validator updates) are compared with those of a local application that replays the same
+blocks.
 """
 
 from __future__ import annotations
@@ -46,22 +47,16 @@ from torchbft.verify.logs import LogRecord
 
 
 def with_cometbft_powers(result: FinalizeResult) -> FinalizeResult:
-    """The result with the engine's powers in its changes of validators, as the engine hears it."""
+    """Return ``result`` with its validator updates scaled to CometBFT's voting power."""
     updates = [
         replace(each, power=each.power * VOTING_POWER_SCALE) for each in result.validator_updates
     ]
     return replace(result, validator_updates=tuple(updates))
 
 
-def head_of(chain: CometChain) -> str:
-    """HEIGHT:HASH of the last block that a log holds; empty without any."""
-    last = max(chain.blocks, default=0)
-    return f"{last}:{header_hash(chain.blocks[last].header).hex()}" if last else ""
-
-
 @dataclass(slots=True)
 class CometChain:
-    """``Ordered`` of CometBFT: records of all followers' logs, one per height, or a conflict."""
+    """The ``MergedChain`` of a CometBFT run."""
 
     run: RunSpec
     findings: Findings
@@ -69,14 +64,23 @@ class CometChain:
     places: dict[int, str] = field(default_factory=dict)
     convicted: set[str] = field(default_factory=set)
     rivals: dict[int, list[tuple[ChainRecord, str]]] = field(default_factory=dict)
-    """Other blocks of a height, and where: anybody can sign one with validators of its own."""
+    """Conflicting blocks by height, with their location. Anyone can sign a block with a made-up
+    validator set, so the first block seen is not necessarily the real one.
+    """
     _application: RoundApplication | None = None
     _expected: ExpectedHeader | None = None
     _genesis: Genesis | None = None
 
+    def head(self) -> str:
+        """Return ``HEIGHT:HASH`` of the last block, or an empty string if there is none."""
+        last = max(self.blocks, default=0)
+        return f"{last}:{header_hash(self.blocks[last].header).hex()}" if last else ""
+
     def names(self, at: ChainRecord) -> Mapping[bytes, PeerId]:
-        """Whose the keys of a height's validators are, by address; those of keys that came later
-        are known once their blocks were read."""
+        """Return the member name for each validator address of a block.
+
+        A key that was added during the run gets a placeholder until its block has been replayed.
+        """
         known = {bytes.fromhex(member.voting): member.name for member in self.run.members}
         if self._application is not None:
             known |= self._application.names
@@ -88,32 +92,31 @@ class CometChain:
         }
 
     def add(self, records: Sequence[LogRecord]) -> None:
-        """Check one follower's log and compare it with the others'. A log may lack heights that its
-        engine never had; none may be out of order."""
+        """Check one peer's log and merge it. State sync can leave gaps, but heights must increase."""
         before: ChainRecord | None = None
-        for told in records:
+        for entry in records:
             try:
-                record = decode_record(told.data)
+                record = decode_record(entry.data)
             except DecodeError as error:
-                self.findings.problem(told.place, f"is no block with its commit: {error.what}")
+                self.findings.problem(entry.place, f"not a block record: {error.what}")
                 return
-            wrong = self._wrong(record, before)
-            if wrong:
-                self.findings.problem(told.place, f"block {record.header.height}: {wrong}")
+            reason = self._record_error(record, before)
+            if reason:
+                self.findings.problem(entry.place, f"block {record.header.height}: {reason}")
                 return
             self.findings.count("certificates")
             voted = sum(one.flag != BlockIdFlag.ABSENT for one in record.commit.signatures)
             self.findings.count("certificate signatures", voted)
-            self._compare(record, told.place)
+            self._compare(record, entry.place)
             before = record
 
-    def _wrong(self, record: ChainRecord, before: ChainRecord | None) -> str | None:
+    def _record_error(self, record: ChainRecord, before: ChainRecord | None) -> str | None:
         height = record.header.height
         if before is not None and height <= before.header.height:
-            return f"comes after block {before.header.height}"
-        wrong = record_error(record, chain_id_of(self.run.run_id))
-        if wrong or before is None or height > before.header.height + 1:
-            return wrong
+            return f"it comes after block {before.header.height}"
+        reason = record_error(record, chain_id_of(self.run.run_id))
+        if reason or before is None or height > before.header.height + 1:
+            return reason
         return link_error(before, record)
 
     def _compare(self, record: ChainRecord, place: str) -> None:
@@ -130,54 +133,63 @@ class CometChain:
         self.findings.problem(
             place,
             f"block {height} differs from the one in {self.places[height]}, both certified;"
-            f" this convicts {', '.join(guilty) or 'nobody by votes of one round'}",
+            f" this convicts {', '.join(guilty) or 'nobody, as they are from different rounds'}",
         )
 
     def begin(self, application: RoundApplication) -> None:
+        """Derive the genesis from the run file and the application's initial hash."""
         self._application = application
         self._genesis = chain_genesis(self.run, application.info().last_app_hash)
         self._expected = expected_at_start(self._genesis)
 
-    def fault(self, height: int) -> str | None:
+    def block_error(self, height: int) -> str | None:
+        """Return why a block does not extend the chain, or None. A valid rival replaces it."""
         first = (self.blocks[height], self.places[height])
-        wrong = self._fault(first[0], height)
-        for record, place in self.rivals.get(height, ()) if wrong else ():
-            if self._fault(record, height) is None:
-                self.findings.problem(first[1], f"block {height} {wrong}")
+        reason = self._header_error(first[0], height)
+        for record, place in self.rivals.get(height, ()) if reason else ():
+            if self._header_error(record, height) is None:
+                self.findings.problem(first[1], f"block {height}: {reason}")
                 self.blocks[height], self.places[height] = record, place
                 return None
-        return wrong
+        return reason
 
-    def _fault(self, record: ChainRecord, height: int) -> str | None:
+    def _header_error(self, record: ChainRecord, height: int) -> str | None:
         assert self._genesis is not None, "begin comes first"
         assert self._expected is not None, "begin comes first"
         if height == 1:
-            wrong = first_block_error(record, self._genesis)
+            reason = first_block_error(record, self._genesis)
         else:
-            wrong = link_error(self.blocks[height - 1], record)
-        return wrong or application_error(record, self._expected)
+            reason = link_error(self.blocks[height - 1], record)
+        return reason or application_error(record, self._expected)
 
     def txs(self, height: int) -> Sequence[bytes]:
+        """Return a block's transactions."""
         return self.blocks[height].txs
 
     def misbehaviour(self, height: int) -> Sequence[Misbehaviour]:
+        """Return the double votes that CometBFT reported to the application with a block."""
         assert self._application is not None, "begin comes first"
         members = self._application.state.members
         keys = {address_of(member.voting): member.voting for member in members}
         return misbehaviour_in(self.blocks[height], keys)
 
-    def applied(self, height: int, result: FinalizeResult) -> None:
+    def on_applied(self, height: int, result: FinalizeResult) -> None:
+        """Derive what the next header must contain, and check the block's evidence."""
         assert self._expected is not None, "begin comes first"
         self._expected = expected_after(self._expected, with_cometbft_powers(result))
         for one in self.blocks[height].evidence:
-            self._evidence(one, height)
+            self._check_evidence(one, height)
 
-    def _evidence(self, duplicate: DuplicateVote, height: int) -> None:
-        """Two votes of one slot convict whether or not anybody put them to the application."""
+    def _check_evidence(self, duplicate: DuplicateVote, height: int) -> None:
+        """Check a double vote. It convicts even if nobody submitted it to the application."""
         at = self.blocks.get(duplicate.first.height)
-        wrong = duplicate_vote_error(duplicate, at) if at is not None else "is of a height to come"
-        if wrong or at is None:
-            self.findings.problem(self.places[height], f"evidence in block {height} {wrong}")
+        reason = (
+            duplicate_vote_error(duplicate, at)
+            if at is not None
+            else "it refers to a future height"
+        )
+        if reason or at is None:
+            self.findings.problem(self.places[height], f"evidence in block {height}: {reason}")
             return
         self.findings.count("double votes")
         self.convicted.add(self.names(at)[duplicate.first.address])

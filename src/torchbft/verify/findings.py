@@ -1,4 +1,4 @@
-"""What the offline verifier found: counts of what held, and the places of what did not."""
+"""The verifier's results: counts of what it checked, and the problems that it found."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 MAX_PROBLEMS_PER_FILE = 5
-"""One false record can break everything after it; the first few say what to look at."""
+"""One bad record can invalidate all later ones, so only the first few problems are reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What is wrong, and the file (and byte, block or round) where."""
+    """One failed check.
+
+    Attributes:
+        where: The file, with the record and byte if known, or the block or round.
+        what: What is wrong.
+    """
 
     where: str
     what: str
@@ -20,19 +25,35 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class MemberResult:
-    """How a member's contribution to a round ended, and the kind of its proof, off the ledger."""
+    """The outcome of one member's contribution to a round, according to the ledger.
+
+    Attributes:
+        peer: The member's name.
+        outcome: A value of ``ContributionOutcome``, such as ``"accepted"`` or ``"malformed"``.
+        reason: A reason code, such as ``"no-commitment"``.
+        proof: ``"transferable"``, ``"f+1 signed observations"``, or empty if there is no evidence.
+        detail: For a malformed payload, the defect that the verifier found in it.
+    """
 
     peer: str
     outcome: str
     reason: str
     proof: str
     detail: str = ""
-    """Of a malformed payload: what the verifier found in it."""
 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedRound:
-    """One round as the ledger decides it. ``root`` is empty until a quorum signed it."""
+    """One round as the ledger decided it.
+
+    Attributes:
+        round: The round's number, from 0.
+        void: Whether the round left the model unchanged.
+        reason: Why it was void.
+        accepted: The members whose updates were aggregated.
+        results: The outcome for each contributor. A void round lists only those at fault.
+        root: The signed root of the resulting state in hex, or empty until a quorum has signed it.
+    """
 
     round: int
     void: bool
@@ -44,77 +65,88 @@ class VerifiedRound:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The verifier's answer. ``rounds`` and ``convicted`` are read off the ledger alone."""
+    """The result of ``verify``.
+
+    Attributes:
+        checked: How many items of each kind passed, such as ``"blocks"`` or ``"signed roots"``.
+        problems: The failed checks, at most ``MAX_PROBLEMS_PER_FILE`` for each file.
+        rounds: The rounds, as derived from the ledger.
+        convicted: The members against which the ledger or the logs hold proof of double-signing.
+        head: ``HEIGHT:HASH`` of the last CometBFT block, for ``torchbft join --head``. Empty with
+            the embedded ledger.
+        not_replayed: Rounds with a signed root whose aggregation was not repeated, because the
+            available directories lack a payload or the preceding state. That is normal for a member
+            that was offline.
+        run_id: The run id in hex, or empty if the run file is invalid. Anyone can fabricate a run,
+            so compare it with the id that you got from its members.
+        pruned: The rounds of ``not_replayed`` whose payloads were deleted under the run's disk
+            budget. The quorum's signatures on their roots cover them.
+    """
 
     checked: dict[str, int]
     problems: tuple[Problem, ...] = ()
     rounds: tuple[VerifiedRound, ...] = ()
     convicted: tuple[str, ...] = ()
     head: str = ""
-    """HEIGHT:HASH of CometBFT's last block, for ``torchbft join --head``; else empty."""
     not_replayed: tuple[int, ...] = ()
-    """Rounds with a signed root that were not aggregated again: the folders at hand lack payloads,
-    or the state before. That is no fault of a member that was away."""
     run_id: str = ""
-    """In hexadecimal digits; empty without a sound run file. Anybody can make up a whole run, so
-    this is what to compare with the id that its members tell."""
     pruned: tuple[int, ...] = ()
-    """The rounds of ``not_replayed`` whose payloads were deleted under the run's disk budget. The
-    quorum's signatures on their roots cover them."""
 
     @property
     def ok(self) -> bool:
-        """True if something was checked and nothing was wrong."""
+        """Whether at least one block was verified and no problem was found."""
         return not self.problems and self.checked.get("blocks", 0) > 0
 
     @property
     def left_out(self) -> str:
-        """What was not replayed, why, and how it could be, in words; empty if everything was."""
+        """A sentence on which rounds were not replayed, why, and the remedy. Empty if all were."""
         if not self.not_replayed:
             return ""
         if self.pruned:
             others = sorted({*self.not_replayed} - {*self.pruned})
-            also = f" Also {_rounds(others)}, which cannot be replayed without the state before."
+            also = f" Also {_format_rounds(others)}, which cannot be replayed without the preceding state."
             return (
-                f"{_rounds(self.pruned)} pruned under the disk budget and covered by signatures:"
+                f"{_format_rounds(self.pruned)} pruned under the disk budget and covered by signatures:"
                 " blocks, accepted sets and signed roots were checked, the aggregation was not"
                 f" repeated.{also if others else ''} A run made with torchbft init --archive keeps"
                 " every round replayable"
             )
         return (
-            f"{_rounds(self.not_replayed)} not aggregated again: the folders at hand lack payloads,"
-            " or the state before. Checked there: blocks, accepted sets, signed roots. To replay"
-            " them, put the folder of a member that took part under peers/"
+            f"{_format_rounds(self.not_replayed)} not aggregated again: payloads or the preceding state"
+            " are missing here, so only blocks, accepted sets and signed roots were checked. For a"
+            " full replay, copy the directory of a member that took part into peers/"
         )
 
 
-def _rounds(numbers: Sequence[int]) -> str:
-    """Rounds in ascending order, with runs of them as a span."""
+def _format_rounds(numbers: Sequence[int]) -> str:
+    """Format ascending round numbers, collapsing consecutive ones: ``rounds 0 to 2, 5``."""
     spans: list[list[int]] = []
     for number in numbers:
         if spans and number == spans[-1][-1] + 1:
             spans[-1][1:] = [number]
         else:
             spans.append([number])
-    told = ", ".join(" to ".join(map(str, span)) for span in spans)
-    return f"round{'s' if len(numbers) > 1 else ''} {told}"
+    text = ", ".join(" to ".join(map(str, span)) for span in spans)
+    return f"round{'s' if len(numbers) > 1 else ''} {text}"
 
 
 @dataclass(slots=True)
 class Findings:
-    """Collects the verdict while the verifier goes along."""
+    """Accumulates results during verification."""
 
     checked: Counter[str] = field(default_factory=Counter)
     problems: list[Problem] = field(default_factory=list)
     not_replayed: list[int] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
-    _told: Counter[str] = field(default_factory=Counter)
+    _per_file: Counter[str] = field(default_factory=Counter)
 
     def count(self, what: str, number: int = 1) -> None:
+        """Count items that passed their check. ``what`` becomes a key of ``Verdict.checked``."""
         self.checked[what] += number
 
     def problem(self, where: str, what: str) -> None:
+        """Report a failed check, unless its file already has ``MAX_PROBLEMS_PER_FILE``."""
         file = where.split(", record")[0]
-        self._told[file] += 1
-        if self._told[file] <= MAX_PROBLEMS_PER_FILE:
+        self._per_file[file] += 1
+        if self._per_file[file] <= MAX_PROBLEMS_PER_FILE:
             self.problems.append(Problem(where, what))

@@ -1,4 +1,4 @@
-"""Reads what peers left on disk, distrusting every byte: logs by record, payloads by block."""
+"""Read and check a peer's logs and payload files, all of which are untrusted."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ from torchbft.storage.wal import HEAD_BYTES, MAGIC, read_log
 from torchbft.verify.findings import Findings
 from torchbft.verify.validator_sets import ValidatorSets
 
-Publics = Callable[[str], Iterable[bytes]]
-"""The voting keys that a member has or had."""
+VotingKeys = Callable[[str], Iterable[bytes]]
+"""Returns every public voting key that a member has had."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogRecord:
-    """A record of a log and its place, for problems: file, number, first byte."""
+    """A log record, with its file, index and byte offset as text for problem reports."""
 
     place: str
     data: bytes
 
 
 def log_records(path: Path, findings: Findings) -> Iterator[LogRecord]:
-    """The records of a log up to the first damage, which becomes a problem. None if no file."""
+    """Yield a log's records up to the first damaged one, which is reported. A missing log is empty."""
     if not path.exists():
         return
     offset = len(MAGIC)
@@ -62,92 +62,94 @@ def log_records(path: Path, findings: Findings) -> Iterator[LogRecord]:
 def check_votes(
     path: Path, run: RunSpec, sets: ValidatorSets, findings: Findings
 ) -> list[TimeoutCertificate]:
-    """Check the log of a validator's own votes; gives the time-outs that it holds."""
-    held: list[TimeoutCertificate] = []
+    """Check a validator's vote log, and return the timeout certificates in it."""
+    timeouts: list[TimeoutCertificate] = []
     for record in log_records(path, findings):
         try:
-            said = decode_vote_record(record.data)
+            entry = decode_vote_record(record.data)
         except DecodeError as error:
-            findings.problem(record.place, f"is no record of votes: {error.what}")
+            findings.problem(record.place, f"not a vote record: {error.what}")
             continue
-        if isinstance(said, SignerRecord):
-            wrong = None if said.run_id == run.run_id else "belongs to another run"
-        elif isinstance(said, PreparedRecord):
-            validators = sets.at(said.certificate.height)
-            wrong = certificate_error(said.certificate, VoteKind.PREPARE, validators, run.run_id)
-        elif isinstance(said, TimeoutCertificate):
-            held.append(said)
-            wrong = timeout_certificate_error(said, sets.at(said.height), run.run_id)
+        if isinstance(entry, SignerRecord):
+            reason = None if entry.run_id == run.run_id else "the log belongs to another run"
+        elif isinstance(entry, PreparedRecord):
+            validators = sets.at(entry.certificate.height)
+            reason = certificate_error(entry.certificate, VoteKind.PREPARE, validators, run.run_id)
+        elif isinstance(entry, TimeoutCertificate):
+            timeouts.append(entry)
+            reason = timeout_certificate_error(entry, sets.at(entry.height), run.run_id)
         else:
-            wrong = _wrong_vote(said, sets, run.run_id, held)
-        if wrong:
-            findings.problem(record.place, wrong)
+            reason = _vote_error(entry, sets, run.run_id, timeouts)
+        if reason:
+            findings.problem(record.place, reason)
         else:
             findings.count("votes")
-    return held
+    return timeouts
 
 
-def _wrong_vote(
-    said: Vote | Proposal | Timeout,
+def _vote_error(
+    entry: Vote | Proposal | Timeout,
     sets: ValidatorSets,
     run_id: bytes,
-    held: list[TimeoutCertificate],
+    timeouts: list[TimeoutCertificate],
 ) -> str | None:
-    vote = said if isinstance(said, Vote) else said.vote
+    vote = entry if isinstance(entry, Vote) else entry.vote
     validators = sets.at(vote.height)
     public = validators.publics.get(PeerId(vote.author))
     if public is None or not vote_is_signed(public, run_id, vote):
-        return f"holds a vote that {vote.author} did not sign"
-    if isinstance(said, Proposal) and said.justification is not None:
-        held.append(said.justification)
-        return timeout_certificate_error(said.justification, validators, run_id)
+        return f"{vote.author} did not sign this vote"
+    if isinstance(entry, Proposal) and entry.justification is not None:
+        timeouts.append(entry.justification)
+        return timeout_certificate_error(entry.justification, validators, run_id)
     return None
 
 
-def check_statements(path: Path, run: RunSpec, publics: Publics, findings: Findings) -> None:
-    """Check the log of round statements: each signed by its author, for this run."""
+def check_statements(path: Path, run: RunSpec, voting_keys: VotingKeys, findings: Findings) -> None:
+    """Check that every record of a statement log is signed by its author for this run."""
     for record in log_records(path, findings):
-        wrong = transaction_error(record.data, run, publics)
-        if wrong:
-            findings.problem(record.place, wrong)
+        reason = transaction_error(record.data, run, voting_keys)
+        if reason:
+            findings.problem(record.place, reason)
         else:
             findings.count("statements")
 
 
-def transaction_error(tx: bytes, run: RunSpec, publics: Publics) -> str | None:
-    """Why a transaction is not a statement that a member signed for this run; None if it is."""
+def transaction_error(tx: bytes, run: RunSpec, voting_keys: VotingKeys) -> str | None:
+    """Return why ``tx`` is not a statement that a member signed for this run, or None if it is."""
     try:
         parsed = parse(tx)
     except DecodeError as error:
-        return f"is no statement: {error.what}"
+        return f"not a statement: {error.what}"
     statement = parsed.statement
     if statement.run_id != run.run_id:
-        return "is a statement of another run"
-    if not any(parsed.is_signed_by(public) for public in publics(statement.author)):
-        return f"is a statement that {statement.author} did not sign"
+        return "the statement belongs to another run"
+    if not any(parsed.is_signed_by(public) for public in voting_keys(statement.author)):
+        return f"{statement.author} did not sign this statement"
     return None
 
 
-def check_payloads(folder: Path, findings: Findings, most: int) -> dict[bytes, Path]:
-    """Hash every stored payload of a peer, of at most so many bytes; gives those whose bytes match
-    their name."""
-    good: dict[bytes, Path] = {}
+def check_payloads(folder: Path, findings: Findings, max_bytes: int) -> dict[bytes, Path]:
+    """Hash a peer's payload files, and return the paths of those that match their name, by root.
+
+    A file larger than ``max_bytes`` is reported without being read.
+    """
+    valid: dict[bytes, Path] = {}
     for path in sorted(folder.glob("*/*")):
         if path.parent.name in (INCOMING, TRANSIENT):
             continue
         try:
             status = path.stat()
-            if not stat.S_ISREG(status.st_mode) or status.st_size > most:
-                findings.problem(str(path), f"is no file of at most {most:,} bytes")
+            if not stat.S_ISREG(status.st_mode) or status.st_size > max_bytes:
+                findings.problem(str(path), f"not a regular file of at most {max_bytes:,} bytes")
                 continue
             root = root_of_chunks(*hash_file(path))
         except OSError as error:
-            if os.path.lexists(path):  # else a running node just pruned it
+            if os.path.lexists(path):  # otherwise a running node has just pruned it
                 findings.problem(str(path), f"cannot be read ({error.strerror})")
             continue
         if root.hex() != path.name:
-            findings.problem(str(path), f"its bytes have the root {root.hex()[:16]}…, not its name")
+            findings.problem(str(path), f"its root {root.hex()[:16]}… does not match its name")
             continue
         findings.count("payload files")
-        good[root] = path
-    return good
+        valid[root] = path
+    return valid

@@ -32,8 +32,8 @@ class PayloadListing:
 
         Args:
             budget: The run's budget in bytes, or None if it keeps everything.
-            current: The last round that the logs opened. A running node may be further on than
-                the logs that were read, which its newest payloads show.
+            current: The last round that the logs opened. A running node may be ahead of the logs
+                that were read, which its newest payloads show.
             members: How many members the run has had.
             largest: Bytes of the largest payload that the ledger names.
         """

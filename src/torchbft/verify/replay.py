@@ -1,18 +1,19 @@
-"""Replays a run from its logs: the chain, the rounds, and the model of every signed root.
+"""Replay a run from its logs: the chain, then the rounds, then the model behind each signed root.
 
-Trusts nobody: blocks count by their certificates, statements by their signatures, payloads by the
-roots on the ledger, and the model by aggregating it again from the start state.
+Nothing is trusted. Blocks are checked against their certificates, statements against their
+signatures, payloads against the roots on the ledger, and models by repeating the aggregation from
+the start state.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
-from torchbft.node.model_store import START
+from torchbft.node.model_store import START, ledger_fields
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
@@ -62,34 +63,40 @@ from torchbft.verify.validator_sets import ValidatorSets
 
 
 class MergedChain(Protocol):
-    """The blocks of all logs together, whatever ordered them: one per height, or a conflict."""
+    """The blocks of all peers' logs merged into one chain, for either consensus engine.
+
+    Call ``add`` for each log, then ``begin``, then the other methods in order of height.
+
+    Attributes:
+        convicted: The members that the chain proves to have double-signed.
+        places: For each height that some log holds, where its block was found.
+    """
 
     convicted: set[str]
     places: dict[int, str]
-    """Heights that some log holds, and where."""
 
     def add(self, records: Sequence[LogRecord]) -> None:
-        """Check one peer's log of blocks and compare it with the others'."""
+        """Check one peer's block log and merge it, reporting conflicts with the others."""
 
     def begin(self, application: RoundApplication) -> None:
-        """What comes after is read in order of height, along with this application."""
+        """Start the replay with an application at genesis."""
 
-    def fault(self, height: int) -> str | None:
-        """Why the block does not follow from those before it and what the application made of
-        them."""
+    def block_error(self, height: int) -> str | None:
+        """Return why a block does not follow from the previous one and its result, or None."""
 
-    def txs(self, height: int) -> Sequence[bytes]: ...
+    def txs(self, height: int) -> Sequence[bytes]:
+        """Return a block's transactions."""
 
     def misbehaviour(self, height: int) -> Sequence[Misbehaviour]:
-        """Double votes that the engine reported to the application with the block."""
+        """Return the double votes that the engine reported to the application with a block."""
 
-    def applied(self, height: int, result: FinalizeResult) -> None:
-        """Take what the application made of the block."""
+    def on_applied(self, height: int, result: FinalizeResult) -> None:
+        """Take note of the application's result for a block."""
 
 
 @dataclass(slots=True)
 class PbftChain:
-    """``MergedChain`` of the embedded ledger."""
+    """The ``MergedChain`` of the embedded PBFT ledger."""
 
     run_id: bytes
     sets: ValidatorSets
@@ -99,57 +106,66 @@ class PbftChain:
     conflicts: list[tuple[FinalizedBlock, FinalizedBlock, str]] = field(default_factory=list)
     convicted: set[str] = field(default_factory=set)
     app_hash: bytes = b""
-    _by: dict[int, bytes] = field(default_factory=dict)
-    """Digest of the set by which a block's certificate was checked: the newest known then."""
+    _checked_with: dict[int, bytes] = field(default_factory=dict)
+    """By height, the digest of the validator set that its certificate was checked with. A log that
+    lacks its first blocks is checked with the newest known set, and again during the replay.
+    """
 
     def add(self, records: Sequence[LogRecord]) -> None:
+        """Check one peer's log up to its first invalid block, and merge it."""
         before: FinalizedBlock | None = None
         for record in records:
             try:
                 finalized = decode_finalized(record.data)
             except DecodeError as error:
-                self.findings.problem(record.place, f"is no finalized block: {error.what}")
+                self.findings.problem(record.place, f"not a finalized block:{error.what}")
                 return
-            wrong = self._wrong(finalized, before)
-            if wrong:
-                self.findings.problem(record.place, wrong)
+            reason = self._record_error(finalized, before)
+            if reason:
+                self.findings.problem(record.place, reason)
                 return
             self.findings.count("certificates")
             self.findings.count("certificate signatures", len(finalized.certificate.signers))
             self._compare(finalized, record.place)
             before = finalized
 
-    def _wrong(self, finalized: FinalizedBlock, before: FinalizedBlock | None) -> str | None:
-        wrong = finalized_block_error(finalized, self.sets.at(finalized.block.height), self.run_id)
-        if wrong:
-            return f"block {finalized.block.height}: {wrong}"
+    def _record_error(self, finalized: FinalizedBlock, before: FinalizedBlock | None) -> str | None:
+        reason = finalized_block_error(finalized, self.sets.at(finalized.block.height), self.run_id)
+        if reason:
+            return f"block {finalized.block.height}: {reason}"
         if before is None:
             return None
         if finalized.block.height != before.block.height + 1:
             return f"block {finalized.block.height} comes after block {before.block.height}"
         follows = finalized.block.previous == block_digest(before.block)
-        return None if follows else f"block {finalized.block.height} does not follow the one before"
+        return (
+            None if follows else f"block {finalized.block.height} does not follow the previous one"
+        )
 
     def _compare(self, finalized: FinalizedBlock, place: str) -> None:
         height = finalized.block.height
         known = self.blocks.setdefault(height, finalized)
         self.places.setdefault(height, place)
         if known is finalized:
-            self._by[height] = self.sets.at(height).digest
+            self._checked_with[height] = self.sets.at(height).digest
             self.sets.follow(finalized.block)
         elif block_digest(known.block) != block_digest(finalized.block):
             self.conflicts.append((known, finalized, place))
 
     def convict(self, timeouts: Sequence[TimeoutCertificate]) -> None:
-        """Say who is to blame where two certified blocks of one height differ."""
+        """Report every fork, and convict the validators that the certificates prove to be guilty.
+
+        Args:
+            timeouts: Timeout certificates from the vote logs, which link conflicting views.
+        """
         for known, other, place in self.conflicts:
             height = known.block.height
             validators = self.sets.at(height)
-            held = [  # liars' logs may hold time-outs that nobody signed
-                said
-                for said in timeouts
-                if said.height == height
-                and timeout_certificate_error(said, validators, self.run_id) is None
+            held = [  # a Byzantine peer's log may hold forged certificates
+                certificate
+                for certificate in timeouts
+                if certificate.height == height
+                and timeout_certificate_error(certificate, validators, self.run_id) is None
             ]
             proof = find_fork_evidence(known, other, held, validators, self.run_id)
             guilty = sorted({evidence.accused for evidence in proof})
@@ -157,39 +173,45 @@ class PbftChain:
             self.findings.problem(
                 place,
                 f"block {height} differs from the one in {self.places[height]}, both certified;"
-                f" this convicts {', '.join(guilty) or 'nobody with the time-outs at hand'}",
+                f" this convicts {', '.join(guilty) or 'nobody, for lack of timeout certificates'}",
             )
 
     def begin(self, application: RoundApplication) -> None:
+        """Take the application's initial hash."""
         self.app_hash = application.info().last_app_hash
 
-    def fault(self, height: int) -> str | None:
+    def block_error(self, height: int) -> str | None:
+        """Return why a block does not extend the chain, or None."""
         finalized, before = self.blocks[height], self.blocks.get(height - 1)
         previous = block_digest(before.block) if before else GENESIS_DIGEST
         if finalized.block.previous != previous:
-            return "does not follow the one before"
+            return "it does not follow the previous block"
         if finalized.block.app_hash != self.app_hash:
-            return "carries a false application hash"
+            return "wrong application hash"
         validators = self.sets.at(height)
-        if validators.digest == self._by[height]:
+        if validators.digest == self._checked_with[height]:
             return None
         return finalized_block_error(finalized, validators, self.run_id)
 
     def txs(self, height: int) -> Sequence[bytes]:
+        """Return a block's transactions."""
         return self.blocks[height].block.txs
 
     def misbehaviour(self, height: int) -> Sequence[Misbehaviour]:
+        """Return nothing: under PBFT, double votes reach the application as transactions."""
         return ()
 
-    def applied(self, height: int, result: FinalizeResult) -> None:
+    def on_applied(self, height: int, result: FinalizeResult) -> None:
+        """Take the application hash and the validator updates that a block produced."""
         self.app_hash = result.app_hash
         self.sets.follow(self.blocks[height].block)
 
 
 @dataclass(frozen=True, slots=True)
-class _Missing:
-    """An accepted payload that some of its ``holders`` are ``lacking``; ``lost`` if no directory
-    has an intact copy."""
+class _MissingPayload:
+    """An accepted payload that some of its ``holders`` are ``lacking``. It is ``lost`` if no
+    directory has an intact copy.
+    """
 
     round: int
     author: str
@@ -200,29 +222,34 @@ class _Missing:
 
 @dataclass(slots=True)
 class ModelReplay:
-    """The agreed states, aggregated again from the start."""
+    """Recomputes the agreed states from the start state, and checks the checkpoints against them.
+
+    Attributes:
+        payloads: The intact payload files, by root.
+        folders: The available peer directories, each named after its member.
+        state: The state after the last replayed round. None after a round that could not be
+            replayed, until a checkpoint with a signed root is found.
+        unchecked: The checkpoints that have not been compared with the ledger yet.
+    """
 
     run: RunSpec
-    recipe: UpdatePipeline
+    pipeline: UpdatePipeline
     payloads: dict[bytes, Path]
     folders: Sequence[Path]
-    """Of the members at hand, each named after its member."""
     findings: Findings
     state: AgreedState | None = None
-    """None where it cannot be told: until a saved state has the root that a quorum signed."""
     unchecked: set[Path] = field(default_factory=set)
-    """Saved states that nothing on the ledger has been compared with yet."""
     layout: StateLayout | None = field(init=False, default=None)
     _listings: dict[Path, PayloadListing] = field(init=False)
-    _missing: list[_Missing] = field(init=False, default_factory=list)
+    _missing: list[_MissingPayload] = field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
         self._listings = {folder: PayloadListing(folder / "payloads") for folder in self.folders}
         if self.state is not None:
             self.layout = self.state.layout
 
-    def begin(self, starts: Sequence[Path]) -> None:
-        """Load the start state: one for all peers, and the one that the run file names."""
+    def load_start(self, starts: Sequence[Path]) -> None:
+        """Load the start state. All copies must match the run file's root, or else the majority."""
         self.unchecked.difference_update(starts)
         roots: dict[Path, str] = {}
         for path in starts:
@@ -232,32 +259,34 @@ class ModelReplay:
             except TorchbftError as error:
                 self.findings.problem(str(path), error.what)
         if not starts:
-            self.findings.problem(START, "no peer kept the start state, so nothing can be redone")
+            self.findings.problem(START, "no peer kept the start state, so nothing can be replayed")
         if not roots:
             return
         named = self.run.task.start_root
-        right = named or Counter(roots.values()).most_common(1)[0][0]
-        what = "is not the start that the run file names" if named else "differs from most starts"
-        for path in (path for path, root in roots.items() if root != right):
+        expected = named or Counter(roots.values()).most_common(1)[0][0]
+        what = "differs from the start state " + ("in the run file" if named else "of most peers")
+        for path in (path for path, root in roots.items() if root != expected):
             self.findings.problem(str(path), what)
-        chosen = next((path for path, root in roots.items() if root == right), None)
+        chosen = next((path for path, root in roots.items() if root == expected), None)
         self.state = AgreedState.load(chosen or next(iter(roots)))
         self.layout = self.state.layout
 
-    def check_held(self, ended: RoundState, accepted: Sequence[PayloadRef]) -> None:
-        """Note the accepted payloads that a member signed to hold, or wrote, and does not have.
+    def note_missing(self, ended: RoundState, accepted: Sequence[PayloadRef]) -> None:
+        """Note the accepted payloads that a member authored or attested to hold, but does not have.
 
-        A member that was away signed nothing and owes none. ``check_missing`` reports the rest.
+        A member that was offline attested nothing and owes nothing.
         """
         for item in accepted:
             owing = set(payload_holders(ended, item.author)) - equivocators(ended)
-            at_hand = [folder for folder in self.folders if folder.name in owing]
-            lacking = [f for f in at_hand if item.payload_root not in self._listings[f].roots]
-            lost = bool(at_hand) and item.payload_root not in self.payloads
+            available = [folder for folder in self.folders if folder.name in owing]
+            lacking = [f for f in available if item.payload_root not in self._listings[f].roots]
+            lost = bool(available) and item.payload_root not in self.payloads
             if lacking or lost:
-                self._missing.append(_Missing(ended.number, item.author, at_hand, lacking, lost))
+                self._missing.append(
+                    _MissingPayload(ended.number, item.author, available, lacking, lost)
+                )
 
-    def check_missing(self, current: int, members: int, largest: int) -> None:
+    def report_missing(self, current: int, members: int, largest: int) -> None:
         """Report each missing payload as pruned if the disk budget explains it, else as a problem.
 
         Args:
@@ -265,8 +294,8 @@ class ModelReplay:
             members: How many members the run has had.
             largest: The largest payload length that a member revealed.
         """
-        if self.layout is not None:  # nodes do not store what is longer
-            largest = min(largest, self.recipe.codec.max_bytes(self.layout))
+        if self.layout is not None:  # nodes store nothing larger
+            largest = min(largest, self.pipeline.codec.max_bytes(self.layout))
         budget = self.run.payload_budget
         required = {
             folder: listing.first_required(budget, current, members, largest)
@@ -281,7 +310,7 @@ class ModelReplay:
                     self.findings.problem(
                         str(folder / "payloads"),
                         f"lacks the payload of {author} in round {number}, which"
-                        f" {folder.name} signed to hold{why}",
+                        f" {folder.name} attested to hold{why}",
                     )
             if missing.lost and any(number < required[folder] for folder in missing.holders):
                 pruned.add(number)
@@ -291,49 +320,62 @@ class ModelReplay:
         if self.findings.pruned:
             self.findings.count("pruned rounds covered by signatures", len(self.findings.pruned))
 
-    def redo(self, ended: RoundState, accepted: Sequence[PayloadRef], signed: bytes) -> None:
-        """Aggregate a round again; its root must be the signed one. Where that cannot be done from
-        the folders at hand, a saved state with the signed root is gone on from."""
-        where, after = f"round {ended.number}", self._outcome(ended, accepted)
+    def replay_round(
+        self, ended: RoundState, accepted: Sequence[PayloadRef], signed: bytes
+    ) -> None:
+        """Repeat a round's aggregation and check the result against the signed root.
+
+        If a payload or the preceding state is missing, continue from a checkpoint with that root.
+        """
+        where, after = f"round {ended.number}", self._try_aggregate(ended, accepted)
         if after is None:
             self.findings.not_replayed.append(ended.number)
             after = self._from_checkpoint(ended.number, signed)
         elif after.root() != signed:
             self.findings.problem(
                 where,
-                f"aggregating again gives root {after.root().hex()[:16]}…,"
+                f"the replay gives root {after.root().hex()[:16]}…,"
                 f" but a quorum signed {signed.hex()[:16]}…",
             )
         self.state = after
-        self._check_saved(ended.number, signed, "does not have the root that a quorum signed")
+        self._check_checkpoints(ended.number, signed, "does not have the root that a quorum signed")
 
-    def _outcome(self, ended: RoundState, accepted: Sequence[PayloadRef]) -> AgreedState | None:
-        """What a round makes of the state before it; None if the folders at hand do not tell."""
+    def _try_aggregate(
+        self, ended: RoundState, accepted: Sequence[PayloadRef]
+    ) -> AgreedState | None:
+        """Return the state after a round, or None if it cannot be computed from the available
+        files.
+        """
         if self.state is None or any(item.payload_root not in self.payloads for item in accepted):
             return None
         try:
-            return self._advanced(self.state, ended, accepted)
+            return self._aggregate(self.state, ended, accepted)
         except (TorchbftError, OSError) as error:
             present = all(self.payloads[item.payload_root].exists() for item in accepted)
-            if present or self.run.payload_budget is None:  # else a running node just pruned it
-                what = f"cannot be aggregated again: {error}"
+            # otherwise a running node has just pruned it
+            if present or self.run.payload_budget is None:
+                what = f"cannot be replayed:{error}"
                 self.findings.problem(f"round {ended.number}", what)
         return None
 
     def finish(self, unsigned: Iterable[tuple[RoundState, Sequence[PayloadRef]]]) -> None:
-        """Check the saved states that are left: that of a round whose root is not on the ledger yet
-        must be what comes out of it, and there can be no others. People take the newest one."""
-        for ended, accepted in unsigned:
-            after = self._outcome(ended, accepted)
-            if after is not None:
-                self._check_saved(ended.number, after.root(), "is not what its round leads to")
-        for path in sorted(path for path in self.unchecked if path.exists()):
-            self.findings.problem(str(path), "is a state that no quorum signed, by the logs here")
+        """Check the remaining checkpoints, because users take the newest one as the result.
 
-    def _check_saved(self, number: int, right: bytes, otherwise: str) -> None:
-        """A state that a peer saved after a round is what people take as the result: it must have
-        the right root."""
-        for path in self._saved(number):
+        A checkpoint of a round whose root is not signed yet must equal the replayed state. Any
+        other remaining checkpoint is a problem.
+        """
+        for ended, accepted in unsigned:
+            after = self._try_aggregate(ended, accepted)
+            if after is not None:
+                self._check_checkpoints(
+                    ended.number, after.root(), "differs from the replayed state"
+                )
+        for path in sorted(path for path in self.unchecked if path.exists()):
+            self.findings.problem(str(path), "no quorum signed this state in the available logs")
+
+    def _check_checkpoints(self, number: int, expected: bytes, message: str) -> None:
+        """Check that every member's checkpoint after a round has the expected root."""
+        for path in self._checkpoints_after(number):
             self.unchecked.discard(path)
             if not path.exists():
                 continue
@@ -343,57 +385,58 @@ class ModelReplay:
                 self.findings.problem(str(path), error.what)
                 continue
             self.findings.count("saved states")
-            if root != right:
-                self.findings.problem(str(path), otherwise)
+            if root != expected:
+                self.findings.problem(str(path), message)
 
-    def _saved(self, number: int) -> list[Path]:
-        """Where the members at hand save the state after a round."""
+    def _checkpoints_after(self, number: int) -> list[Path]:
+        """Return where each available member would have saved the state after a round."""
         name = checkpoint_name(Round(number + 1))
         return [folder / "checkpoints" / name for folder in self.folders]
 
-    def _advanced(
+    def _aggregate(
         self, before: AgreedState, ended: RoundState, accepted: Sequence[PayloadRef]
     ) -> AgreedState:
-        updates = [(PeerId(item.author), self._payload(item, before.layout)) for item in accepted]
+        updates = [
+            (PeerId(item.author), self._open_payload(item, before.layout)) for item in accepted
+        ]
         after, _ = advance(
             before,
             updates,
-            rule=self.recipe.rule,
+            rule=self.pipeline.rule,
             f=ended.f_accepted,
-            outer=self.recipe.outer,
+            outer=self.pipeline.outer,
             ledger=fields_after(self.run, before, ended),
         )
         self.findings.count("rounds aggregated again")
         return after
 
-    def why_malformed(self, item: PayloadRef) -> str | None:
-        """What is wrong with a payload that f+1 attested as malformed; None if nothing is, and
-        empty where nobody kept it."""
+    def payload_error(self, item: PayloadRef) -> str | None:
+        """Return why a payload is malformed, None if it is valid, or ``""`` if it is unavailable."""
         path = self.payloads.get(item.payload_root)
         if self.layout is None:
             return ""
-        most = self.recipe.codec.max_bytes(self.layout)
+        most = self.pipeline.codec.max_bytes(self.layout)
         if item.payload_length > most:
-            return f"{item.payload_length} bytes where an update has at most {most}"
+            return f"{item.payload_length} bytes, but an update has at most {most}"
         if path is None:
             return ""
         if path.stat().st_size != item.payload_length:
-            return f"{path.stat().st_size} bytes where {item.payload_length} were opened"
+            return f"{path.stat().st_size} bytes, but the reveal claims {item.payload_length}"
         try:
-            self.recipe.codec.open(path, self.layout)
+            self.pipeline.codec.open(path, self.layout)
         except DecodeError as error:
             return error.what
         return None
 
-    def _payload(self, item: PayloadRef, layout: StateLayout) -> PayloadReader:
+    def _open_payload(self, item: PayloadRef, layout: StateLayout) -> PayloadReader:
         path = self.payloads[item.payload_root]
         if path.stat().st_size != item.payload_length:
-            raise DecodeError(f"the payload of {item.author} has another length than it opened")
-        return self.recipe.codec.open(path, layout)
+            raise DecodeError(f"the payload of {item.author} does not have the revealed length")
+        return self.pipeline.codec.open(path, layout)
 
     def _from_checkpoint(self, number: int, signed: bytes) -> AgreedState | None:
-        """The state after a round as a member saved it, if it has the signed root."""
-        for path in self._saved(number):
+        """Return the first checkpoint after a round that has the signed root, or None."""
+        for path in self._checkpoints_after(number):
             try:
                 state = AgreedState.load(path)
             except TorchbftError:
@@ -405,75 +448,75 @@ class ModelReplay:
 
 
 def fields_after(run: RunSpec, before: AgreedState, ended: RoundState) -> LedgerFields:
-    """The ledger's part of the agreed state after a fixed round."""
-    agreed = ended.agreed
-    assert agreed is not None, "a fixed round has its ledger fields"
-    return LedgerFields(
-        round=ended.number + 1,
-        inner_step=before.inner_step + run.training.inner_steps,
-        pass_index=agreed.pass_index,
-        cursor=agreed.cursor,
-        membership_digest=agreed.membership_digest,
-        credit_digest=agreed.credit_digest,
-    )
+    """Return the ledger's part of the agreed state after the decided round ``ended``."""
+    assert ended.agreed is not None, "a decided round has a ledger summary"
+    return ledger_fields(run, before, ended.number, ended.agreed)
 
 
 @dataclass(slots=True)
 class LedgerReplay:
-    """Feeds the chain to the application and checks what comes out."""
+    """Feeds the chain to a fresh application and checks the events that it emits.
+
+    Attributes:
+        rounds: The rounds so far, by number.
+        convicted: The members convicted on the ledger.
+        unsigned: The decided rounds whose root has not been signed yet, with their accepted sets.
+    """
 
     run: RunSpec
     models: ModelReplay
     findings: Findings
     rounds: dict[int, VerifiedRound] = field(default_factory=dict)
     convicted: set[str] = field(default_factory=set)
-    fixed: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
+    unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
         self.application = create_application(self.run)
 
-    def publics(self, name: str) -> tuple[bytes, ...]:
-        """The voting keys that a member has or had by the block that was read last."""
+    def voting_keys(self, name: str) -> tuple[bytes, ...]:
+        """Return every public voting key that a member has had up to the last replayed block."""
         return tuple(public for public, _, _ in self.application.state.keys_of(name))
 
-    def through(self, chain: MergedChain) -> None:
-        """All blocks from the first on, as far as they go without a gap."""
+    def replay(self, chain: MergedChain) -> None:
+        """Replay all blocks up to the first gap or invalid block, then check the remaining files."""
         chain.begin(self.application)
-        self._blocks(chain)
+        self._replay_blocks(chain)
         state = self.application.state
-        self.models.check_missing(state.current.number, len(state.members), self._largest)
-        self.models.finish(self.fixed.values())
+        self.models.report_missing(state.current.number, len(state.members), self._largest)
+        self.models.finish(self.unsigned.values())
 
-    def _blocks(self, chain: MergedChain) -> None:
+    def _replay_blocks(self, chain: MergedChain) -> None:
         application = self.application
         for height in range(1, len(chain.places) + 1):
             if height not in chain.places:
-                self.findings.problem(f"block {height}", "no log holds it, but later ones are here")
+                self.findings.problem(
+                    f"block {height}", "missing from every log, unlike later ones"
+                )
                 return
-            place, wrong = chain.places[height], chain.fault(height)
-            if wrong:
-                self.findings.problem(place, f"block {height} {wrong}")
+            place, reason = chain.places[height], chain.block_error(height)
+            if reason:
+                self.findings.problem(place, f"block {height}: {reason}")
                 return
             txs = chain.txs(height)
-            self._transactions(txs, place)
+            self._check_transactions(txs, place)
             result = application.finalize_block(Height(height), txs, chain.misbehaviour(height))
             application.commit()
-            chain.applied(height, result)
+            chain.on_applied(height, result)
             self.findings.count("blocks")
             for event in result.events:
-                self._event(event, application.state.round_of, place)
+                self._on_event(event, application.state.round_of, place)
 
-    def _transactions(self, txs: Sequence[bytes], place: str) -> None:
+    def _check_transactions(self, txs: Sequence[bytes], place: str) -> None:
         for index, tx in enumerate(txs):
-            wrong = transaction_error(tx, self.run, self.publics)
-            if wrong:
-                self.findings.problem(place, f"transaction {index} {wrong}")
+            reason = transaction_error(tx, self.run, self.voting_keys)
+            if reason:
+                self.findings.problem(place, f"transaction {index}: {reason}")
             else:
                 self.findings.count("transactions")
 
-    def _event(
+    def _on_event(
         self, event: object, round_of: Callable[[int], RoundState | None], place: str
     ) -> None:
         match event:
@@ -481,91 +524,90 @@ class LedgerReplay:
                 self._largest = max([self._largest, *(i.payload_length for i in event.revealed)])
             case RoundDecided():
                 ended = round_of(event.round)
-                assert ended is not None, "a round that was just fixed is current or previous"
-                self._round_fixed(event, ended, place)
+                assert ended is not None, "a round that was just decided is current or previous"
+                self._on_decided(event, ended, place)
             case RoundVoid():
-                self.fixed.pop(event.round, None)
+                self.unsigned.pop(event.round, None)
                 results = self._results(event.outcomes, round_of(event.round), place)
                 self.rounds[event.round] = VerifiedRound(
                     event.round, True, event.reason, (), results
                 )
-                self._evidence(event.outcomes, round_of(event.round), place)
+                self._check_evidence(event.outcomes, round_of(event.round), place)
             case RootSigned():
-                self._root_signed(event, place)
+                self._on_root_signed(event, place)
             case Convicted():
                 self.convicted.add(event.peer)
-                self._convicted(event.evidence, place)
+                self._check_conviction(event.evidence, place)
 
-    def _round_fixed(self, event: RoundDecided, ended: RoundState, place: str) -> None:
-        self.fixed[event.round] = (ended, event.accepted)
+    def _on_decided(self, event: RoundDecided, ended: RoundState, place: str) -> None:
+        self.unsigned[event.round] = (ended, event.accepted)
         accepted = tuple(item.author for item in event.accepted)
         results = self._results(event.outcomes, ended, place)
         self.rounds[event.round] = VerifiedRound(event.round, False, "", accepted, results)
         self.findings.count("rounds")
-        self.models.check_held(ended, event.accepted)
-        self._evidence(event.outcomes, ended, place)
+        self.models.note_missing(ended, event.accepted)
+        self._check_evidence(event.outcomes, ended, place)
 
     def _results(
         self, outcomes: Sequence[MemberOutcome], ended: RoundState | None, place: str
     ) -> tuple[MemberResult, ...]:
-        """Outcomes for people; a payload called malformed is decoded, and must not decode."""
-        if ended is None:  # a quorum said all of the next round before this one was over
+        """Convert a round's outcomes, checking that payloads attested as malformed really are."""
+        if ended is None:  # a quorum signed all of the next round before this one ended
             if outcomes:
                 self.findings.problem(
                     place, "settles two rounds at once, which honest members never do"
                 )
             return ()
-        opened = {item.author: item for item in ended.revealed}
+        revealed = {item.author: item for item in ended.revealed}
         results = []
-        for told in outcomes:
+        for outcome in outcomes:
             detail: str | None = ""
-            if told.outcome == ContributionOutcome.MALFORMED and told.proof == OBSERVATIONS:
-                detail = self.models.why_malformed(opened[told.peer])
+            if outcome.outcome == ContributionOutcome.MALFORMED and outcome.proof == OBSERVATIONS:
+                detail = self.models.payload_error(revealed[outcome.peer])
                 if detail is None:
-                    self.findings.problem(place, f"the payload of {told.peer} is not malformed")
+                    self.findings.problem(place, f"the payload of {outcome.peer} is not malformed")
             results.append(
-                MemberResult(told.peer, str(told.outcome), told.reason, told.proof, detail or "")
+                MemberResult(
+                    outcome.peer, str(outcome.outcome), outcome.reason, outcome.proof, detail or ""
+                )
             )
         return tuple(results)
 
-    def _root_signed(self, event: RootSigned, place: str) -> None:
-        told, fixed = self.rounds.get(event.round), self.fixed.pop(event.round, None)
-        if told is None or fixed is None:
-            self.findings.problem(place, f"signs a root of round {event.round}, which is not fixed")
+    def _on_root_signed(self, event: RootSigned, place: str) -> None:
+        decided = self.unsigned.pop(event.round, None)
+        if decided is None:
+            self.findings.problem(place, f"signs a root for the undecided round {event.round}")
             return
         self.findings.count("signed roots")
-        root = event.root.hex()
-        self.rounds[event.round] = VerifiedRound(
-            told.round, told.void, told.reason, told.accepted, told.results, root
-        )
-        self.models.redo(*fixed, event.root)
+        self.rounds[event.round] = replace(self.rounds[event.round], root=event.root.hex())
+        self.models.replay_round(*decided, event.root)
 
-    def _evidence(
+    def _check_evidence(
         self, outcomes: Sequence[MemberOutcome], ended: RoundState | None, place: str
     ) -> None:
-        """Evidence that the ledger names must convince an outsider too."""
+        """Check that the evidence on the ledger also convinces a third party."""
         for outcome in outcomes:
             evidence = outcome.evidence
             if evidence is None or ended is None:
                 continue
-            if self._convinces(evidence, ended):
+            if self._is_valid_evidence(evidence, ended):
                 self.findings.count("evidence")
             else:
-                self.findings.problem(place, f"evidence against {evidence.accused} does not hold")
+                self.findings.problem(place, f"evidence against {evidence.accused} is invalid")
 
-    def _convinces(self, evidence: Evidence, ended: RoundState) -> bool:
-        seat = ended.member(evidence.accused)
-        if seat is None:
+    def _is_valid_evidence(self, evidence: Evidence, ended: RoundState) -> bool:
+        member = ended.member(evidence.accused)
+        if member is None:
             return False
         if evidence.fault == Fault.MALFORMED_PAYLOAD:
             return check_malformed(evidence, ended.members, ended.voting.f)
         if evidence.fault == Fault.BAD_OPENING:
-            return check_bad_opening(evidence, seat.voting)
-        return check_equivocation(evidence, seat.voting)
+            return check_bad_opening(evidence, member.voting)
+        return check_equivocation(evidence, member.voting)
 
-    def _convicted(self, evidence: Evidence, place: str) -> None:
+    def _check_conviction(self, evidence: Evidence, place: str) -> None:
         check = evidence_checks(self.run).get(evidence.fault)
-        keys = self.publics(evidence.accused)
+        keys = self.voting_keys(evidence.accused)
         holds = check is not None and any(check(evidence, public) for public in keys)
         if holds:
             self.findings.count("convictions")

@@ -1,25 +1,30 @@
-"""The offline verifier: proves a run's log from the run file alone, trusting no peer.
+"""The offline verifier: checks a stored run against its run file without trusting any peer.
 
-1. The run file's signatures; its digest is the run that everything else must name.
-2. Every byte of every log (records are chained), every vote and statement by its signature.
-3. Every block by its certificate of n − f votes of its height's validators (the run file's, and
-   what the blocks changed), the chain of digests, and that all logs agree: of the embedded ledger
-   (``blocks.log``), or as CometBFT ordered them (``chain.log``, from which the engine is not
-   needed: ``cometbft.py``).
-4. The rounds, read again from the blocks by the same pure reader: accepted sets, outcomes,
-   evidence, application hashes.
-5. Every payload by its root, and every model: aggregated again from the start state, each root
-   must be the one that n − f validators signed, and each saved state one of these, or what comes
-   out of a last round that waits for its root. A member must have each accepted payload that it
-   signed to hold. Who was away in a round has none of it: such rounds are listed as not replayed,
-   and what comes after them goes on from a saved state with a signed root. The same holds for
-   rounds that were pruned, if the run's disk budget explains their absence (``pruning.py``).
+It checks, in order:
 
-What it cannot show: that a log that ends cleanly was not cut off at its end, if no other log is
-longer; that the root of a round that was not replayed follows from its payloads, for which only the
-n − f that signed it stand (who removes the *whole* folders of all its holders makes a round such a
-one, and hides no more than that); and that somebody's data or computation was honest
-(docs/guarantees.md).
+1. The run file's signatures. Its digest is the run id, which everything else must name.
+2. Every byte of every log, by the hash chain, and every vote and statement, by its signature.
+3. Every block, by its certificate of n − f votes from the validators of its height and by its link
+   to the previous block. All logs must agree. Blocks come from ``blocks.log`` with the embedded
+   PBFT ledger, and from ``chain.log`` with CometBFT.
+4. The rounds, by replaying the blocks through the nodes' own state transition function: accepted
+   sets, outcomes, evidence and application hashes.
+5. Every payload, by its root. A member must have each accepted payload that it attested to hold.
+6. Every model, by repeating the aggregation from the start state. Each root must be the one that n
+   − f validators signed. Each checkpoint must be one of these states, or the result of a last round
+   that still waits for its root.
+
+A member that was offline in a round has none of its payloads. Such a round is listed as not
+replayed, and the replay continues from a checkpoint with a signed root. The same applies to pruned
+rounds, if the run's disk budget explains their absence.
+
+It cannot show:
+
+- That a log was not truncated at a record boundary, unless another log is longer.
+- That the root of a round that was not replayed follows from its payloads. Only the n − f
+  signatures vouch for it. Deleting the entire directories of all holders puts a round into this
+  category, but hides nothing more.
+- That a member's data or computation was honest; see ``docs/protocol/threat-model.md``.
 """
 
 from __future__ import annotations
@@ -32,98 +37,104 @@ from torchbft.node.model_store import START
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.protocols.pbft.messages import TimeoutCertificate
 from torchbft.protocols.peer import create_application
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.verify.cometbft import CometChain, head_of
+from torchbft.verify.cometbft import CometChain
 from torchbft.verify.findings import Findings, MemberResult, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
-from torchbft.verify.run_directory import check_files
+from torchbft.verify.run_directory import check_files, member_directories
 from torchbft.verify.validator_sets import ValidatorSets
 
 __all__ = ["MemberResult", "Problem", "Verdict", "VerifiedRound", "verify"]
 
 
 def verify(run_dir: Path) -> Verdict:
-    """Check everything under a run folder. Never raises for what it finds there."""
+    """Verify a stored run offline, trusting nothing but the signatures in its run file.
+
+    Checks every signature, block and payload, then repeats the aggregation of each round and
+    compares the result with the root that a quorum signed. It needs no keys, network, dataset or
+    CometBFT. One member's directory is enough; with more, their logs are also compared for forks.
+
+    Anyone can fabricate a consistent run, so compare ``Verdict.run_id`` with the id that you got
+    from its members.
+
+    Args:
+        run_dir: The directory with ``run.toml`` and ``peers/``. It is only read, may come from an
+            untrusted source, and may belong to a run in progress.
+
+    Returns:
+        A ``Verdict``, whose ``ok`` is true if at least one block was verified and nothing was
+        wrong. Damaged, forged and missing files are reported in ``problems`` instead of raising.
+
+    Example:
+        >>> verdict = verify(Path("runs/demo"))  # doctest: +SKIP
+        >>> verdict.ok, verdict.checked["signed roots"]  # doctest: +SKIP
+        (True, 30)
+
+        A directory without a run fails verification:
+
+        >>> import tempfile
+        >>> with tempfile.TemporaryDirectory() as empty:
+        ...     verdict = verify(Path(empty))
+        >>> verdict.ok, Path(verdict.problems[0].where).name
+        (False, 'run.toml')
+    """
     findings = Findings()
     try:
         check_files(run_dir)
         run = load_run(run_dir / "run.toml")
         run.check_signed()
-        recipe = UpdatePipeline.from_run(run)
-        create_application(run)  # raises where no run can start from this file
+        pipeline = UpdatePipeline.from_run(run)
+        create_application(run)  # raises if no run can start from this file
     except (ConfigError, PreconditionError) as error:
         findings.problem(error.where or str(run_dir / "run.toml"), error.what)
-        return _verdict(findings, None, set())
+        return Verdict({}, tuple(findings.problems))
     findings.count("run file signatures", len(run.countersigned_by()))
-    replay, head = _checked(run_dir, run, recipe, findings)
-    return _verdict(findings, replay, replay.convicted, head)
-
-
-def _checked(
-    run_dir: Path, run: RunSpec, recipe: UpdatePipeline, findings: Findings
-) -> tuple[LedgerReplay, str]:
-    """What was read again, and the last block of CometBFT's chain."""
-    folders = [path for path in sorted((run_dir / "peers").glob("*/")) if path.is_dir()]
+    folders = member_directories(run_dir)
+    # List the checkpoints before reading the logs, because a running node adds to both.
     saved = {path for folder in folders for path in folder.glob("checkpoints/*.safetensors")}
-    chain: MergedChain
-    if run.ledger.kind == "cometbft":
-        chain = CometChain(run, findings)
-        _add_logs(chain, folders, CHAIN_LOG, findings)
-    else:
-        chain = _embedded(run, folders, findings)
+    chain = load_chain(run, folders, findings)
+    if isinstance(chain, PbftChain):
+        logs = (folder / "votes.log" for folder in folders)
+        chain.convict([tc for log in logs for tc in check_votes(log, run, chain.sets, findings)])
     if not chain.places:
         findings.problem(str(run_dir / "peers"), "no log holds a finalized block")
     payloads: dict[bytes, Path] = {}
     for folder in folders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)
-    models = ModelReplay(run, recipe, payloads, folders, findings, unchecked=saved)
-    models.begin([path for folder in folders for path in _starts(folder)])
+    models = ModelReplay(run, pipeline, payloads, folders, findings, unchecked=saved)
+    models.load_start([path for folder in folders for path in _start_states(folder)])
     replay = LedgerReplay(run, models, findings)
-    replay.through(chain)
+    replay.replay(chain)
     for folder in folders:
-        check_statements(folder / "statements.log", run, replay.publics, findings)
-    replay.convicted |= chain.convicted
-    return replay, head_of(chain) if isinstance(chain, CometChain) else ""
+        check_statements(folder / "statements.log", run, replay.voting_keys, findings)
+    return Verdict(
+        checked=dict(findings.checked),
+        problems=tuple(findings.problems),
+        rounds=tuple(replay.rounds[number] for number in sorted(replay.rounds)),
+        convicted=tuple(sorted(replay.convicted | chain.convicted)),
+        head=chain.head() if isinstance(chain, CometChain) else "",
+        not_replayed=tuple(findings.not_replayed),
+        run_id=run.run_id.hex(),
+        pruned=tuple(findings.pruned),
+    )
 
 
-def _embedded(run: RunSpec, folders: Sequence[Path], findings: Findings) -> PbftChain:
-    """The embedded ledger's blocks, and the votes that its validators kept."""
-    sets = ValidatorSets(run)
-    chain = PbftChain(run.run_id, sets, findings)
-    _add_logs(chain, folders, "blocks.log", findings)
-    held: list[TimeoutCertificate] = []
+def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> MergedChain:
+    """Read, check and merge the block logs of these peer directories."""
+    chain: MergedChain
+    if run.ledger.kind == "cometbft":
+        chain, log = CometChain(run, findings), CHAIN_LOG
+    else:
+        chain, log = PbftChain(run.run_id, ValidatorSets(run), findings), "blocks.log"
     for folder in folders:
-        held += check_votes(folder / "votes.log", run, sets, findings)
-    chain.convict(held)
+        chain.add(list(log_records(folder / log, findings)))
     return chain
 
 
-def _add_logs(chain: MergedChain, folders: Sequence[Path], log: str, findings: Findings) -> None:
-    for folder in folders:
-        chain.add(list(log_records(folder / log, findings)))
-
-
-def _starts(folder: Path) -> list[Path]:
-    """Where a node keeps the state before round 0; the second one after it took back that round."""
-    places = (folder / START, folder / "checkpoints" / checkpoint_name(Round(0)))
-    return [path for path in places if path.exists()]
-
-
-def _verdict(
-    findings: Findings, replay: LedgerReplay | None, convicted: set[str], head: str = ""
-) -> Verdict:
-    rounds = tuple(replay.rounds[number] for number in sorted(replay.rounds)) if replay else ()
-    return Verdict(
-        dict(findings.checked),
-        tuple(findings.problems),
-        rounds,
-        tuple(sorted(convicted)),
-        head,
-        tuple(findings.not_replayed),
-        replay.run.run_id.hex() if replay else "",
-        tuple(findings.pruned),
-    )
+def _start_states(folder: Path) -> list[Path]:
+    """Return a peer's files of the state before round 0. A rollback can have saved a second one."""
+    paths = (folder / START, folder / "checkpoints" / checkpoint_name(Round(0)))
+    return [path for path in paths if path.exists()]

@@ -1,7 +1,7 @@
 """Find the newest checkpoint whose root a quorum signed on the ledger.
 
-Checks the run file's signatures and the chain of blocks, but aggregates no round again, so it needs
-no payloads. ``verify`` does the full replay.
+This checks the run file's signatures and the chain of blocks but repeats no aggregation, so it
+needs no payloads. ``verify`` does the full replay.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -19,12 +18,11 @@ from torchbft.protocols.round.events import RootSigned
 from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.cometbft import CometChain
 from torchbft.verify.findings import Findings
-from torchbft.verify.logs import log_records
-from torchbft.verify.replay import MergedChain, PbftChain
-from torchbft.verify.run_directory import check_files, check_holds_run
-from torchbft.verify.validator_sets import ValidatorSets
+from torchbft.verify.run import load_chain
+from torchbft.verify.run_directory import check_files, check_holds_run, member_directories
+
+__all__ = ["SignedCheckpoint", "member_directories", "signed_checkpoint"]
 
 
 @dataclass(frozen=True)
@@ -44,11 +42,6 @@ class SignedCheckpoint:
     folder: Path
     is_final: bool
     skipped: tuple[str, ...]
-
-
-def member_directories(run_dir: Path) -> list[Path]:
-    """Return the directories of the members that are stored under a run directory."""
-    return sorted(path for path in run_dir.glob("peers/*") if path.is_dir())
 
 
 def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
@@ -73,6 +66,7 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
             f"has no member named {name!r}",
             where=str(run_dir / "peers"),
             hint=f"--name is one of: {', '.join(folder.name for folder in folders)}",
+            code="unknown-member",
         )
     roots, is_finished = _signed_roots(run, run_dir, folders)
     skipped: list[str] = []
@@ -86,13 +80,14 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
         f"no checkpoint has a root that a quorum signed ({skipped[0]})",
         where=str(holders[0] if name else run_dir / "peers"),
         hint="copy another member's directory (without its keys) into peers/, and omit --name",
+        code="no-signed-checkpoint",
     )
 
 
 def _matching(
     signed: RootSigned, folders: Sequence[Path], skipped: list[str]
 ) -> Iterator[tuple[Path, AgreedState]]:
-    """Yield the valid checkpoints after a round; append the faults of others to ``skipped``."""
+    """Yield the valid checkpoints after a round, and append why others are not to ``skipped``."""
     for folder in folders:
         path = folder / "checkpoints" / checkpoint_name(Round(signed.round + 1))
         if not path.exists():
@@ -113,22 +108,16 @@ def _signed_roots(
 ) -> tuple[list[RootSigned], bool]:
     """Return the signed roots in the valid prefix of the ledger, and whether the run finished."""
     findings = Findings()
-    chain: MergedChain
-    if run.ledger.kind == "cometbft":
-        chain, log = CometChain(run, findings), CHAIN_LOG
-    else:
-        chain, log = PbftChain(run.run_id, ValidatorSets(run), findings), "blocks.log"
-    for folder in folders:
-        chain.add(list(log_records(folder / log, findings)))
+    chain = load_chain(run, folders, findings)
     application = create_application(run)
     chain.begin(application)
     roots: list[RootSigned] = []
     height = 1
-    while height in chain.places and not chain.fault(height):
+    while height in chain.places and not chain.block_error(height):
         txs, misbehaviour = chain.txs(height), chain.misbehaviour(height)
         result = application.finalize_block(Height(height), txs, misbehaviour)
         application.commit()
-        chain.applied(height, result)
+        chain.on_applied(height, result)
         roots += [event for event in result.events if isinstance(event, RootSigned)]
         height += 1
     if roots:
@@ -137,10 +126,12 @@ def _signed_roots(
         raise StorageError(
             f"the ledger is missing or damaged at block {height}, before any signed root",
             where=str(run_dir / "peers"),
-            hint="torchbft verify names the fault; copy another member's directory into peers/",
+            hint="run torchbft verify for details, or copy another member's directory into peers/",
+            code="ledger-damaged",
         )
     raise ConfigError(
         "no round has been completed and signed yet, so there is no agreed model",
         where=str(run_dir),
-        hint=f"see how far the run is: torchbft status {run_dir}",
+        hint=f"check the run's progress with torchbft status {run_dir}",
+        code="no-signed-round",
     )

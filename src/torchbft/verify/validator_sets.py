@@ -1,4 +1,4 @@
-"""Who votes at each height of the embedded ledger: derived from the blocks alone."""
+"""Derive the validator set at each height of the PBFT ledger from its blocks."""
 
 from __future__ import annotations
 
@@ -10,21 +10,18 @@ from torchbft.protocols.peer import create_application, genesis_validators
 
 
 class ValidatorSets:
-    """Validators by height: those of the run file, and what the blocks change, two heights later.
-
-    ``follow`` takes blocks whose certificate was checked, each height once and in order.
-    """
+    """Validator sets by height: the run file's, then each block's updates two heights later."""
 
     def __init__(self, run: RunSpec) -> None:
         self._application = create_application(run)
         self._sets = [genesis_validators(run)] * 2
 
     def at(self, height: int) -> ValidatorSet:
-        """The set of a height; where the blocks before it are not known, the newest known one."""
+        """Return the set at a height, or the newest known one if earlier blocks are missing."""
         return self._sets[min(height, len(self._sets)) - 1]
 
     def follow(self, block: Block) -> None:
-        """Take in the next block; others are left alone."""
+        """Apply a block whose certificate has been checked. Ignores any block but the next one."""
         if block.height != self._application.info().last_height + 1:
             return
         result = self._application.finalize_block(Height(block.height), block.txs)

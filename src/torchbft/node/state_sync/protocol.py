@@ -63,7 +63,7 @@ class _Request:
 
 
 class StateSyncProtocol:
-    """Both sides of state sync, without networking. ``on_message`` and ``adopt`` block on the disk."""
+    """Both sides of state sync, without networking. ``on_message`` and ``adopt`` do disk I/O."""
 
     def __init__(self, model: ModelStore, store: PayloadStore) -> None:
         self._model, self._store = model, store

@@ -153,7 +153,7 @@ class TelemetryRecorder:
         )
 
     def accuse(self, peer: PeerId, fault: str, round_: int, named: bool, reason: str) -> None:
-        """Record an accusation, once per peer, fault and round, so repeats cannot flood the trace."""
+        """Record an accusation once per peer, fault and round, so it cannot flood the trace."""
         fault = str(fault)
         if (peer, fault, round_) in self._accusations:
             return
@@ -246,7 +246,9 @@ class TelemetryRecorder:
         complete = stats.is_complete(void=bool(void))
         phases = stats.phases() if complete else {}
         for name, seconds in phases.items():
-            self.write(telemetry.Phase(at=time.time(), round=round_, name=name, seconds=seconds))
+            self.write(
+                telemetry.PhaseTimed(at=time.time(), round=round_, name=name, seconds=seconds)
+            )
         overhead = sum(phases.get(name, 0.0) for name in CONSENSUS_PHASES)
         control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
         (control_before, data_before), self._traffic_before = self._traffic_before, (control, data)
@@ -262,7 +264,7 @@ class TelemetryRecorder:
                 contributors=len(ledger.contributors) if ledger else 0,
                 f=ledger.f if ledger else 0,
                 accepted=() if void else accepted,
-                refusals=_rejections(stats, ledger),
+                refusals=_exclusions(stats, ledger),
                 weights={str(peer): share for peer, share in weights.items()},
                 root=root.hex(),
                 blocks=stats.blocks,
@@ -306,14 +308,14 @@ def _reason(ledger: RoundState | None, outcome: events.MemberOutcome) -> str:
     return outcome.reason
 
 
-def _rejections(stats: _RoundStats, ledger: RoundState | None) -> tuple[telemetry.Refusal, ...]:
+def _exclusions(stats: _RoundStats, ledger: RoundState | None) -> tuple[telemetry.Exclusion, ...]:
     by_ledger = [
-        telemetry.Refusal(o.peer, str(o.outcome), _reason(ledger, o), o.proof)
+        telemetry.Exclusion(o.peer, str(o.outcome), _reason(ledger, o), o.proof)
         for o in stats.outcomes
         if o.outcome != ContributionOutcome.ACCEPTED
     ]
     by_rule = [
-        telemetry.Refusal(peer, str(ContributionOutcome.REJECTED_BY_RULE), "norm-outlier", "rule")
+        telemetry.Exclusion(peer, str(ContributionOutcome.REJECTED_BY_RULE), "norm-outlier", "rule")
         for peer in (stats.advanced.refused_by_norm if stats.advanced else ())
     ]
     return (*by_ledger, *by_rule)
