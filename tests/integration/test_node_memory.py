@@ -8,6 +8,7 @@ import pytest
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.slow,
     pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="reads Linux's /proc"),
 ]
 
@@ -15,13 +16,12 @@ SCRIPT = """
 import sys
 from pathlib import Path
 import torch
-from torchbft.node.model_store import ModelKeeper
-from torchbft.storage.checkpoints import Checkpoints
+from torchbft.node.model_store import ModelStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.local_round import initial_state
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.pipeline import Recipe
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
 
 def status(key):
@@ -36,15 +36,16 @@ def peak_of(work):
 
 SIZE, MEMBERS = 3200 * 3200, 10
 directory, run = Path(sys.argv[1]), local_run(MEMBERS)
-recipe, store = Recipe.of(run), PayloadStore(directory / "payloads")
-keeper = ModelKeeper(run, recipe, directory, Checkpoints(directory / "checkpoints"), store)
-keeper.begin(initial_state(torch.nn.Linear(3200, 3200, bias=False), run))
+pipeline, store = UpdatePipeline.from_run(run), PayloadStore(directory / "payloads")
+model_store = ModelStore(run, pipeline, directory, store)
+model_store.attach(initial_state(torch.nn.Linear(3200, 3200, bias=False), run))
 update = Update(torch.randn(SIZE), torch.zeros(0), torch.zeros(0, dtype=torch.int64))
-root = store.put(recipe.codec.encode(update)[0], 0)
+root = store.put(pipeline.codec.encode(update)[0], 0)
 accepted = [(member.name, root) for member in run.members]
-fields, state = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32)), keeper.current()
-print(peak_of(lambda: keeper.apply(0, state.root(), accepted, 3, fields)))
-print(peak_of(lambda: [recipe.codec.decode(store.get(root), state.layout) for _ in accepted]))
+fields, state = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32)), model_store.current()
+print(peak_of(lambda: model_store.apply(0, state.root(), accepted, 3, fields)))
+path = store.path(root)
+print(peak_of(lambda: [pipeline.codec.decode(path.read_bytes(), state.layout) for _ in accepted]))
 """
 
 

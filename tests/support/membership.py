@@ -12,7 +12,7 @@ from torchbft.node.launch import PeerKeys
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
 from torchbft.protocols.round.changes import Admit, Change, Rotate
-from torchbft.storage import keystore as entries
+from torchbft.storage import keystore
 
 
 def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
@@ -28,7 +28,7 @@ def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
 
 def returning(swarm: LocalSwarm, name: PeerId) -> Admit:
     """What admits a member again that was voted out: it has a new voting key."""
-    key = entries.create_rotated_key(swarm.folder / name)
+    key = keystore.create_rotated_key(swarm.folder / name)
     return _admission(swarm, swarm.run.member(name), key.public)
 
 
@@ -50,7 +50,7 @@ def _admission(swarm: LocalSwarm, member: Member, voting: bytes) -> Admit:
 
 
 def rotation(swarm: LocalSwarm, name: PeerId) -> Rotate:
-    key = entries.create_rotated_key(swarm.folder / name)
+    key = keystore.create_rotated_key(swarm.folder / name)
     return Rotate(name, key.public, _certificate(swarm, name, key.public))
 
 
@@ -62,5 +62,5 @@ def _certificate(swarm: LocalSwarm, name: PeerId, voting: bytes) -> bytes:
 def all_want(swarm: LocalSwarm, *changes: Change, who: Sequence[PeerId]) -> None:
     for name in who:
         for change in changes:
-            entries.save_proposal(swarm.folder / name, change)
-        swarm.hosts[name]._look_for_wish()
+            keystore.save_proposal(swarm.folder / name, change)
+        swarm.hosts[name]._on_admin_signal()

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from torchbft.net.ports import free_ports
-from torchbft.node import shutdown as ending
+from torchbft.node import shutdown
 from torchbft.node.driver import PeerHost
 from torchbft.node.ipc import (
     CloseRound,
@@ -30,7 +30,7 @@ from torchbft.node.ipc import (
 )
 from torchbft.node.launch import PeerKeys
 from torchbft.node.supervisor import EXIT_FINISHED
-from torchbft.primitives import telemetry as trace
+from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import (
@@ -101,14 +101,14 @@ class Trainee:
         try:
             self.endpoint.send(TrainerHello(self.initial.root()), self.initial.encode())
             while (delivery := self.endpoint.receive()) is not None and self.over is None:
-                self._heard(delivery.message)
+                self._on_message(delivery.message)
                 for blob in delivery.blobs:
                     blob.close()
         except HaltError:
             pass
         self.endpoint.close()
 
-    def _heard(self, message: Any) -> None:
+    def _on_message(self, message: Any) -> None:
         if isinstance(message, OpenRound):
             self.opened.append(message.round)
             payload = self.payload(self.name, message.round)
@@ -203,7 +203,7 @@ class LocalSwarm:
         try:
             return await host.run()
         finally:
-            link.socket.shutdown(socket.SHUT_RDWR)  # as the end of a process would
+            link.socket.shutdown(socket.SHUT_RDWR)  # as process exit would
 
     async def down(self, name: PeerId) -> None:
         """Stop a peer; its folder stays."""
@@ -225,9 +225,9 @@ class LocalSwarm:
                         assert not task.done() or task.result() == EXIT_FINISHED, f"{name} failed"
                     await asyncio.sleep(PAUSE)
         except TimeoutError:
-            standing = {name: (self.phase(name), len(self.rounds(name))) for name in self.names}
+            progress = {name: (self.phase(name), len(self.rounds(name))) for name in self.names}
             raise AssertionError(
-                f"not reached in {self.limit} s; phase and rounds ended: {standing}"
+                f"not reached in {self.limit} s; phase and rounds ended: {progress}"
             ) from None
 
     async def finished(self, *names: PeerId) -> None:
@@ -235,7 +235,7 @@ class LocalSwarm:
             lambda: all(self.phase(name) == "finished" for name in names or self.names)
         )
 
-    # --- what they left ---------------------------------------------------------------------------
+    # --- what the peers wrote -----------------------------------------------------------------------
 
     def status(self, name: PeerId) -> Mapping[str, Any]:
         path = self.folder / name / "status.json"
@@ -248,28 +248,28 @@ class LocalSwarm:
         return str(self.status(name).get("root", ""))
 
     def records(self, name: PeerId, kind: type[Any]) -> list[Any]:
-        found = trace.read_trace(self.folder / name / "trace.jsonl")
+        found = telemetry.read_trace(self.folder / name / "trace.jsonl")
         return [record for record in found if isinstance(record, kind)]
 
-    def rounds(self, name: PeerId) -> dict[int, trace.RoundEnded]:
-        return {r.round: r for r in self.records(name, trace.RoundEnded)}
+    def rounds(self, name: PeerId) -> dict[int, telemetry.RoundEnded]:
+        return {r.round: r for r in self.records(name, telemetry.RoundEnded)}
 
     def notices(self, name: PeerId) -> str:
-        return "\n".join(r.text for r in self.records(name, trace.Notice))
+        return "\n".join(r.text for r in self.records(name, telemetry.Notice))
 
 
 def run_swarm(swarm: LocalSwarm, story: Callable[[LocalSwarm], Any]) -> None:
     """Run a story about a swarm, leave no peer behind, and let no task fail unheard."""
     faults: list[dict[str, Any]] = []
 
-    async def told() -> None:
+    async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, fault: faults.append(fault))
         try:
             await story(swarm)
         finally:
             await swarm.close()
-            gc.collect()  # what was never retrieved is told when it is collected
+            gc.collect()  # asyncio reports unretrieved exceptions on collection
 
-    ending.LINGER_SECONDS = 0.2
-    asyncio.run(told())
+    shutdown.LINGER_SECONDS = 0.2
+    asyncio.run(main())
     assert not faults, faults

@@ -10,8 +10,8 @@ from pathlib import Path
 from torchbft.primitives.errors import StorageError
 
 _HINTS = {
-    errno.ENOSPC: "free some space on this disk and restart; no durable data was lost",
-    errno.EDQUOT: "raise the quota or free some space and restart; no durable data was lost",
+    errno.ENOSPC: "free space on this disk and restart; no durable data was lost",
+    errno.EDQUOT: "raise the quota or free space and restart; no durable data was lost",
     errno.EROFS: "mount this disk read-write, or choose another directory",
     errno.EACCES: "give this user read and write permission here, or choose another directory",
     errno.EIO: "this disk is failing: copy the peer directory elsewhere before using it again",

@@ -92,7 +92,7 @@ class CometChain:
         }
 
     def add(self, records: Sequence[LogRecord]) -> None:
-        """Check one peer's log and merge it. State sync can leave gaps, but heights must increase."""
+        """Check and merge one peer's log. State sync can leave gaps, but heights must increase."""
         before: ChainRecord | None = None
         for entry in records:
             try:

@@ -104,17 +104,17 @@ class Verdict:
             return ""
         if self.pruned:
             others = sorted({*self.not_replayed} - {*self.pruned})
-            also = f" Also {_format_rounds(others)}, which cannot be replayed without the preceding state."
+            also = f" Also {_format_rounds(others)}, for lack of the preceding state."
             return (
-                f"{_format_rounds(self.pruned)} pruned under the disk budget and covered by signatures:"
-                " blocks, accepted sets and signed roots were checked, the aggregation was not"
-                f" repeated.{also if others else ''} A run made with torchbft init --archive keeps"
-                " every round replayable"
+                f"{_format_rounds(self.pruned)} pruned under the disk budget and covered by"
+                " signatures: blocks, accepted sets and signed roots were checked, but the"
+                f" aggregation was not repeated.{also if others else ''} A run created with"
+                " torchbft init --archive keeps every round replayable"
             )
         return (
-            f"{_format_rounds(self.not_replayed)} not aggregated again: payloads or the preceding state"
-            " are missing here, so only blocks, accepted sets and signed roots were checked. For a"
-            " full replay, copy the directory of a member that took part into peers/"
+            f"{_format_rounds(self.not_replayed)} not aggregated again: payloads or the preceding"
+            " state are missing here, so only blocks, accepted sets and signed roots were checked."
+            " For a full replay, copy the directory of a member that took part into peers/"
         )
 
 

@@ -46,7 +46,7 @@ class LogRecord:
 
 
 def log_records(path: Path, findings: Findings) -> Iterator[LogRecord]:
-    """Yield a log's records up to the first damaged one, which is reported. A missing log is empty."""
+    """Yield a log's records and report the first damaged one. A missing log is empty."""
     if not path.exists():
         return
     offset = len(MAGIC)

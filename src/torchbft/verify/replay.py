@@ -411,7 +411,7 @@ class ModelReplay:
         return after
 
     def payload_error(self, item: PayloadRef) -> str | None:
-        """Return why a payload is malformed, None if it is valid, or ``""`` if it is unavailable."""
+        """Return why a payload is malformed, None if it is valid, or ``""`` if it is missing."""
         path = self.payloads.get(item.payload_root)
         if self.layout is None:
             return ""
@@ -480,7 +480,7 @@ class LedgerReplay:
         return tuple(public for public, _, _ in self.application.state.keys_of(name))
 
     def replay(self, chain: MergedChain) -> None:
-        """Replay all blocks up to the first gap or invalid block, then check the remaining files."""
+        """Replay the blocks up to the first gap or error, then check the remaining files."""
         chain.begin(self.application)
         self._replay_blocks(chain)
         state = self.application.state

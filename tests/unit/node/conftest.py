@@ -46,19 +46,19 @@ def run_of(names: tuple[PeerId, ...] = NAMES, *, start_root: str = "") -> RunSpe
 
 
 @dataclass
-class Kept:
-    """A keeper with what it stands on; ``again()`` is the same peer after a restart."""
+class StoredPeer:
+    """A model_store with what it stands on; ``restarted()`` is the same peer after a restart."""
 
     run: RunSpec
-    recipe: UpdatePipeline
+    pipeline: UpdatePipeline
     folder: Path
     initial: AgreedState
     store: PayloadStore
     checkpoints: CheckpointStore
-    keeper: ModelStore
+    model_store: ModelStore
 
-    def again(self) -> Kept:
-        return kept(self.run, self.folder, self.initial)
+    def restarted(self) -> StoredPeer:
+        return open_peer(self.run, self.folder, self.initial)
 
     def payload(self, value: float, round: int = 0) -> bytes:
         """Store an update whose parameters all have one value; returns its root."""
@@ -67,7 +67,7 @@ class Kept:
     def encoded(self, value: float) -> bytes:
         values_D = torch.full((self.initial.layout.parameter_count,), value)
         update = Update(values_D, torch.zeros(0), torch.zeros(0, dtype=torch.int64))
-        return self.recipe.codec.encode(update)[0]
+        return self.pipeline.codec.encode(update)[0]
 
     def fields(self, round: int) -> LedgerFields:
         return LedgerFields(round + 1, 2 * (round + 1), 0, 0, bytes(32), bytes(32))
@@ -75,9 +75,9 @@ class Kept:
     def apply(self, round: int, value: float = 0.5) -> bytes:
         """Apply a round in which all four sent the same; returns the new root."""
         root = self.payload(value, round)
-        applied = self.keeper.apply(
+        applied = self.model_store.apply(
             round,
-            self.keeper.current().root(),
+            self.model_store.current().root(),
             [(name, root) for name in NAMES],
             1,
             self.fields(round),
@@ -87,13 +87,13 @@ class Kept:
         return applied.root
 
 
-def kept(run: RunSpec, folder: Path, initial: AgreedState) -> Kept:
+def open_peer(run: RunSpec, folder: Path, initial: AgreedState) -> StoredPeer:
     folder.mkdir(exist_ok=True)
-    recipe = UpdatePipeline.from_run(run)
+    pipeline = UpdatePipeline.from_run(run)
     store = PayloadStore(folder / "payloads")
     checkpoints = CheckpointStore(folder / "checkpoints")
-    keeper = ModelStore(run, recipe, folder, checkpoints, store)
-    return Kept(run, recipe, folder, initial, store, checkpoints, keeper)
+    model_store = ModelStore(run, pipeline, folder, store)
+    return StoredPeer(run, pipeline, folder, initial, store, checkpoints, model_store)
 
 
 @pytest.fixture
@@ -102,15 +102,17 @@ def initial() -> AgreedState:
 
 
 @pytest.fixture
-def peer(tmp_path: Path, initial: AgreedState) -> Callable[[str], Kept]:
-    """``peer("a")``: a fresh keeper in a folder of its own, in a run that names the start root."""
+def peer(tmp_path: Path, initial: AgreedState) -> Callable[[str], StoredPeer]:
+    """``peer("a")``: a fresh model_store in a folder of its own, in a run that names the start
+    root.
+    """
     run = msgspec.structs.replace(run_of(), task=Task(start_root=initial.root().hex()))
-    return lambda name: kept(run, tmp_path / name, initial)
+    return lambda name: open_peer(run, tmp_path / name, initial)
 
 
 @pytest.fixture
-def started(peer: Callable[[str], Kept], initial: AgreedState) -> Kept:
-    """A keeper that began from the run's start state."""
+def started(peer: Callable[[str], StoredPeer], initial: AgreedState) -> StoredPeer:
+    """A model_store that began from the run's start state."""
     made = peer("me")
-    made.keeper.begin(initial)
+    made.model_store.attach(initial)
     return made

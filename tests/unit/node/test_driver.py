@@ -12,10 +12,8 @@ import math
 import os
 import socket
 import threading
-from collections import deque
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -23,25 +21,28 @@ import pytest
 import torch
 
 import node_swarm
+from checks import raises
 from node_swarm import LIMIT, PATIENT, LocalSwarm, honest, initial_state, run_swarm, update
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.attacks.protocol.ordering import DoubleVoter
-from torchbft.net.payloads import plane as data
-from torchbft.node import driver, payload_service
-from torchbft.node import shutdown as ending
+from torchbft.net.payloads import plane
+from torchbft.net.ports import free_ports
+from torchbft.node import driver, payload_service, shutdown
 from torchbft.node.driver import PeerHost
-from torchbft.node.state_sync import service as copying
+from torchbft.node.state_sync import service
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED
-from torchbft.primitives import telemetry as trace
+from torchbft.node.telemetry.subscriber import NO_PEER_CONNECTED, TelemetrySubscriber
+from torchbft.primitives import telemetry
 from torchbft.primitives.digests import payload_root
-from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
+from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.errors import ConfigError, CorruptLogError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.pbft import catchup
-from torchbft.protocols.peer import ROUND, PbftPeer, SubmitToEngine
-from torchbft.protocols.round.roots import try_parse
+from torchbft.protocols.peer import ROUND, PbftPeer
+from torchbft.protocols.round.messages import try_parse
 from torchbft.protocols.round.state import RoundPhase
+from torchbft.storage.lock import lock_holder
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
 
@@ -76,35 +77,65 @@ def test_four_peers_train_to_the_same_root(tmp_path: Path) -> None:
         assert trainee.over.status == "finished"
 
 
-def test_what_a_message_costs_is_charged_to_its_sender() -> None:
-    charged: list[PeerId] = []
-    host: Any = PeerHost.__new__(PeerHost)
-    host._loop = SimpleNamespace(time=lambda: 0.0)
-    host._machine = SimpleNamespace(handle=lambda event, now: [])
-    host._control = SimpleNamespace(charge=lambda peer, seconds: charged.append(peer))
-    for event in (Received(B, b""), Tick(), Received(C, b"")):
-        host._take_in(event)
-    assert charged == [B, C]
+def test_the_trainer_gets_its_results_without_any_telemetry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A round's result decides the error-feedback residual, so it must come from the ledger."""
+    monkeypatch.setattr(TelemetrySubscriber, "handle", lambda self, event: None)
+
+    def payload(name: PeerId, round_: int) -> bytes:
+        return update(math.nan) if (name, round_) == (D, 1) else honest(name, round_)
+
+    async def story(swarm: LocalSwarm) -> None:
+        for name in swarm.names:
+            swarm.up(name, payload)
+        await swarm.until(lambda: all(trainee.over for trainee in swarm.trainees.values()))
+
+    swarm = LocalSwarm(tmp_path, rounds=2, timing=PATIENT)
+    run_swarm(swarm, story)
+    assert swarm.records(D, telemetry.Record) == []
+    results = {
+        name: [(c.accepted, c.reason, c.members) for c in swarm.trainees[name].closed]
+        for name in (A, D)
+    }
+    assert results[A] == [(True, "", (A, B, C, D)), (True, "", (A, B, C))]
+    assert results[D] == [(True, "", (A, B, C, D)), (False, "payload", (A, B, C))]
 
 
-def test_what_the_first_effects_bring_about_waits_for_the_last_of_them() -> None:
-    """An order is answered at once; what the machine makes of it rests on what it persists last."""
-    done: list[bytes] = []
-    first = [SubmitToEngine(b""), Persist("statements", b"statement"), Broadcast(b"statement sent")]
-    host: Any = PeerHost.__new__(PeerHost)
-    host._inbox, host._outgoing, host._dirty, host._timer = deque(), [], set(), None
-    host._handling, host._done = False, SimpleNamespace(done=lambda: False)
-    host._loop = SimpleNamespace(time=lambda: 0.0)
-    host._machine = SimpleNamespace(
-        start=lambda now: first,
-        handle=lambda event, now: [Broadcast(b"what follows")],
-        deadline=lambda: None,
-    )
-    host._logs = {"statements": SimpleNamespace(append=done.append, sync=lambda: None)}
-    host._control = SimpleNamespace(broadcast=done.append, flush_all=lambda: None)
-    host._orderer = SimpleNamespace(order=lambda: host.feed(Tick()))
-    host._start_machine()
-    assert done == [b"statement", b"statement sent", b"what follows"]
+def test_an_effect_without_a_handler_stops_the_node(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Unknown:
+        pass
+
+    class EmitsUnknown(PbftPeer):
+        def handle(self, event: object, now: float) -> list[Effect]:
+            return [Unknown()]
+
+    async def story(swarm: LocalSwarm) -> None:
+        swarm.up(A, build=EmitsUnknown)
+        assert await swarm.tasks.pop(A) == EXIT_FAILED
+
+    run_swarm(LocalSwarm(tmp_path, count=1), story)
+    assert "Unknown [unhandled-effect]" in caplog.text
+
+
+def test_a_node_serves_metrics_until_it_exits(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+
+    async def story(swarm: LocalSwarm) -> None:
+        shutdown.LINGER_SECONDS = LIMIT
+        swarm.up(A, metrics_port=port)
+        await swarm.finished()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
+        assert b'torchbft_rounds_total{outcome="counted"} 3.0' in await reader.read()
+        writer.close()
+        await swarm.down(A)
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection("127.0.0.1", port)
+
+    run_swarm(LocalSwarm(tmp_path, count=1), story)
 
 
 def test_one_peer_alone_is_a_run(tmp_path: Path) -> None:
@@ -147,7 +178,7 @@ def test_a01_a05_malformed_payloads_are_refused_by_name_and_stop_nobody(tmp_path
         judged = [r for r in refusals if r.outcome == "malformed"]
         assert {r.peer for r in judged} == {"peer-d"}
         assert {r.evidence for r in judged} == {"f+1 signed observations"}
-        named = {r.peer for r in swarm.records(name, trace.Accused) if r.named}
+        named = {r.peer for r in swarm.records(name, telemetry.Accused) if r.named}
         assert named == {"peer-d"}
     assert not any(closed.accepted for closed in swarm.trainees[D].closed)
 
@@ -159,12 +190,12 @@ def test_who_draws_other_start_values_copies_the_right_ones(tmp_path: Path) -> N
         start = initial_state()
         away = replace(start, parameters_D=start.parameters_D + 2.0**-20)
         swarm.up(D, initial=away)
-        await swarm.until(lambda: "on another kind of processor" in swarm.notices(D))
+        await swarm.until(lambda: "the initial weights differ" in swarm.notices(D))
         for name in (A, B, C):
             swarm.up(name)
         await swarm.finished()
         assert len({swarm.root(name) for name in swarm.names}) == 1
-        assert swarm.trainees[D].opened, "it trained, from the others' start"
+        assert swarm.trainees[D].opened, "it trained from the others' start state"
 
     run_swarm(LocalSwarm(tmp_path, rounds=6), story)
 
@@ -183,7 +214,7 @@ def test_a_trainer_that_dies_leaves_a_node_that_votes(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path)
     run_swarm(swarm, story)
     assert equal_roots(swarm)
-    assert "the trainer of this peer is gone" in swarm.notices(D)
+    assert "the trainer has exited" in swarm.notices(D)
     assert swarm.rounds(A)[2].accepted == ("peer-a", "peer-b", "peer-c")
 
 
@@ -222,7 +253,7 @@ def test_c10_all_peers_stop_at_once_and_resume_to_the_same_root(tmp_path: Path) 
     ended = {r: e for name in swarm.names for r, e in swarm.rounds(name).items()}
     assert sorted(ended) == list(range(6))
     trained = [swarm.trainees[name].opened for name in swarm.names]
-    assert all(trained), "after a restart of all, somebody was given nothing to train"
+    assert all(trained), "a trainer was given no round after the restart"
 
 
 class VotesOneRoot:
@@ -255,16 +286,18 @@ def test_a_peer_that_is_needed_and_behind_asks_until_it_gets_the_state(
 ) -> None:
     """A quorum of roots needs the one that is behind, and its questions for the agreed state are
     lost: if it asked once, all would wait for ever."""
-    monkeypatch.setattr(copying, "RETRY_SECONDS", 0.2)
+    monkeypatch.setattr(service, "RETRY_SECONDS", 0.2)
     lost = []
 
     async def story(swarm: LocalSwarm) -> None:
         for name in (A, B, D):
             swarm.up(name, build=VotesOneRoot if name == D else PbftPeer)
-        await swarm.until(lambda: 0 in swarm.rounds(A) and swarm.hosts[A]._current_round() == 2)
+        await swarm.until(
+            lambda: 0 in swarm.rounds(A) and swarm.hosts[A]._node.state.current.number == 2
+        )
         host = swarm.up(C)
-        await swarm.until(lambda: hasattr(host, "_control"))
-        send = host._control.send
+        await swarm.until(lambda: hasattr(host, "_node"))
+        send = host._node.control.send
 
         def lossy(to: PeerId, message: bytes) -> None:
             if message[:1] == STATE and len(lost) < 9:
@@ -272,14 +305,14 @@ def test_a_peer_that_is_needed_and_behind_asks_until_it_gets_the_state(
             else:
                 send(to, message)
 
-        monkeypatch.setattr(host._control, "send", lossy)
+        monkeypatch.setattr(host._node.control, "send", lossy)
         await swarm.finished()
 
     swarm = LocalSwarm(tmp_path)
     run_swarm(swarm, story)
     assert len(lost) == 9
     assert equal_roots(swarm)
-    assert "copying the agreed state" in swarm.notices(C)
+    assert "fetching the agreed state" in swarm.notices(C)
     assert 1 in swarm.rounds(A)
 
 
@@ -287,14 +320,14 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = LIMIT
-        monkeypatch.setattr(copying, "RETRY_SECONDS", 0.2)
+        shutdown.LINGER_SECONDS = LIMIT
+        monkeypatch.setattr(service, "RETRY_SECONDS", 0.2)
         for name in (A, B, D):
             swarm.up(name)
         await swarm.finished(A, B, D)
         host = swarm.up(C)
-        await swarm.until(lambda: hasattr(host, "_control"))
-        send, held = host._control.send, []
+        await swarm.until(lambda: hasattr(host, "_node"))
+        send, held = host._node.control.send, []
 
         def holding(to: PeerId, message: bytes) -> None:
             if message[:1] == STATE and released is False:
@@ -303,10 +336,10 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
                 send(to, message)
 
         released = False
-        monkeypatch.setattr(host._control, "send", holding)
+        monkeypatch.setattr(host._node.control, "send", holding)
         await swarm.until(lambda: len(held) > 3)
         assert host._machine.application.state.phase == RoundPhase.FINISHED
-        host._chronicle.show(force=True)
+        host._recorder.update_status(force=True)
         assert swarm.phase(C) != "finished"
         released = True
         await swarm.finished()
@@ -318,13 +351,13 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
 
 def slow_down(host: PeerHost, seconds: float) -> None:
     """Let copies of the state take so long."""
-    serve = host._data._serve
+    serve = host._node.data.server.send
 
     async def later(*given: Any) -> None:
         await asyncio.sleep(seconds)
         await serve(*given)
 
-    host._data._serve = later  # type: ignore[method-assign]
+    host._node.data.server.send = later  # type: ignore[method-assign]
 
 
 def test_who_comes_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
@@ -332,15 +365,15 @@ def test_who_comes_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
     it, nor did who was still copying it."""
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = 1.0
+        shutdown.LINGER_SECONDS = 1.0
         for name in (A, B, D):
             swarm.up(name)
         await swarm.finished(A, B, D)
-        ends = asyncio.get_running_loop().time() + 2 * ending.LINGER_SECONDS
+        ends = asyncio.get_running_loop().time() + 2 * shutdown.LINGER_SECONDS
         await swarm.until(lambda: asyncio.get_running_loop().time() > ends)
         assert [swarm.status(name)["late"] for name in (A, B, D)] == [[C]] * 3
         for name in (A, B, D):
-            slow_down(swarm.hosts[name], 3 * ending.LINGER_SECONDS)
+            slow_down(swarm.hosts[name], 3 * shutdown.LINGER_SECONDS)
         swarm.up(C)
         await swarm.finished()
         await swarm.until(lambda: all(task.done() for task in swarm.tasks.values()))
@@ -355,7 +388,7 @@ def test_who_is_behind_when_the_run_halts_still_reads_why(tmp_path: Path) -> Non
     for ever for members that had halted and gone."""
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = LIMIT
+        shutdown.LINGER_SECONDS = LIMIT
         build = peer_builder(DoubleVoter, seed=b"two", liars=(A, B))
         for name in (A, B, D):
             swarm.up(name, **({} if name == D else {"build": build}))
@@ -365,7 +398,7 @@ def test_who_is_behind_when_the_run_halts_still_reads_why(tmp_path: Path) -> Non
 
     swarm = LocalSwarm(tmp_path)
     run_swarm(swarm, story)
-    ends = [record for name in swarm.names for record in swarm.records(name, trace.RunEnded)]
+    ends = [record for name in swarm.names for record in swarm.records(name, telemetry.RunEnded)]
     [reason] = {end.reason for end in ends}
     assert "peer-a, peer-b of 4 members in round 0 are convicted" in reason
 
@@ -376,7 +409,7 @@ def test_blocks_that_left_the_memory_are_served_from_the_log(
     monkeypatch.setattr(catchup, "HISTORY_BYTES", 1)
 
     async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = LIMIT
+        shutdown.LINGER_SECONDS = LIMIT
         for name in (A, B, D):
             swarm.up(name)
         await swarm.finished(A, B, D)
@@ -402,7 +435,7 @@ def test_a_state_that_was_damaged_on_the_disk_is_copied_from_the_others(tmp_path
     swarm = LocalSwarm(tmp_path, rounds=8)
     run_swarm(swarm, story)
     assert equal_roots(swarm)
-    assert "passed over a saved state" in swarm.notices(C)
+    assert "skipped an unreadable checkpoint" in swarm.notices(C)
 
 
 def test_an_old_payload_that_goes_before_anybody_looks_at_it_stops_no_node(
@@ -415,16 +448,16 @@ def test_an_old_payload_that_goes_before_anybody_looks_at_it_stops_no_node(
         free = threading.Event()
 
         def payload(name: PeerId, round_: int) -> bytes:
-            free.wait()  # or the store would let go of this one too
+            free.wait()  # or the store would evict this payload too
             return honest(name, round_)
 
         host = swarm.up(A, payload)
-        await swarm.until(lambda: hasattr(host, "_keeper") and host._keeper.ready)
-        host._in_thread(free.wait, lambda _: None)
-        old = host._payloads.put(update(1.0), Round(0))
+        await swarm.until(lambda: hasattr(host, "_node") and host._node.model.ready)
+        host._effects.in_thread(free.wait, lambda _: None)
+        old = host._node.payloads.put(update(1.0), Round(0))
         host._on_stored(B, old)
-        host._payloads.release(Round(1000))
-        assert not host._payloads.has(old)
+        host._node.payloads.release(Round(1000))
+        assert not host._node.payloads.has(old)
         free.set()
         await swarm.finished()
 
@@ -443,12 +476,12 @@ def test_one_folder_serves_one_run_after_another(tmp_path: Path) -> None:
             async with asyncio.timeout(swarm.limit):
                 assert await swarm.tasks.pop(A) == EXIT_FINISHED
             roots.append(swarm.root(A))
-            told.append("another run" in swarm.notices(A))
+            found.append("another run" in swarm.notices(A))
 
     roots: list[str] = []
-    told: list[bool] = []
+    found: list[bool] = []
     run_swarm(LocalSwarm(tmp_path, count=1), story)
-    assert told == [False, True, True]
+    assert found == [False, True, True]
     assert roots[0] == roots[2] != roots[1]
 
 
@@ -470,10 +503,10 @@ def test_a_trainer_with_another_model_is_told_what_to_do(
 
     swarm = LocalSwarm(tmp_path, count=1)
     run_swarm(swarm, story)
-    refused = swarm.trainees[A].over
-    assert refused is not None
-    assert "another model" in refused.reason
-    assert "torchbft admit" in refused.hint
+    rejected = swarm.trainees[A].over
+    assert rejected is not None
+    assert rejected.code == "model-mismatch"
+    assert "torchbft admit" in rejected.hint
 
 
 def test_an_occupied_port_names_its_holder_to_the_trainer_and_leaves_nothing_running(
@@ -481,11 +514,12 @@ def test_an_occupied_port_names_its_holder_to_the_trainer_and_leaves_nothing_run
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
         with socket.create_server(("127.0.0.1", swarm.run.member(A).port)):
-            host = swarm.up(A)
-            with pytest.raises(ConfigError, match=f"in use by process {os.getpid()}") as refused:
+            swarm.up(A)
+            with raises(ConfigError, "port-in-use") as rejected:
                 await swarm.tasks.pop(A)
-        assert "--listen" in refused.value.hint
-        assert not hasattr(host, "_trainer")
+        assert str(os.getpid()) in str(rejected.value)
+        assert "--listen" in rejected.value.hint
+        assert lock_holder(tmp_path / A) is None
         swarm.up(A)
         await swarm.finished()
 
@@ -498,7 +532,7 @@ def test_a_folder_that_another_process_uses_is_left_alone(tmp_path: Path) -> Non
         await swarm.until(lambda: swarm.phase(A) != "")
         second = swarm.tasks[A]
         swarm.up(A)
-        with pytest.raises(StorageError, match="in use by process"):
+        with raises(StorageError, "directory-locked"):
             await swarm.tasks[A]
         swarm.tasks[A] = second
 
@@ -542,11 +576,11 @@ def test_c28_a_damaged_record_is_refused_with_its_offset_and_the_others_go_on(
         place = 60 if where == "middle" else len(whole) - 40
         path.write_bytes(whole[:place] + bytes([whole[place] ^ 4]) + whole[place + 1 :])
         swarm.up(C)
-        with pytest.raises(CorruptLogError, match=r"damaged at byte \d+") as refused:
+        with raises(CorruptLogError, "corrupt-log") as rejected:
             await swarm.tasks.pop(C)
-        assert str(path) in str(refused.value)
-        assert 0 < refused.value.offset <= place
-        assert path.stat().st_size == len(whole), "nothing was repaired or cut"
+        assert str(path) in str(rejected.value)
+        assert 0 < rejected.value.offset <= place
+        assert path.stat().st_size == len(whole), "the log was not modified"
         await swarm.finished(A, B, D)
 
     swarm = LocalSwarm(tmp_path, rounds=4)
@@ -560,27 +594,27 @@ def test_a_full_disk_stops_its_peer_with_one_line_and_nobody_else(
 ) -> None:
     full = OSError(errno.ENOSPC, "No space left on device")
 
-    def refuse(host: PeerHost) -> None:
+    def fill_disk(host: PeerHost) -> None:
         def fails(*_: object, **__: object) -> Any:
             raise StorageError("writing failed: the disk is full", where="here", hint="free space")
 
         if where == "log":
             monkeypatch.setattr(host._logs["votes"], "append", fails)
         elif where == "payload":
-            monkeypatch.setattr(host._payloads, "put", fails)
+            monkeypatch.setattr(host._node.payloads, "put", fails)
         else:
-            monkeypatch.setattr(host._keeper._checkpoints, "save", fails)
+            monkeypatch.setattr(host._node.model._checkpoints, "save", fails)
 
         def trace_fails(*_: object) -> None:
             raise full
 
-        monkeypatch.setattr(host._chronicle._writer, "write", trace_fails)
+        monkeypatch.setattr(host._recorder._writer, "write", trace_fails)
 
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
         await swarm.until(lambda: 0 in swarm.rounds(C))
-        refuse(swarm.hosts[C])
+        fill_disk(swarm.hosts[C])
         assert await swarm.tasks.pop(C) == EXIT_FAILED
         await swarm.finished(A, B, D)
 
@@ -630,13 +664,15 @@ def test_a_defect_of_ours_ends_the_node_and_never_leaves_it_deaf(
         await swarm.until(lambda: 0 in swarm.rounds(A))
         target = {
             "machine": (host._machine, "handle"),
-            "work": (host._keeper, "inspect"),
-            "result": (host._chronicle, "contributed"),
+            "work": (host._node.model, "payload_error"),
+            "result": (host._recorder, "trained"),
         }[place]
         monkeypatch.setattr(*target, broken)
         if place == "work":
-            host._exchange.verdicts.clear()
-            host._in_thread(lambda: host._keeper.inspect(bytes(32)), lambda _: None)
+            host._payloads.verdicts.clear()
+            host._effects.in_thread(
+                lambda: host._node.model.payload_error(bytes(32)), lambda _: None
+            )
         assert await swarm.tasks.pop(A) == EXIT_FAILED
 
     run_swarm(LocalSwarm(tmp_path, count=1, rounds=50), story)
@@ -649,7 +685,7 @@ def test_old_rounds_are_pushed_to_nobody(tmp_path: Path) -> None:
         for name in (A, B, C):
             swarm.up(name)
         await swarm.until(lambda: 7 in swarm.rounds(A))
-        waiting = {label.round for label, _ in swarm.hosts[A]._data._pushes}
+        waiting = {label.round for label, _ in swarm.hosts[A]._node.data.pusher.tasks}
         assert len(waiting) <= 4
         await swarm.finished(A, B, C)
 
@@ -662,14 +698,14 @@ def test_the_same_bytes_in_each_round_are_kept_as_long_as_a_round_needs_them(
 ) -> None:
     """Old payloads are let go of; one that a later round opens again is not old, even if nobody
     pushed it again. Their files stay, so the run can be verified."""
-    monkeypatch.setattr(data, "ROUNDS_SERVED", 1)
-    push = data.DataPlane.push
+    monkeypatch.setattr(plane, "ROUNDS_SERVED", 1)
+    push = plane.DataPlane.push
 
     def once(plane: Any, root: bytes, to: Any, label: Any) -> None:
         if label[0] == 0:
             push(plane, root, to, label)
 
-    monkeypatch.setattr(data.DataPlane, "push", once)
+    monkeypatch.setattr(plane.DataPlane, "push", once)
 
     async def story(swarm: LocalSwarm) -> None:
         hosts = [
@@ -678,9 +714,9 @@ def test_the_same_bytes_in_each_round_are_kept_as_long_as_a_round_needs_them(
         ]
         await swarm.finished()
         for host in hosts:
-            held = host._payloads.roots()
+            held = host._node.payloads.roots()
             assert payload_root(update(1.0)) in held
-            assert min(held.values()) >= 2, "what was given in early rounds only is released"
+            assert min(held.values()) >= 2, "payloads of early rounds are released"
             assert len(list((tmp_path / A / "payloads").glob("[0-9]*/*"))) == 2 * 5 + 1
 
     swarm = LocalSwarm(tmp_path, rounds=5, timing=PATIENT)
@@ -700,10 +736,14 @@ def test_who_was_never_connected_is_told_so_and_the_trace_has_the_model_s_size(
 
     swarm = LocalSwarm(tmp_path, rounds=1)
     run_swarm(swarm, story)
-    (accused,) = swarm.records(A, trace.Accused)
-    assert (accused.peer, accused.named, accused.reason) == ("peer-d", False, trace.NOT_CONNECTED)
-    told = [record.parameters for record in swarm.records(A, trace.RunStarted)]
-    assert told == [0, initial_state().layout.parameter_count]
+    (accused,) = swarm.records(A, telemetry.Accused)
+    assert (accused.peer, accused.named, accused.reason) == (
+        "peer-d",
+        False,
+        telemetry.NOT_CONNECTED,
+    )
+    found = [record.parameters for record in swarm.records(A, telemetry.RunStarted)]
+    assert found == [0, initial_state().layout.parameter_count]
 
 
 def test_verdicts_on_payloads_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -713,7 +753,7 @@ def test_verdicts_on_payloads_are_bounded(tmp_path: Path, monkeypatch: pytest.Mo
         for name in swarm.names:
             swarm.up(name)
         await swarm.finished()
-        assert len(swarm.hosts[A]._exchange.verdicts) <= 3
+        assert len(swarm.hosts[A]._payloads.verdicts) <= 3
 
     swarm = LocalSwarm(tmp_path, rounds=5)
     run_swarm(swarm, story)
@@ -728,12 +768,10 @@ def test_c11_a_peer_that_waits_says_for_whom(tmp_path: Path) -> None:
 
     swarm = LocalSwarm(tmp_path)
     run_swarm(swarm, story)
-    notice = next(r for r in swarm.records(A, trace.Notice) if "waiting for" in r.text)
+    notice = next(r for r in swarm.records(A, telemetry.Notice) if "waiting for" in r.text)
     assert notice.waiting_for == ("peer-b", "peer-c", "peer-d")
     assert "not connected: peer-b, peer-c, peer-d" in notice.text
-    assert "or are done with the run" in notice.text, (
-        "who comes after the end must not wait unknowing"
-    )
+    assert NO_PEER_CONNECTED in notice.text
     assert swarm.status(A)["waiting_for"] == ["peer-b", "peer-c", "peer-d"]
 
 
@@ -756,9 +794,9 @@ def test_effects_are_carried_out_in_order_and_durable_before_they_are_sent(
         monkeypatch.setattr(AppendLog, "append", appended)
         monkeypatch.setattr(AppendLog, "sync", synced)
         host = swarm.up(A, build=PbftPeer)
-        await swarm.until(lambda: hasattr(host, "_control"))
+        await swarm.until(lambda: hasattr(host, "_node"))
         for call in ("send", "broadcast"):
-            monkeypatch.setattr(host._control, call, lambda *_: order.append("send"))
+            monkeypatch.setattr(host._node.control, call, lambda *_: order.append("send"))
         await swarm.finished()
 
     run_swarm(LocalSwarm(tmp_path, count=1), story)

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 import node_swarm
 import torchbft
 from node_swarm import LocalSwarm, run_swarm
-from torchbft.node import shutdown as ending
+from torchbft.node import shutdown
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import Data, Task, dump_run
 from torchbft.pytorch.links.ipc import ProcessLink
@@ -31,7 +31,7 @@ def build(width=8, error=0.0):
     return model
 
 
-class Members:
+class FrozenRun:
     """A version 2 run whose trainers are plain loops in threads. All unfreeze in round 2."""
 
     def __init__(self, directory, monkeypatch, timing=node_swarm.PATIENT, **fields):
@@ -46,7 +46,7 @@ class Members:
         self.samples = dict.fromkeys(self.swarm.names, SAMPLES)
         self.sessions, self.done = {}, set()
         monkeypatch.setattr(node_swarm, "Trainee", self._trainer)
-        monkeypatch.setattr(ending, "LINGER_SECONDS", 60.0)
+        monkeypatch.setattr(shutdown, "LINGER_SECONDS", 60.0)
 
     def _trainer(self, name, endpoint, *_):
         return threading.Thread(target=self._train, args=(name, endpoint), daemon=True)
@@ -80,7 +80,7 @@ class Members:
 
 
 def test_a_large_model_is_shared_through_mappings_and_replays(tmp_path, monkeypatch):
-    members = Members(tmp_path, monkeypatch)
+    members = FrozenRun(tmp_path, monkeypatch)
     members.models = {name: build(width=1100) for name in members.models}
     members.run()
     assert members.agree(A, B, C, D)
@@ -94,7 +94,7 @@ def test_a_large_model_is_shared_through_mappings_and_replays(tmp_path, monkeypa
 
 
 def test_a_member_that_missed_the_unfreezing_copies_the_larger_state(tmp_path, monkeypatch):
-    members = Members(tmp_path, monkeypatch, timing=node_swarm.TIMING)
+    members = FrozenRun(tmp_path, monkeypatch, timing=node_swarm.TIMING)
     members.run([A, B, C], [D])
     assert members.sessions[D].over.status == "finished"
     assert members.agree(A, B, C, D)
@@ -102,7 +102,7 @@ def test_a_member_that_missed_the_unfreezing_copies_the_larger_state(tmp_path, m
 
 def test_a_member_with_other_frozen_weights_is_named_and_halts(tmp_path, monkeypatch, caplog):
     timing = msgspec.structs.replace(node_swarm.TIMING, first_round=60.0, open_floor=2.0)
-    members = Members(tmp_path, monkeypatch, timing=timing)
+    members = FrozenRun(tmp_path, monkeypatch, timing=timing)
     members.models[D] = build(error=0.5)
 
     async def story(swarm):
@@ -121,7 +121,7 @@ def test_a_member_with_other_frozen_weights_is_named_and_halts(tmp_path, monkeyp
 
 def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypatch):
     root = initial_state(build(), local_run()).root().hex()
-    members = Members(tmp_path, monkeypatch, task=Task(start_root=root))
+    members = FrozenRun(tmp_path, monkeypatch, task=Task(start_root=root))
     members.models[D] = build(error=1e-6)
     members.run()
     assert members.agree(A, B, C, D)
@@ -130,7 +130,7 @@ def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypat
 
 @pytest.mark.parametrize("differs", [True, False])
 def test_a_member_with_other_data_is_named(tmp_path, monkeypatch, caplog, differs):
-    members = Members(tmp_path, monkeypatch)
+    members = FrozenRun(tmp_path, monkeypatch)
     members.samples[C] = SAMPLES + differs
     members.run()
     assert (f"the dataset of {C} differs" in caplog.text) == differs

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from torchbft.node import ipc as link
+from checks import raises
+from torchbft.node import ipc
 from torchbft.node.ipc import (
     MAX_HEADER_BYTES,
     BeginRun,
@@ -85,14 +86,12 @@ def test_every_message_arrives_whole_with_its_memory_and_leaves_nothing_open(
     assert descriptors() == before
 
 
-def test_large_and_empty_memory_is_shared_and_not_sent(
+def test_large_and_empty_memory_is_descriptor_for_and_not_sent(
     pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
-    large = os.urandom(1 << 20) * 8
-    left.send(
-        OpenRound(0, True, ()), large, b""
-    )  # far beyond the socket's buffer: nobody reads yet
+    large = os.urandom(1 << 20) * 8  # far larger than the socket buffer, and nothing reads yet
+    left.send(OpenRound(0, True, ()), large, b"")
     delivery = right.receive()
     assert delivery is not None
     assert delivery.blobs[0].view == large
@@ -107,7 +106,7 @@ def test_taking_a_blob_that_did_not_come_is_a_decode_error(
     left.send(SubmitUpdate(0, ROOT, 0.5))
     delivery = right.receive()
     assert delivery is not None
-    with pytest.raises(DecodeError, match="lacks its shared memory"):
+    with raises(DecodeError, "decode"):
         delivery.take()
 
 
@@ -170,7 +169,7 @@ def test_a_header_beyond_its_bounds_is_refused_before_anything_is_read(
 ) -> None:
     left, right = pair
     left.socket.sendall(struct.pack("!II", length, count) + b"body")
-    with pytest.raises(DecodeError, match="breaks its bounds"):
+    with raises(DecodeError, "decode"):
         right.receive()
 
 
@@ -199,7 +198,7 @@ def test_a_descriptor_that_is_no_memory_is_refused_and_closed(
     body = encode(TrainerHello(ROOT))
     socket.send_fds(left.socket, [struct.pack("!II", len(body), 2) + body], [folder, folder])
     os.close(folder)
-    with pytest.raises(DecodeError, match="no memory"):
+    with raises(DecodeError, "decode"):
         right.receive()
     assert descriptors() == before
 
@@ -220,7 +219,7 @@ def test_sending_to_a_process_that_is_gone_says_so_and_closes_the_memory(
     left, right = pair
     right.close()
     before = descriptors()
-    with pytest.raises(HaltError, match="other process of this peer is gone") as gone:
+    with raises(HaltError, "ipc-closed") as gone:
         left.send(TrainerHello(ROOT), b"state", b"more")
     assert "node.log" in gone.value.hint
     assert descriptors() == before
@@ -231,14 +230,14 @@ def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
 ) -> None:
     left, _ = pair
     before = descriptors()
-    shared = link._shared
+    shared = ipc._descriptor_for
 
     def second_fails(data: bytes | memoryview) -> int:
         if data == b"more":
             raise OSError(28, "No space left on device")
         return shared(data)
 
-    monkeypatch.setattr(link, "_shared", second_fails)
+    monkeypatch.setattr(ipc, "_descriptor_for", second_fails)
     with pytest.raises(HaltError, match="No space left"):
         left.send(TrainerHello(ROOT), b"state", b"more")
     assert descriptors() == before
@@ -259,6 +258,6 @@ def test_what_keeps_a_node_from_starting_fits_into_one_message(
 ) -> None:
     over = startup_failure(error)
     assert (over.status, over.reason) == (status, str(error))
-    assert over.hint == getattr(error, "hint", "")
+    assert (over.hint, over.code) == (getattr(error, "hint", ""), getattr(error, "code", ""))
     long = startup_failure(ConfigError("x" * 10_000, hint="y" * 10_000))
     assert len(encode(long)) < MAX_HEADER_BYTES

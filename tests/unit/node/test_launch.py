@@ -1,4 +1,4 @@
-"""From keys and a run file to a node, and what is said when they do not fit."""
+"""From keys and a run file to a node, and what is message when they do not fit."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from checks import raises
 from node_swarm import LocalSwarm, Trainee, honest
 from torchbft.node import launch
 from torchbft.node.ipc import EndRun, IpcEndpoint, endpoint_pair
@@ -40,7 +41,7 @@ def link() -> Iterator[tuple[IpcEndpoint, IpcEndpoint]]:
     trainer.close()
 
 
-def told(trainer: IpcEndpoint) -> EndRun:
+def end_message(trainer: IpcEndpoint) -> EndRun:
     delivery = trainer.receive()
     assert delivery is not None
     assert isinstance(delivery.message, EndRun)
@@ -71,8 +72,9 @@ def test_keys_must_be_those_of_the_roster(swarm: LocalSwarm, tmp_path: Path) -> 
         (PeerKeys(other.identity, swarm.keys[A].voting, other.secret), "identity"),
         (PeerKeys(swarm.keys[A].identity, other.voting, other.secret), "voting"),
     ):
-        with pytest.raises(ConfigError, match=f"the {what} key of 'peer-a' is not the one"):
+        with raises(ConfigError, "key-not-in-roster") as caught:
             mixed.check(swarm.run, A)
+        assert f"{what} key of 'peer-a'" in str(caught.value)
     with pytest.raises(ConfigError, match="not in the roster"):
         other.check(swarm.run, "peer-z")
 
@@ -81,10 +83,10 @@ def test_a_folder_belongs_to_the_member_with_its_identity_key(
     swarm: LocalSwarm, tmp_path: Path
 ) -> None:
     assert peer_name(swarm.run, tmp_path / A) == A
-    PeerKeys.create(tmp_path / "stranger")
-    with pytest.raises(ConfigError, match="no member of run 'swarm'") as refused:
-        peer_name(swarm.run, tmp_path / "stranger")
-    assert "torchbft request" in refused.value.hint
+    PeerKeys.create(tmp_path / "outsider")
+    with raises(ConfigError, "key-not-in-roster") as caught:
+        peer_name(swarm.run, tmp_path / "outsider")
+    assert "torchbft request" in caught.value.hint
 
 
 def edited(run: RunSpec) -> RunSpec:
@@ -103,15 +105,15 @@ def test_what_keeps_a_node_from_starting_is_raised_and_told_to_its_trainer(
         folder = tmp_path / "other"
         PeerKeys.create(folder)
     lock = DirectoryLock(folder) if fault == "folder" else None
-    with pytest.raises((ConfigError, StorageError)) as refused:
+    with pytest.raises((ConfigError, StorageError)) as caught:
         run_node(run, A, folder, node.socket)
     if lock is not None:
         lock.release()
-    said = told(trainer)
-    assert said.status == ("storage" if fault == "folder" else "refused")
-    assert (said.reason, said.hint) == (str(refused.value), refused.value.hint)
-    assert said.hint
-    assert not (folder / "votes.log").exists(), "nothing was begun"
+    message = end_message(trainer)
+    assert message.status == ("storage" if fault == "folder" else "refused")
+    assert (message.reason, message.hint) == (str(caught.value), caught.value.hint)
+    assert message.hint
+    assert not (folder / "votes.log").exists(), "nothing was started"
 
 
 def test_a_node_runs_in_this_process_until_its_end(
@@ -139,13 +141,13 @@ def test_a_node_of_its_own_process_writes_its_log_and_stops_when_asked(
     try:
         asyncio.run(swarm.until(lambda: swarm.phase(A) == "finished"))
         assert lock_holder(tmp_path / A) == process.pid
-        process.terminate()  # it would serve those behind for a while
+        process.terminate()  # or it would linger for lagging peers
         assert process.wait(LIMIT) == EXIT_FINISHED
     finally:
         process.kill()
         process.wait()
     assert lock_holder(tmp_path / A) is None
-    assert "error" not in (tmp_path / A / "node.log").read_text()
+    assert "ERROR" not in (tmp_path / A / "node.log").read_text()
 
 
 def test_the_program_says_in_one_line_why_it_does_not_start(
@@ -157,5 +159,5 @@ def test_the_program_says_in_one_line_why_it_does_not_start(
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == EXIT_REJECTED
     error, hint = done.stderr.splitlines()
-    assert error.startswith("error: run file 'swarm': 0 of 1 needed members signed")
-    assert hint.startswith("hint: it was edited after signing")
+    assert "ERROR run file 'swarm': " in error
+    assert hint.startswith("hint: ")

@@ -7,24 +7,24 @@ import re
 from collections.abc import Sequence
 
 import pytest
+from prometheus_client import generate_latest
 
+from torchbft.net.http import HttpServer
 from torchbft.net.metering import Meter
-from torchbft.net.ports import free_ports
-from torchbft.node.telemetry.prometheus import MAX_HEAD_BYTES, METRICS, Metrics, MetricsServer
-from torchbft.primitives import telemetry as trace
-from torchbft.primitives.errors import ConfigError
+from torchbft.node.telemetry.prometheus import METRICS, Metrics
+from torchbft.primitives import telemetry
 
-RECORDS: Sequence[trace.Record] = (
-    trace.BlockFinalized(at=0, height=6, view=2, txs=4, bytes=9, seconds=0.25),
-    trace.BlockFinalized(at=0, height=7, view=0, txs=4, bytes=9, seconds=0.5),
-    trace.BlockFinalized(at=0, height=8, view=0, txs=0, bytes=0, seconds=0.0),
-    trace.Certified(at=0, height=7, view=1),
-    trace.RoundEnded(at=0, round=3, void=False, train_seconds=2.0, consensus_seconds=0.5),
-    trace.RoundEnded(at=0, round=4, void=True, reason="too few"),
-    trace.Accused(at=0, peer="peer-c", fault="late", round=3, named=False, reason="late"),
-    trace.Notice(at=0, text="counts for nothing"),
+RECORDS: Sequence[telemetry.Record] = (
+    telemetry.BlockFinalized(at=0, height=6, view=2, txs=4, bytes=9, seconds=0.25),
+    telemetry.BlockFinalized(at=0, height=7, view=0, txs=4, bytes=9, seconds=0.5),
+    telemetry.BlockFinalized(at=0, height=8, view=0, txs=0, bytes=0, seconds=0.0),
+    telemetry.Certified(at=0, height=7, view=1),
+    telemetry.RoundEnded(at=0, round=3, void=False, train_seconds=2.0, consensus_seconds=0.5),
+    telemetry.RoundEnded(at=0, round=4, void=True, reason="too few"),
+    telemetry.Accused(at=0, peer="peer-c", fault="late", round=3, named=False, reason="late"),
+    telemetry.Notice(at=0, text="counts for nothing"),
 )
-TOLD = {
+EXPECTED = {
     "torchbft_height": 8,
     "torchbft_round": 4,
     'torchbft_rounds_total{outcome="counted"}': 1,
@@ -61,45 +61,37 @@ def samples(text: str) -> dict[str, float]:
 
 
 def test_records_are_counted() -> None:
-    found = samples(counted().text())
-    assert {name: value for name, value in found.items() if "bytes" not in name} == TOLD
+    found = samples(generate_latest(counted()).decode())
+    assert {name: value for name, value in found.items() if "bytes" not in name} == EXPECTED
     assert found['torchbft_sent_bytes_total{plane="control"}'] == 0
 
 
 def test_every_figure_is_described_once_and_before_its_values() -> None:
-    lines = counted().text().splitlines()
+    lines = generate_latest(counted()).decode().splitlines()
     for name in METRICS:
         of = [line for line in lines if re.search(rf"\btorchbft_{name}\b", line)]
         assert [line.split()[1] for line in of[:2]] == ["HELP", "TYPE"]
         assert not any(line.startswith("#") for line in of[2:])
 
 
-async def ask(port: int, request: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(request)
-    try:
-        return await reader.read()
-    except ConnectionResetError:
-        return b""
-    finally:
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [("GET /metrics", 200), ("GET /metrics?x=1", 200), ("GET /", 404), ("POST /metrics", 404)],
+)
+def test_only_get_metrics_is_served(request_line: str, status: int) -> None:
+    async def fetch() -> bytes:
+        server = HttpServer(counted().respond)
+        reader, writer = await asyncio.open_connection("127.0.0.1", await server.open())
+        writer.write(f"{request_line} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        response = await reader.read()
         writer.close()
-
-
-def test_it_is_served_to_who_asks_properly_whatever_others_do() -> None:
-    async def story() -> None:
-        (port,) = free_ports(1)
-        server = MetricsServer(counted())
-        await server.open(port)
-        with pytest.raises(ConfigError, match="the port is in use"):
-            await MetricsServer(counted()).open(port)
-        assert await ask(port, b"GET / HTTP/1.1\r\n\r\n") == await ask(port, b"\x16\x03\r\n\r\n")
-        assert await ask(port, b"GET /metrics " + bytes(2 * MAX_HEAD_BYTES)) == b""
-        answer = await ask(port, b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        head, body = answer.split(b"\r\n\r\n")
-        assert head.startswith(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4")
-        assert samples(body.decode()).items() >= TOLD.items()
         await server.close()
-        with pytest.raises(ConnectionRefusedError):
-            await ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
+        return response
 
-    asyncio.run(story())
+    head, body = asyncio.run(fetch()).split(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 %d" % status)
+    assert b"Content-Type: text/plain; version=0.0.4" in head
+    if status == 200:
+        assert samples(body.decode()).items() >= EXPECTED.items()
+    else:
+        assert body == b""

@@ -163,13 +163,13 @@ def test_a_node_may_prune_while_the_verifier_reads(
 ) -> None:
     """Round 0 is there when payloads are hashed, and gone when it is to be aggregated."""
     finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=ROUNDS * ROUND_BYTES))
-    through = verify_module.LedgerReplay.through
+    original = verify_module.LedgerReplay.replay
 
     def after_pruning(replay: Any, chain: Any) -> None:
         delete_rounds(tmp_path, 0)
-        through(replay, chain)
+        original(replay, chain)
 
-    monkeypatch.setattr(verify_module.LedgerReplay, "through", after_pruning)
+    monkeypatch.setattr(verify_module.LedgerReplay, "replay", after_pruning)
     verdict = verify(tmp_path)
     assert verdict.ok, verdict.problems
     assert 0 in verdict.not_replayed
@@ -190,7 +190,7 @@ def test_a_member_that_needs_pruned_payloads_copies_the_state(tmp_path: Path) ->
 
     swarm = swarm_in(tmp_path, TIMING, version=2, storage=Storage(payload_budget_bytes=1))
     run_swarm(swarm, story)
-    assert "copying the agreed state" in swarm.notices(LATE)
+    assert "fetching the agreed state" in swarm.notices(LATE)
     verdict = verify(tmp_path)
     assert verdict.ok, verdict.problems
     assert {swarm.root(name) for name in swarm.names} == {verdict.rounds[-1].root}
@@ -203,10 +203,10 @@ def test_a_member_whose_payloads_are_pruned_before_it_aggregates_them_catches_up
         late = [swarm.up(name) for name in swarm.names][-1]
         apply, pruned = ModelStore.apply, threading.Event()
 
-        def delayed(keeper: ModelStore, round_: int, *rest: Any) -> Any:
-            if keeper is late._keeper and round_ == 1:
+        def delayed(store: ModelStore, round_: int, *rest: Any) -> Any:
+            if store is late._node.model and round_ == 1:
                 pruned.wait(swarm.limit)
-            return apply(keeper, round_, *rest)
+            return apply(store, round_, *rest)
 
         monkeypatch.setattr(ModelStore, "apply", delayed)
         try:

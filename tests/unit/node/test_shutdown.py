@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from torchbft.node import shutdown as ending
+from torchbft.node import shutdown
 from torchbft.node.shutdown import GracefulShutdown
-from torchbft.node.supervisor import EXIT_FINISHED
+from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.state import RoundPhase
 
@@ -21,8 +21,8 @@ def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Who crashed between its last contribution and the last root found nobody when it was back."""
-    monkeypatch.setattr(ending, "LINGER_SECONDS", 0.01)
-    late: list[list[PeerId]] = []
+    monkeypatch.setattr(shutdown, "LINGER_SECONDS", 0.01)
+    late: list[object] = []
 
     async def story() -> None:
         accepted = [SimpleNamespace(author=name, payload_length=8) for name in (A, B, C)]
@@ -31,23 +31,22 @@ def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
         control: Any = SimpleNamespace(
             endpoint=SimpleNamespace(roster={A: 0, B: 0, C: 0}), broadcast=lambda message: None
         )
-        chronicle: Any = SimpleNamespace(
-            show=lambda force, late: shown(late), notice=lambda text: None
-        )
-        application: Any = SimpleNamespace(state=state)
-        ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        end = GracefulShutdown(A, application, control, chronicle, ended.set_result)
-        state.phase = RoundPhase.FINISHED
 
-        def shown(names: list[PeerId]) -> None:
-            late.append(names)
+        def emit(event: StatusChanged) -> None:
+            late.append(event.fields["late"])
             if len(late) == 3:
-                asyncio.get_running_loop().call_soon(end.finished, C)
+                asyncio.get_running_loop().call_soon(graceful.on_finished, C)
 
-        end.finished(A)
-        end.finished(B)
-        end.serve()
-        assert await ended == EXIT_FINISHED
+        node: Any = SimpleNamespace(
+            me=A, state=state, control=control, emit=emit, notice=lambda text: None
+        )
+        done = asyncio.Event()
+        graceful = GracefulShutdown(node, done.set)
+        state.phase = RoundPhase.FINISHED
+        graceful.on_finished(A)
+        graceful.on_finished(B)
+        graceful.start()
+        await done.wait()
 
     asyncio.run(asyncio.wait_for(story(), 30.0))
     assert late == [[C], [C], [C], []]

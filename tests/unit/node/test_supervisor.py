@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from torchbft.node import supervisor as module
+from torchbft.node import supervisor
 from torchbft.node.supervisor import (
     EXIT_FAILED,
     EXIT_FINISHED,
@@ -44,7 +44,7 @@ def stay(name: PeerId, sock: socket.socket) -> int:
         signal.pause()
 
 
-def ending(code: int) -> Role:
+def exiting(code: int) -> Role:
     return lambda name, sock: code
 
 
@@ -65,7 +65,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     made: list[Supervisor] = []
 
     def starting(node: Role, trainer: Role, *names: PeerId) -> Supervisor:
-        for number, stream in ((1, "stdout"), (2, "stderr")):  # instead of what pytest put there
+        for number, stream in ((1, "stdout"), (2, "stderr")):  # replace pytest's capturing streams
             plain = open(number, "w", buffering=1, closefd=False)  # noqa: SIM115
             monkeypatch.setattr(sys, stream, plain)
         folders = {name: tmp_path / name for name in names or (A,)}
@@ -79,7 +79,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     yield starting
     for running in made:
         running.stop()
-        assert all(not seat.pids for seat in running.peers.values())
+        assert all(not peer.pids for peer in running.peers.values())
 
 
 def alive(pid: int) -> bool:
@@ -129,7 +129,7 @@ def test_a_trainer_whose_node_was_killed_is_ended_whatever_it_does(start: Start)
 def test_a_stopped_process_does_not_keep_the_supervisor(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "STOP_GRACE", 0.1)
+    monkeypatch.setattr(supervisor, "STOP_GRACE", 0.1)
     running = start(stay, stay)
     pids = dict(running.peers[A].pids)
     os.kill(pids["node"], signal.SIGSTOP)
@@ -139,7 +139,7 @@ def test_a_stopped_process_does_not_keep_the_supervisor(
 
 @pytest.mark.parametrize("code", [EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED])
 def test_who_ended_for_good_is_not_started_again(start: Start, code: int) -> None:
-    running = start(ending(code), wait)
+    running = start(exiting(code), wait)
     until(running, lambda: not running.running)
     assert running.peers[A].restarts == 0
     assert running.peers[A].codes["node"] == code
@@ -147,14 +147,14 @@ def test_who_ended_for_good_is_not_started_again(start: Start, code: int) -> Non
 
 @pytest.mark.parametrize("code", [EXIT_FAILED, EXIT_RESTART])
 def test_who_failed_is_started_again_more_and_more_slowly(start: Start, code: int) -> None:
-    running = start(ending(code), wait)
-    seat = running.peers[A]
+    running = start(exiting(code), wait)
+    peer = running.peers[A]
     waits: list[float] = []
-    while seat.restarts < 3:
-        until(running, lambda: seat.start_again_at is not None)
-        waits.append(seat.backoff)
-        restarts = seat.restarts
-        until(running, lambda count=restarts: seat.restarts > count)  # type: ignore[misc]
+    while peer.restarts < 3:
+        until(running, lambda: peer.restart_at is not None)
+        waits.append(peer.backoff)
+        restarts = peer.restarts
+        until(running, lambda count=restarts: peer.restarts > count)  # type: ignore[misc]
     assert waits == sorted(waits)
     assert waits[0] < waits[-1] <= MAX_BACKOFF
 
@@ -162,14 +162,14 @@ def test_who_failed_is_started_again_more_and_more_slowly(start: Start, code: in
 def test_a_peer_that_dies_too_often_is_left_down(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "MAX_RESTARTS", 2)
-    running = start(ending(EXIT_FAILED), wait)
+    monkeypatch.setattr(supervisor, "MAX_RESTARTS", 2)
+    running = start(exiting(EXIT_FAILED), wait)
     until(running, lambda: not running.running)
     assert running.peers[A].restarts == 2
 
 
 def test_a_node_goes_on_without_a_trainer_that_gave_up(start: Start) -> None:
-    running = start(stay, ending(EXIT_FAILED))
+    running = start(stay, exiting(EXIT_FAILED))
     until(running, lambda: "trainer" in running.peers[A].codes)
     running.poll()
     assert "node" in running.peers[A].pids
@@ -179,17 +179,21 @@ def test_a_node_goes_on_without_a_trainer_that_gave_up(start: Start) -> None:
 def test_an_error_in_a_role_is_one_line_in_its_log_and_a_defect_a_traceback(
     start: Start, tmp_path: Path
 ) -> None:
-    def refused(name: PeerId, sock: socket.socket) -> int:
-        raise ConfigError("no such thing", where="run file", hint="look again")
+    def rejected(name: PeerId, sock: socket.socket) -> int:
+        raise ConfigError(
+            "no such thing", where="run file", hint="look again", code="no-such-thing"
+        )
 
     def broken(name: PeerId, sock: socket.socket) -> int:
         raise ZeroDivisionError("a defect")
 
-    running = start(refused, broken)
+    running = start(rejected, broken)
     until(running, lambda: not running.running)
     assert running.peers[A].codes == {"node": EXIT_REJECTED, "trainer": EXIT_FAILED}
-    assert (tmp_path / A / "node.log").read_text() == (
-        "error: run file: no such thing\nhint: look again\n"
+    assert (
+        (tmp_path / A / "node.log")
+        .read_text()
+        .endswith(" ERROR run file: no such thing [no-such-thing]\nhint: look again\n")
     )
     log = (tmp_path / A / "trainer.log").read_text()
     assert "Traceback" in log
@@ -224,7 +228,7 @@ def test_stop_asks_first_and_leaves_no_child(start: Start, tmp_path: Path) -> No
     running = start(polite, stay, A, B)
     logs = [tmp_path / name / "node.log" for name in (A, B)]
     until(running, lambda: all(log.exists() and "ready" in log.read_text() for log in logs))
-    pids = [pid for seat in running.peers.values() for pid in seat.pids.values()]
+    pids = [pid for peer in running.peers.values() for pid in peer.pids.values()]
     running.stop()
     assert not any(alive(pid) for pid in pids)
     assert all("asked to leave" in log.read_text() for log in logs)
@@ -234,6 +238,6 @@ def test_stop_asks_first_and_leaves_no_child(start: Start, tmp_path: Path) -> No
 
 
 def test_killing_what_does_not_run_says_so(start: Start) -> None:
-    running = start(ending(EXIT_FINISHED), ending(EXIT_FINISHED))
+    running = start(exiting(EXIT_FINISHED), exiting(EXIT_FINISHED))
     until(running, lambda: not running.running)
     assert not running.kill(A)

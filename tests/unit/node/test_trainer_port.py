@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -25,8 +26,9 @@ from torchbft.node.ipc import (
     endpoint_pair,
 )
 from torchbft.node.model_store import StoredState
-from torchbft.node.trainer_port import ContributionResult, TrainerPort, TrainingAssignment
+from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError
+from torchbft.protocols.round.results import RoundResult
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.tensors.state import AgreedState
@@ -57,12 +59,14 @@ class Wired:
     def __init__(self, state: AgreedState, folder: Path) -> None:
         self.state, self.folder = state, folder
         self.saved = self.save(state)
-        ours, self.trainer = endpoint_pair()
+        self.ours, self.trainer = endpoint_pair()
         self.trainer.socket.settimeout(LIMIT)
-        self.loop, self.heard = Loop(), []  # type: ignore[var-annotated]
-        self.outcomes: dict[int, ContributionResult] = {}
+        self.loop, self.received = Loop(), []  # type: ignore[var-annotated]
+        self.outcomes: dict[int, RoundResult] = {}
         before = set(threading.enumerate())
-        self.port = TrainerPort(ours, self.loop, self.heard.append, ("peer-a", "peer-b"))  # type: ignore[arg-type]
+        self.port = TrainerPort(self.ours, ("peer-a", "peer-b"), lambda: self.saved, self.ended)
+        with mock.patch("asyncio.get_running_loop", return_value=self.loop):
+            self.port.listen(self.received.append)
         (self.reader,) = set(threading.enumerate()) - before
 
     def save(self, state: AgreedState) -> StoredState:
@@ -70,31 +74,31 @@ class Wired:
         state.save(path)
         return StoredState(state, path.open("rb"))
 
-    def ended(self, round_: int) -> ContributionResult:
-        return self.outcomes.get(round_, ContributionResult(True, False, ""))
+    def ended(self, round_: int) -> RoundResult:
+        return self.outcomes.get(round_, RoundResult(True, False, ""))
 
     def assign(self, round_: int, positions: list[int] | None = None) -> None:
-        self.port.assign(TrainingAssignment(round_, positions), self.ended, self.saved)
+        self.port.assign(TrainingAssignment(round_, positions))
 
     def begin(self) -> None:
-        self.port.begin(self.ended, self.saved)
-        assert isinstance(self.told(), BeginRun)
+        self.port.begin()
+        assert isinstance(self.next_message(), BeginRun)
 
-    def submitted(self, round_: int) -> None:
-        self.port.submitted(round_, self.ended, self.saved)
+    def submitted(self) -> None:
+        self.port.submitted()
 
     def finish(self, status: str = "finished", reason: str = "") -> None:
-        self.port.finish(status, reason, self.ended, self.saved)
+        self.port.finish(status, reason)
 
     def delivery(self) -> IpcDelivery:
         found = self.trainer.receive()
         assert found is not None, "nothing came in time"
         return found
 
-    def told(self) -> Any:
+    def next_message(self) -> Any:
         return self.delivery().message
 
-    def quiet(self) -> bool:
+    def is_quiet(self) -> bool:
         """Whether nothing waits for the trainer."""
         self.trainer.socket.setblocking(False)
         try:
@@ -111,7 +115,7 @@ def wired(initial: AgreedState, tmp_path: Path) -> Iterator[Wired]:
     made = Wired(initial, tmp_path)
     yield made
     made.trainer.close()
-    made.port.close()
+    made.ours.close()
 
 
 def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
@@ -121,8 +125,8 @@ def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
     assert opened.message == OpenRound(0, True, ("peer-a", "peer-b"))
     assert opened.take(1) == b"".join(n.to_bytes(8, "little") for n in (4, 1, 9))
     assert AgreedState.decode(opened.take(0)).root() == wired.state.root()
-    wired.submitted(0)
-    assert wired.quiet(), "the round has not ended"
+    wired.submitted()
+    assert wired.is_quiet(), "the round has not ended"
     wired.assign(1)
     closed, opened = wired.delivery(), wired.delivery()
     assert closed.message == CloseRound(0, True, False, "")
@@ -133,117 +137,116 @@ def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
 
 def test_a_state_is_read_after_its_file_is_gone(wired: Wired) -> None:
     (wired.folder / "state.safetensors").unlink()
-    wired.port.begin(wired.ended, wired.saved)
+    wired.port.begin()
     assert AgreedState.decode(wired.delivery().take()).root() == wired.state.root()
 
 
 def test_a_round_that_was_decided_long_ago_is_closed_and_the_newest_opened(wired: Wired) -> None:
     wired.begin()
     wired.assign(0)
-    assert wired.told().round == 0
-    wired.outcomes[0] = ContributionResult(False, False, "late")
+    assert wired.next_message().round == 0
+    wired.outcomes[0] = RoundResult(False, False, "late")
     for number in range(1, 9):
         wired.assign(number)
-        assert wired.quiet(), "it still trains round 0"
-    wired.submitted(0)
-    assert wired.told() == CloseRound(0, False, False, "late")
-    assert wired.told().round == 8
-    assert wired.quiet()
+        assert wired.is_quiet(), "it still trains round 0"
+    wired.submitted()
+    assert wired.next_message() == CloseRound(0, False, False, "late")
+    assert wired.next_message().round == 8
+    assert wired.is_quiet()
 
 
 def test_a_void_round_is_told_as_void_with_its_reason(wired: Wired) -> None:
     wired.begin()
     wired.assign(3)
-    wired.told()
-    wired.outcomes[3] = ContributionResult(False, True, "2 of 3 contributions")
-    wired.submitted(3)
+    wired.next_message()
+    wired.outcomes[3] = RoundResult(False, True, "2 of 3 contributions")
+    wired.submitted()
     wired.assign(4)
-    assert wired.told() == CloseRound(3, False, True, "2 of 3 contributions")
-    assert wired.told().round == 4
+    assert wired.next_message() == CloseRound(3, False, True, "2 of 3 contributions")
+    assert wired.next_message().round == 4
 
 
 def test_a_round_that_was_assigned_before_the_trainer_came_is_opened_when_it_comes(
     wired: Wired,
 ) -> None:
-    wired.assign(7)  # after a restart the model is there before the trainer
-    assert wired.quiet()
+    wired.assign(7)  # after a restart, the model is loaded before the trainer connects
+    assert wired.is_quiet()
     wired.begin()
-    assert wired.told().round == 7
+    assert wired.next_message().round == 7
 
 
 def test_a_run_that_was_over_before_the_trainer_came_ends_when_it_comes(wired: Wired) -> None:
     wired.finish()
-    assert not wired.port.idle
+    assert not wired.port.is_idle
     wired.begin()
-    assert wired.told() == EndRun("finished", "", "")
-    assert wired.port.idle
+    assert wired.next_message() == EndRun("finished", "", "")
+    assert wired.port.is_idle
 
 
 def test_the_end_waits_for_the_round_that_the_trainer_is_in(wired: Wired) -> None:
     wired.begin()
     wired.assign(0)
-    wired.told()
+    wired.next_message()
     wired.finish()
-    assert wired.quiet()
-    assert not wired.port.idle
-    wired.submitted(0)
-    assert wired.told() == CloseRound(0, True, False, "")
-    assert wired.told() == EndRun("finished", "", "")
-    assert wired.port.idle
+    assert wired.is_quiet()
+    assert not wired.port.is_idle
+    wired.submitted()
+    assert wired.next_message() == CloseRound(0, True, False, "")
+    assert wired.next_message() == EndRun("finished", "", "")
+    assert wired.port.is_idle
 
 
 @pytest.mark.parametrize("status", ["halted", "stopped"])
 def test_a_halt_reaches_a_trainer_in_the_middle_of_a_round(wired: Wired, status: str) -> None:
     wired.begin()
     wired.assign(0)
-    wired.told()
+    wired.next_message()
     wired.finish(status, "why")
-    assert wired.told() == EndRun(status, "why", "")
-    wired.submitted(0)
+    assert wired.next_message() == EndRun(status, "why", "")
+    wired.submitted()
     wired.finish(status, "again")
-    assert wired.quiet(), "the end is told once"
+    assert wired.is_quiet(), "the end is announced only once"
 
 
 def test_a_trainer_that_is_gone_is_told_nothing_and_breaks_nothing(wired: Wired) -> None:
     wired.begin()
     wired.trainer.close()
     wired.loop.run_one()
-    assert wired.heard == [None]
-    wired.port.gone()
+    assert wired.received == [None]
+    wired.port.disconnected()
     wired.assign(0)
     wired.finish()
-    assert wired.port.idle
-    assert not wired.port.attached
+    assert wired.port.is_idle
 
 
 def test_sending_to_a_trainer_that_died_unnoticed_marks_it_gone(wired: Wired) -> None:
     wired.begin()
     wired.trainer.close()
     wired.assign(0)
-    assert not wired.port.attached
+    assert wired.port.is_idle
 
 
 def test_what_the_trainer_says_comes_to_the_event_loop_in_order(wired: Wired) -> None:
-    said = [
+    sent = [
         TrainerHello(ROOT),
         SubmitUpdate(0, ROOT, 0.5),
         Evaluation(0, 1.0, None, 0.5, 0.1),
         Leave(),
     ]
-    wired.trainer.send(said[0], b"state")
-    wired.trainer.send(said[1], b"payload")
-    wired.trainer.send(said[2])
-    wired.trainer.send(said[3])
-    for _ in said:
+    wired.trainer.send(sent[0], b"state")
+    wired.trainer.send(sent[1], b"payload")
+    wired.trainer.send(sent[2])
+    wired.trainer.send(sent[3])
+    for _ in sent:
         wired.loop.run_one()
-    assert [delivery.message for delivery in wired.heard] == said
-    assert wired.heard[1].take() == b"payload"
+    assert [delivery.message for delivery in wired.received] == sent
+    assert wired.received[1].take() == b"payload"
 
 
 def test_a_broken_frame_ends_the_link_as_if_the_trainer_were_gone(wired: Wired) -> None:
     wired.trainer.socket.sendall(b"\xff" * 64)
     wired.loop.run_one()
-    assert wired.heard == [None]
+    assert wired.received == [None]
 
 
 def test_an_event_loop_that_has_ended_ends_the_reader(wired: Wired) -> None:
@@ -256,7 +259,7 @@ def test_an_event_loop_that_has_ended_ends_the_reader(wired: Wired) -> None:
     assert not wired.reader.is_alive()
 
 
-# --- the trainer's own end ------------------------------------------------------------------------
+# --- the trainer's end of the socket ----------------------------------------------------------------
 
 
 @pytest.fixture
@@ -320,12 +323,12 @@ def test_a_node_that_stops_in_the_middle_of_a_round_ends_the_training_without_an
     link.start(initial)
     node.send(OpenRound(0, False, ("peer-a",)), initial.encode(), b"")
     link.next_round()
-    node.send(EndRun("stopped", "told to stop", ""), initial.encode())
+    node.send(EndRun("stopped", "received SIGTERM", ""), initial.encode())
     node.close()
     link.submit(0, b"payload", ROOT, ROOT)
     link.report(0, 1.0, None, None)
     outcome = link.outcome(0)
     assert isinstance(outcome, RunOver)
-    assert (outcome.status, outcome.reason) == ("stopped", "told to stop")
+    assert (outcome.status, outcome.reason) == ("stopped", "received SIGTERM")
     link.leave()
     link.leave()

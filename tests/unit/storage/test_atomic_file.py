@@ -12,8 +12,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from checks import raises
 from torchbft.primitives.errors import StorageError
-from torchbft.storage import atomic_file as saved
 from torchbft.storage.atomic_file import MAGIC, MAX_VALUE_BYTES, load_value, save_value
 
 HINT = "remove it"
@@ -43,12 +43,12 @@ def test_a_file_damaged_or_cut_anywhere_is_told_with_what_to_do(path: Path) -> N
     for at in range(len(good)):
         for bad in (good[:at], good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :]):
             path.write_bytes(bad)
-            with pytest.raises(StorageError, match="damaged") as caught:
+            with raises(StorageError, "corrupt-file") as caught:
                 load_value(path, HINT)
             assert caught.value.hint == HINT
             assert str(path) in str(caught.value)
     path.write_bytes(good + b"x")
-    with pytest.raises(StorageError, match="damaged"):
+    with raises(StorageError, "corrupt-file"):
         load_value(path, HINT)
     path.write_bytes(good)
     assert load_value(path, HINT) == b"some state"
@@ -57,13 +57,13 @@ def test_a_file_damaged_or_cut_anywhere_is_told_with_what_to_do(path: Path) -> N
 def test_a_file_beyond_the_bound_is_damaged_and_not_read_whole(path: Path) -> None:
     path.write_bytes(MAGIC)
     os.truncate(path, MAX_VALUE_BYTES + 100)
-    with pytest.raises(StorageError, match="damaged"):
+    with raises(StorageError, "corrupt-file"):
         load_value(path, HINT)
 
 
 def test_a_file_that_cannot_be_read_is_told(path: Path) -> None:
     path.mkdir()
-    with pytest.raises(StorageError, match="reading a file failed"):
+    with raises(StorageError, "disk-error"):
         load_value(path, HINT)
 
 
@@ -92,7 +92,7 @@ def test_a_full_disk_keeps_the_old_value(
     save_value(path, b"old")
     with monkeypatch.context() as broken:
         fails(broken)
-        with pytest.raises(StorageError, match="the disk is full") as caught:
+        with raises(StorageError, "disk-full") as caught:
             save_value(path, b"new")
         assert "free space" in caught.value.hint
     assert load_value(path, HINT) == b"old"
@@ -136,5 +136,5 @@ def test_it_is_durable_before_it_takes_the_old_ones_place(
             return real(*given)
 
         monkeypatch.setattr(f"torchbft.storage.fsync.os.{name}", noted)
-    saved.save_value(path, b"value")
-    assert done == ["fsync", "replace", "fsync"], "the file, its name, the folder"
+    save_value(path, b"value")
+    assert done == ["fsync", "replace", "fsync"], "sync the file, rename it, sync the directory"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import MisuseError, StorageError
 from torchbft.primitives.ids import Round
 from torchbft.storage.checkpoints import CheckpointStore
@@ -42,7 +43,7 @@ def test_a_save_that_fails_leaves_the_old_file(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(StorageError, match="the disk is full"):
+    with raises(StorageError, "disk-full"):
         saved.save(Round(1), b"new")
     assert saved.path(Round(1)).read_bytes() == b"old"
     assert not list(tmp_path.glob("*.tmp"))

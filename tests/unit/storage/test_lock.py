@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import StorageError
 from torchbft.storage import lock as lock_module
 from torchbft.storage.lock import DirectoryLock, lock_holder
@@ -21,8 +22,8 @@ from torchbft.storage.lock import DirectoryLock, lock_holder
 HOLD = """
 import sys
 from pathlib import Path
-from torchbft.storage.lock import FolderLock
-lock = FolderLock(Path(sys.argv[1]))
+from torchbft.storage.lock import DirectoryLock
+lock = DirectoryLock(Path(sys.argv[1]))
 print("held", flush=True)
 sys.stdin.read()
 """
@@ -39,10 +40,10 @@ def test_a_second_process_is_refused_with_the_holders_pid(tmp_path: Path) -> Non
     assert holder.stdout is not None
     with holder:
         assert holder.stdout.readline() == "held\n"
-        with pytest.raises(StorageError, match=f"in use by process {holder.pid}") as refused:
+        with raises(StorageError, "directory-locked") as caught:
             DirectoryLock(tmp_path)
-        assert "stop that process" in refused.value.hint
-        assert "torchbft leave" in refused.value.hint
+        assert str(holder.pid) in str(caught.value)
+        assert "torchbft leave" in caught.value.hint
         holder.kill()
     with DirectoryLock(tmp_path) as lock:
         assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
@@ -53,12 +54,12 @@ def test_a_second_process_is_refused_with_the_holders_pid(tmp_path: Path) -> Non
 
 
 def test_a_missing_folder_is_named(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match="locking the peer's folder"):
+    with raises(StorageError, "disk-error"):
         DirectoryLock(tmp_path / "nowhere")
 
 
 @pytest.fixture
-def looks(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], object]]:
+def while_polling(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], object]]:
     """What happens while somebody waits for the file to settle: one thing for each look."""
     events: list[Callable[[], object]] = []
     pause = SimpleNamespace(sleep=lambda seconds: events.pop(0)() if events else None)
@@ -76,57 +77,57 @@ def held(folder: Path, kind: int, text: str = "") -> int:
 
 
 def test_who_asks_for_the_holder_keeps_no_node_from_starting(
-    tmp_path: Path, looks: list[Callable[[], object]]
+    tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
-    asking = held(tmp_path, fcntl.LOCK_SH)
-    looks.append(lambda: os.close(asking))
+    prober = held(tmp_path, fcntl.LOCK_SH)
+    while_polling.append(lambda: os.close(prober))
     with DirectoryLock(tmp_path):
         assert lock_holder(tmp_path) == os.getpid()
 
 
 def test_the_number_of_a_dead_holder_is_not_taken_for_the_new_one(
-    tmp_path: Path, looks: list[Callable[[], object]]
+    tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
     """Between taking the lock and writing its number, the file holds that of the one before."""
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
-    for before in (gone.pid, 1):  # dead; alive, and another process by now
+    for before in (gone.pid, 1):  # a dead PID, and one that another process has
         new = held(tmp_path, fcntl.LOCK_EX, f"{before}\n")
-        looks.append(lambda: None)
-        looks.append(lambda to=new: os.pwrite(to, f"{os.getpid():<9}\n".encode(), 0))  # type: ignore[misc]
+        while_polling.append(lambda: None)
+        while_polling.append(lambda to=new: os.pwrite(to, f"{os.getpid():<9}\n".encode(), 0))  # type: ignore[misc]
         assert lock_holder(tmp_path) == os.getpid()
-        assert looks == []
+        assert while_polling == []
         os.close(new)
 
 
 def test_a_holder_that_cannot_be_told_is_an_error_and_never_a_number(
-    tmp_path: Path, looks: list[Callable[[], object]]
+    tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
     taken = held(tmp_path, fcntl.LOCK_EX, "1\n")
-    with pytest.raises(StorageError, match="cannot be seen from here"):
+    with raises(StorageError, "lock-holder-unknown"):
         lock_holder(tmp_path)
-    with pytest.raises(StorageError, match=r"in use by process \(unknown\)"):
+    with raises(StorageError, "directory-locked"):
         DirectoryLock(tmp_path)
     os.close(taken)
     assert lock_holder(tmp_path) is None
 
 
 def test_a_full_disk_costs_the_number_and_not_the_lock(
-    tmp_path: Path, looks: list[Callable[[], object]], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, while_polling: list[Callable[[], object]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(lock_module.os, "pwrite", full)
-    with DirectoryLock(tmp_path), pytest.raises(StorageError, match="in use"):
+    with DirectoryLock(tmp_path), raises(StorageError, "directory-locked"):
         DirectoryLock(tmp_path)
 
 
 ALONE = """
 import signal, sys
 from pathlib import Path
-from torchbft.storage.lock import FolderLock
-lock = FolderLock(Path(sys.argv[1]))
+from torchbft.storage.lock import DirectoryLock
+lock = DirectoryLock(Path(sys.argv[1]))
 if sys.argv[2] == "alone":
     lock.allow_takeover()
 print("held", flush=True)

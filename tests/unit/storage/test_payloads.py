@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.digests import CHUNK_BYTES, chunk_digests, payload_root
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
-from torchbft.storage import fsync as durable
-from torchbft.storage import payloads
+from torchbft.storage import fsync, payloads
 from torchbft.storage.payloads import PayloadStore
 
 SIZES = (0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, payloads.READ_BYTES + 5)
@@ -31,38 +31,9 @@ def test_what_was_put_is_found_by_its_root_also_after_reopening(tmp_path: Path, 
     assert root == payload_root(data)
     store = PayloadStore(tmp_path)
     assert store.has(root)
-    assert store.get(root) == store.path(root).read_bytes() == data
+    assert store.path(root).read_bytes() == data
     assert (store.length(root), store.roots()) == (size, {root: 3})
     assert store.chunks(root) == chunk_digests(data) == store.chunks(root)
-
-
-@pytest.mark.parametrize("size", SIZES)
-def test_a_file_is_stored_under_the_root_of_its_bytes(tmp_path: Path, size: int) -> None:
-    source, data = tmp_path / "source", payload(size)
-    source.write_bytes(data)
-    store = PayloadStore(tmp_path / "store")
-    root = store.put_file(source, Round(3))
-    assert (root, store.chunks(root)) == (payload_root(data), chunk_digests(data))
-    assert store.put_file(source, Round(4)) == root
-    assert store.roots() == {root: 4}
-    assert list((store.folder / payloads.INCOMING).iterdir()) == []
-    assert PayloadStore(store.folder).get(root) == data
-
-
-def test_an_open_file_is_stored_whole_and_keeps_its_position(tmp_path: Path) -> None:
-    source, data = tmp_path / "source", payload(CHUNK_BYTES + 9)
-    source.write_bytes(data)
-    store = PayloadStore(tmp_path / "store")
-    with source.open("rb") as file:
-        source.unlink()
-        file.seek(5)
-        root = store.put_file(file, Round(1), passing=True)
-        assert file.read() == data[5:]
-    assert store.is_transient(root)
-    assert store.get(root) == data
-    with pytest.raises(StorageError) as failure:
-        store.put_file(source, Round(1))
-    assert failure.value.where == str(source)
 
 
 def test_files_and_memory_maps_are_stored_without_a_copy_in_memory(
@@ -72,17 +43,16 @@ def test_files_and_memory_maps_are_stored_without_a_copy_in_memory(
     monkeypatch.setattr(payloads, "WRITE_BYTES", size // 2)
     source = tmp_path / "source"
     source.write_bytes(payload(size))
-    stores = [PayloadStore(tmp_path / name) for name in "ab"]
+    store = PayloadStore(tmp_path / "store")
     tracemalloc.start()
     try:
-        root = stores[0].put_file(source, Round(1))
         with source.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-            assert stores[1].put(memoryview(mapped), Round(1)) == root
+            root = store.put(memoryview(mapped), Round(1))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
     assert peak < size / 4
-    assert stores[0].get(root) == stores[1].get(root) == payload(size)
+    assert store.path(root).read_bytes() == payload(size)
 
 
 def test_each_flipped_byte_of_a_payload_is_found(tmp_path: Path) -> None:
@@ -94,10 +64,10 @@ def test_each_flipped_byte_of_a_payload_is_found(tmp_path: Path) -> None:
         damaged = bytearray(whole)
         damaged[place] ^= 1
         path.write_bytes(damaged)
-        with pytest.raises(StorageError, match="do not match") as failure:
-            store.get(root)
+        with raises(StorageError, "payload-corrupt") as failure:
+            store.check(root)
         assert str(path) in str(failure.value)
-        with pytest.raises(StorageError, match="do not match"):
+        with raises(StorageError, "payload-corrupt"):
             PayloadStore(tmp_path).chunks(root)
 
 
@@ -121,7 +91,7 @@ def test_pieces_in_any_order_become_the_payload(tmp_path: Path) -> None:
     incoming.write(CHUNK_BYTES, data[CHUNK_BYTES:])
     incoming.write(0, data[:CHUNK_BYTES])
     incoming.finish(Round(2), chunk_digests(data))
-    assert store.get(root) == data
+    assert store.path(root).read_bytes() == data
 
 
 def test_old_rounds_are_let_go_of_and_the_files_of_contributions_stay(tmp_path: Path) -> None:
@@ -138,7 +108,7 @@ def test_old_rounds_are_let_go_of_and_the_files_of_contributions_stay(tmp_path: 
     assert store.known_chunks(roots[1]) is None
     assert [path.exists() for path in paths] == [True] * 6 + [False, True]
     again = PayloadStore(tmp_path)
-    assert set(again.roots()) == set(roots), "copies do not outlive the process"
+    assert set(again.roots()) == set(roots), "state copies do not survive a restart"
     assert not paths[-1].exists()
 
 
@@ -185,7 +155,7 @@ def test_a_contribution_that_came_as_a_copy_outlives_the_process_once_it_counts(
     assert not store.is_transient(root)
     store.make_permanent(bytes(32))
     store.release(Round(9))
-    assert PayloadStore(tmp_path).get(root) == b"x" * 100
+    assert PayloadStore(tmp_path).path(root).read_bytes() == b"x" * 100
 
 
 def test_keeping_a_payload_for_an_earlier_round_does_not_shorten_its_life(tmp_path: Path) -> None:
@@ -204,8 +174,8 @@ def test_a_full_disk_is_one_clear_line_and_leaves_no_file(
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(durable.os, "pwrite", full)
-    with pytest.raises(StorageError, match="the disk is full"):
+    monkeypatch.setattr(fsync.os, "pwrite", full)
+    with raises(StorageError, "disk-full"):
         store.put(b"payload", Round(1))
     assert store.roots() == {}
     assert list((tmp_path / payloads.INCOMING).iterdir()) == []
@@ -225,19 +195,19 @@ def test_a_fault_that_the_disk_told_early_is_not_forgotten(
     with monkeypatch.context() as patch:
         patch.setattr(os, "fdatasync", broken)
         incoming.flush()
-    with pytest.raises(StorageError, match="storing a payload failed"):
+    with raises(StorageError, "disk-error"):
         incoming.finish(Round(1), [])
     assert not store.has(payload_root(data))
 
 
 def test_an_unknown_root_and_a_vanished_file_are_named(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path)
-    with pytest.raises(StorageError, match="not held"):
-        store.get(bytes(32))
+    with raises(StorageError, "payload-missing"):
+        store.check(bytes(32))
     root = store.put(b"payload", Round(1))
     store.path(root).unlink()
-    with pytest.raises(StorageError, match="reading a payload"):
-        store.get(root)
+    with raises(StorageError, "disk-error"):
+        store.check(root)
 
 
 def test_digest_lists_in_memory_are_bounded(

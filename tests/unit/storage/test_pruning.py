@@ -105,7 +105,7 @@ def test_pruning_that_is_interrupted_continues_after_a_restart(
         PayloadStore(tmp_path, 3 * ROUND_BYTES).prune(Round(4))
     monkeypatch.undo()
     store = PayloadStore(tmp_path, 3 * ROUND_BYTES)
-    assert all(store.get(root) for root in store.roots())
+    assert all(store.check(root) for root in store.roots())
     play(store, range(5, 6))
     assert rounds_on_disk(tmp_path) == [3, 4, 5]
     assert bytes_on_disk(tmp_path) == 3 * ROUND_BYTES
@@ -127,7 +127,7 @@ def test_a_payload_that_a_later_round_repeats_outlives_its_first_round(
     store = PayloadStore(tmp_path, store.budget)
     play(store, range(4, 5))
     assert rounds_on_disk(tmp_path) == [2, 3, 4]
-    assert store.get(root) == contribution(0, 0)
+    assert store.path(root).read_bytes() == contribution(0, 0)
     play(store, range(5, 6))
     assert root not in {found for _, found, _ in stored_files(tmp_path)}
 
@@ -137,7 +137,7 @@ def test_a_payload_that_every_round_repeats_is_never_lost(tmp_path: Path) -> Non
     for round_ in range(8):
         root = store.put(b"the same update", Round(round_))
         play(store, range(round_, round_ + 1))
-        assert store.get(root) == b"the same update"
+        assert store.path(root).read_bytes() == b"the same update"
     assert rounds_on_disk(tmp_path) == [6, 7]
 
 

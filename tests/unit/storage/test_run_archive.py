@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from checks import raises
 from torchbft.primitives.errors import StorageError
-from torchbft.storage import run_archive as earlier
+from torchbft.storage import run_archive
 from torchbft.storage.run_archive import ARCHIVE_DIR, archive_previous_run
 
 RUNS = [bytes([number]) * 32 for number in (1, 2, 3)]
@@ -37,9 +38,9 @@ def crashing(after: int) -> pytest.MonkeyPatch:
 
         return done
 
-    patch.setattr(earlier.os, "rename", until_crash(earlier.os.rename))
-    patch.setattr(earlier, "replace_file", until_crash(earlier.replace_file))
-    patch.setattr(earlier, "sync_directory", until_crash(earlier.sync_directory))
+    patch.setattr(run_archive.os, "rename", until_crash(run_archive.os.rename))
+    patch.setattr(run_archive, "replace_file", until_crash(run_archive.replace_file))
+    patch.setattr(run_archive, "sync_directory", until_crash(run_archive.sync_directory))
     return patch
 
 
@@ -74,9 +75,9 @@ def test_it_says_where_another_runs_files_went(tmp_path: Path) -> None:
     assert archive_previous_run(tmp_path, RUNS[0]) is None
     (tmp_path / "votes.log").write_text("0")
     assert archive_previous_run(tmp_path, RUNS[0]) is None
-    aside = archive_previous_run(tmp_path, RUNS[1])
-    assert aside == tmp_path / ARCHIVE_DIR / RUNS[0].hex()
-    assert (aside / "votes.log").read_text() == "0"
+    archive = archive_previous_run(tmp_path, RUNS[1])
+    assert archive == tmp_path / ARCHIVE_DIR / RUNS[0].hex()
+    assert (archive / "votes.log").read_text() == "0"
 
 
 def test_files_without_a_mark_are_this_runs(tmp_path: Path) -> None:
@@ -88,5 +89,5 @@ def test_files_without_a_mark_are_this_runs(tmp_path: Path) -> None:
 def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
     (tmp_path / ARCHIVE_DIR).write_text("a file in the way")
     archive_previous_run(tmp_path, RUNS[0])
-    with pytest.raises(StorageError, match="earlier run"):
+    with raises(StorageError, "disk-error"):
         archive_previous_run(tmp_path, RUNS[1])

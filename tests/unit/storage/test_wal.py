@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import CorruptLogError, MisuseError, StorageError
-from torchbft.storage import fsync as durable
-from torchbft.storage import wal as log
+from torchbft.storage import fsync, wal
 from torchbft.storage.wal import AppendLog, read_log
 
 FROZEN = "795106a3ec4a7290e71d6789df51656fb0a446ffe4f814793a7696eaf5872a18"
@@ -60,10 +60,10 @@ def test_any_record_is_read_by_position_as_it_stands_on_the_disk(path: Path) -> 
     whole = path.read_bytes()
     path.write_bytes(whole.replace(b"x" * 300, b"x" * 299 + b"y"))
     assert out[1] == RECORDS[1]
-    with pytest.raises(CorruptLogError, match="damaged"):
+    with raises(CorruptLogError, "corrupt-log"):
         out[2]
     path.write_bytes(whole[:-1])
-    with pytest.raises(CorruptLogError, match="cut"):
+    with raises(CorruptLogError, "corrupt-log"):
         out[-1]
     out.close()
 
@@ -87,7 +87,7 @@ def test_c28_a_log_cut_anywhere_in_its_last_record_opens_and_loses_only_that(pat
 def test_c28_every_flipped_bit_is_refused_with_the_offset_of_its_record(path: Path) -> None:
     sizes = write(path, RECORDS)
     whole = path.read_bytes()
-    starts = [0, len(log.MAGIC), *sizes[:-1]]
+    starts = [0, len(wal.MAGIC), *sizes[:-1]]
     for place in range(len(whole)):
         for bit in (0, 7):
             damaged = bytearray(whole)
@@ -106,8 +106,8 @@ def test_records_in_another_order_or_missing_from_the_middle_are_damage(path: Pa
     sizes = write(path, [b"aaaa", b"bbbb", b"cccc"])
     whole = path.read_bytes()
     head, a, b, c = (
-        whole[: len(log.MAGIC)],
-        whole[len(log.MAGIC) : sizes[0]],
+        whole[: len(wal.MAGIC)],
+        whole[len(wal.MAGIC) : sizes[0]],
         whole[sizes[0] : sizes[1]],
         whole[sizes[1] :],
     )
@@ -118,8 +118,8 @@ def test_records_in_another_order_or_missing_from_the_middle_are_damage(path: Pa
 
 
 def test_a_file_torn_at_creation_is_an_empty_log(path: Path) -> None:
-    for size in range(len(log.MAGIC)):
-        path.write_bytes(log.MAGIC[:size])
+    for size in range(len(wal.MAGIC)):
+        path.write_bytes(wal.MAGIC[:size])
         opened = AppendLog(path)
         assert list(opened) == []
         opened.close()
@@ -156,18 +156,18 @@ def test_what_a_killed_process_had_not_made_durable_is_so_once_it_is_read(
     """It is acted on from then on: a vote that the others know must not be forgotten."""
     write(path, RECORDS)
     done: list[str] = []
-    true_write, true_sync = log.write_all, os.fsync
-    monkeypatch.setattr(log, "write_all", lambda *a: (done.append("write"), true_write(*a)))
-    monkeypatch.setattr(log.os, "fsync", lambda at: (done.append("sync"), true_sync(at)))
+    true_write, true_sync = wal.write_all, os.fsync
+    monkeypatch.setattr(wal, "write_all", lambda *a: (done.append("write"), true_write(*a)))
+    monkeypatch.setattr(wal.os, "fsync", lambda at: (done.append("sync"), true_sync(at)))
     AppendLog(path).close()
-    assert done == ["write", "sync"], "a sync that failed before may count as done"
+    assert done == ["write", "sync"], "after a failed sync, the pages must be rewritten"
 
 
 def test_another_file_is_refused_at_its_first_byte(path: Path) -> None:
     path.write_bytes(b"SQLite format 3\0" * 8)
-    with pytest.raises(CorruptLogError, match="not a torchbft log") as refused:
+    with raises(CorruptLogError, "corrupt-log") as caught:
         AppendLog(path)
-    assert refused.value.offset == 0
+    assert caught.value.offset == 0
 
 
 def test_a_full_disk_is_one_clear_line_and_leaves_the_log_whole(
@@ -182,16 +182,16 @@ def test_a_full_disk_is_one_clear_line_and_leaves_the_log_whole(
             return real(descriptor, data[:20], offset)  # the last free bytes
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(durable.os, "pwrite", full)
-    with pytest.raises(StorageError, match="the disk is full") as failure:
-        out.append(b"no room for this" * 10)
+    monkeypatch.setattr(fsync.os, "pwrite", full)
+    with raises(StorageError, "disk-full") as failure:
+        out.append(b"too long to fit!" * 10)
     assert str(path) in str(failure.value)
     assert "free space" in failure.value.hint
     assert "\n" not in str(failure.value)
     monkeypatch.undo()
     assert list(out) == RECORDS
-    out.append(b"room again")
-    assert list(out) == [*RECORDS, b"room again"]
+    out.append(b"space again")
+    assert list(out) == [*RECORDS, b"space again"]
 
 
 def test_a_real_limit_on_the_file_size_leaves_the_log_whole(path: Path) -> None:
@@ -218,8 +218,8 @@ def test_after_a_failed_sync_the_log_refuses_until_it_is_opened_again(
     def fail(_: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(log.os, "fdatasync", fail)
-    with pytest.raises(StorageError, match="making a log durable"):
+    monkeypatch.setattr(wal.os, "fdatasync", fail)
+    with raises(StorageError, "disk-error"):
         out.sync()
     monkeypatch.undo()
     for use in (out.sync, lambda: out.append(b"more")):
@@ -238,18 +238,18 @@ def test_where_a_half_record_cannot_be_removed_nothing_is_written_after_it(
     def fail(*_: object) -> int:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(durable.os, "pwrite", fail)
-    monkeypatch.setattr(log.os, "ftruncate", fail)
+    monkeypatch.setattr(fsync.os, "pwrite", fail)
+    monkeypatch.setattr(wal.os, "ftruncate", fail)
     with pytest.raises(StorageError):
         out.append(b"half")
     monkeypatch.undo()
-    with pytest.raises(StorageError, match="writing a record"):
+    with raises(StorageError, "disk-error"):
         out.append(b"after it")
 
 
 def test_oversized_records_are_our_own_misuse(path: Path) -> None:
     with pytest.raises(MisuseError):
-        AppendLog(path).append(bytes(log.MAX_RECORD_BYTES + 1))
+        AppendLog(path).append(bytes(wal.MAX_RECORD_BYTES + 1))
 
 
 def test_a_missing_log_or_folder_is_named(tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ def certified(
     return FinalizedBlock(block, make_certificate(votes, genesis_validators(run)))
 
 
-def told(findings: Findings) -> str:
+def problem_text(findings: Findings) -> str:
     return "\n".join(f"{p.where}: {p.what}" for p in findings.problems)
 
 
@@ -147,7 +147,7 @@ def test_records_before_the_damage_are_given(tmp_path: Path) -> None:
     path.write_bytes(bytes(data))
     findings = Findings()
     assert [record.data for record in log_records(path, findings)] == [b"one", b"two"]
-    assert "a record is damaged at byte" in told(findings)
+    assert "a record is damaged at byte" in problem_text(findings)
 
 
 def test_a_log_that_is_not_there_holds_nothing(tmp_path: Path) -> None:
@@ -185,14 +185,14 @@ def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("record", "what"),
     [
-        (lambda run: b"garbage", "is no record of votes"),
-        (lambda run: a_vote(run, signer=NAMES[1]), "holds a vote that peer-a did not sign"),
+        (lambda run: b"garbage", "not a vote record"),
+        (lambda run: a_vote(run, signer=NAMES[1]), "peer-a did not sign"),
         (lambda run: encode(SignerRecord(bytes(32), bytes(32))), "belongs to another run"),
         (
             lambda run: encode(
                 PreparedRecord(Certificate(VoteKind.PREPARE, Height(1), View(0), bytes(32), (), ()))
             ),
-            "fewer votes than a quorum",
+            "less than a quorum",
         ),
         (
             lambda run: encode(
@@ -209,8 +209,8 @@ def test_false_votes_are_found(run: RunSpec, tmp_path: Path, record: Vote, what:
     path = write(tmp_path / "votes.log", record(run))
     findings = Findings()
     check_votes(path, run, ValidatorSets(run), findings)
-    assert what in told(findings)
-    assert f"{path}, record 0 (byte 16)" in told(findings)
+    assert what in problem_text(findings)
+    assert f"{path}, record 0 (byte 16)" in problem_text(findings)
 
 
 def test_time_outs_in_proposals_are_kept_for_convictions(
@@ -239,11 +239,13 @@ def test_statements_must_be_signed_for_this_run(run: RunSpec, tmp_path: Path) ->
     good = sign(mine, VOTING[NAMES[0]])
     cases = {
         good: None,
-        sign(mine, VOTING[NAMES[1]]): "is a statement that peer-a did not sign",
-        sign(msgspec.structs.replace(mine, run_id=bytes(32)), VOTING[NAMES[0]]): "of another run",
+        sign(mine, VOTING[NAMES[1]]): "peer-a did not sign",
+        sign(
+            msgspec.structs.replace(mine, run_id=bytes(32)), VOTING[NAMES[0]]
+        ): "belongs to another run",
         sign(msgspec.structs.replace(mine, author="nobody"), VOTING[NAMES[0]]): "nobody did not",
-        b"": "is no statement",
-        good + b"\0": "is no statement",
+        b"": "not a statement",
+        good + b"\0": "not a statement",
     }
     for tx, expected in cases.items():
         found = transaction_error(tx, run, publics_of(run))
@@ -289,8 +291,8 @@ def test_a_block_that_was_changed_is_found(
         change = {"proposer": "peer-a"}
     changed = FinalizedBlock(msgspec.structs.replace(final.block, **change), final.certificate)
     chain = chain_of(run, [*blocks[:2], changed, *blocks[3:]])
-    assert what in told(chain.findings)
-    assert sorted(chain.blocks) == [1, 2], "nothing after it is believed from this log"
+    assert what in problem_text(chain.findings)
+    assert sorted(chain.blocks) == [1, 2], "the rest of this log is ignored"
 
 
 def test_a_certified_block_that_does_not_follow_is_found(
@@ -298,7 +300,7 @@ def test_a_certified_block_that_does_not_follow_is_found(
 ) -> None:
     stray = certified(run, blocks[1], previous=b"\1" * 32)
     chain = chain_of(run, [blocks[0], stray])
-    assert "does not follow the one before" in told(chain.findings)
+    assert "does not follow the previous" in problem_text(chain.findings)
 
 
 def test_another_quorums_certificate_is_as_good(run: RunSpec, blocks: list[FinalizedBlock]) -> None:
@@ -315,14 +317,14 @@ def test_a_fork_convicts_the_quorums_intersection(
     second = certified(run, blocks[0], NAMES[1:], proposer="peer-b")
     chain = chain_of(run, [first])
     chain.add(records_of([second], "other"))
-    forged = {  # by who keeps the log
+    forged = {  # by the log's owner
         name: sign_vote(VOTING[NAMES[3]], run.run_id, name, VoteKind.TIME_OUT, Height(1), View(0),
                         NO_DIGEST)
         for name in NAMES[:3]
     }  # fmt: skip
     chain.convict([make_timeout_certificate(forged, genesis_validators(run), None)])
     assert chain.convicted == {"peer-b", "peer-c"}
-    assert "both certified; this convicts peer-b, peer-c" in told(chain.findings)
+    assert "both certified; this convicts peer-b, peer-c" in problem_text(chain.findings)
 
 
 # The rounds
@@ -332,9 +334,9 @@ def replay_of(run: RunSpec, proven: Path, chain: PbftChain) -> LedgerReplay:
     findings = chain.findings
     payloads = check_payloads(proven / "peers" / "peer-a" / "payloads", Findings(), 10_000)
     models = ModelReplay(run, UpdatePipeline.from_run(run), payloads, [], findings)
-    models.begin([proven / "peers" / "peer-a" / "start.safetensors"])
+    models.load_start([proven / "peers" / "peer-a" / "start.safetensors"])
     replay = LedgerReplay(run, models, findings)
-    replay.through(chain)
+    replay.replay(chain)
     return replay
 
 
@@ -344,9 +346,9 @@ def test_rounds_that_are_settled_at_once_are_found(
     """Members who all lie can sign all of a round before the one before it ends; the state that is
     left knows no more what was opened there."""
     replay = replay_of(run, proven, chain_of(run, blocks[:1]))
-    said = MemberOutcome(NAMES[0], ContributionOutcome.MALFORMED, "payload", OBSERVATIONS)
-    replay._event(RoundVoid(Round(7), "made up", (said,)), lambda number: None, "block 9")
-    assert "block 9: settles two rounds at once" in told(replay.findings)
+    outcome = MemberOutcome(NAMES[0], ContributionOutcome.MALFORMED, "payload", OBSERVATIONS)
+    replay._on_event(RoundVoid(Round(7), "made up", (outcome,)), lambda number: None, "block 9")
+    assert "block 9: settles two rounds at once" in problem_text(replay.findings)
 
 
 def test_a_gap_in_all_logs_is_found(
@@ -355,13 +357,13 @@ def test_a_gap_in_all_logs_is_found(
     chain = chain_of(run, blocks[:2])
     chain.add(records_of(blocks[3:]))
     replay_of(run, proven, chain)
-    assert "block 3: no log holds it, but later ones are here" in told(chain.findings)
+    assert "block 3: missing from every log" in problem_text(chain.findings)
 
 
 def test_a_shorter_log_is_a_shorter_run(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
-    """A log that ends cleanly cannot be told from one whose end was cut off (see verify.py)."""
+    """A log that ends cleanly cannot be told from one whose end was cut off."""
     replay = replay_of(run, proven, chain_of(run, blocks[:6]))
     assert replay.findings.problems == []
     assert 0 < len(replay.rounds) < 3
@@ -374,7 +376,10 @@ def test_a_certified_block_that_follows_none_of_another_log_is_found(
     chain = chain_of(run, blocks[:cut])
     chain.add(records_of([certified(run, blocks[cut], previous=b"\1" * 32)], "other"))
     replay_of(run, proven, chain)
-    assert told(chain.findings) == f"other 0: block {cut + 1} does not follow the one before"
+    assert (
+        problem_text(chain.findings)
+        == f"other 0: block {cut + 1}: it does not follow the previous block"
+    )
 
 
 def test_keys_of_an_epoch_that_is_over_certify_nothing_whichever_log_comes_first(
@@ -391,7 +396,7 @@ def test_keys_of_an_epoch_that_is_over_certify_nothing_whichever_log_comes_first
         follow=lambda block: None,
     )
     replay_of(run, proven, chain)
-    assert "other 0: block 4 the signature of peer-a is false" in told(chain.findings)
+    assert "other 0: block 4: invalid signature from peer-a" in problem_text(chain.findings)
 
 
 def test_a_false_application_hash_is_found(
@@ -400,7 +405,7 @@ def test_a_false_application_hash_is_found(
     forged = certified(run, blocks[0], app_hash=b"\1" * 32)
     chain = chain_of(run, [forged])
     replay_of(run, proven, chain)
-    assert "block 1 carries a false application hash" in told(chain.findings)
+    assert "block 1: wrong application hash" in problem_text(chain.findings)
 
 
 def test_a_certified_block_with_a_false_transaction_is_found(
@@ -410,22 +415,22 @@ def test_a_certified_block_with_a_false_transaction_is_found(
     forged = certified(run, blocks[0], txs=(ready,))
     chain = chain_of(run, [forged])
     replay_of(run, proven, chain)
-    assert "transaction 0 is a statement that peer-a did not sign" in told(chain.findings)
+    assert "transaction 0: peer-a did not sign" in problem_text(chain.findings)
 
 
 def a_round(run: RunSpec, state: AgreedState, **fields: object) -> RoundState:
-    seats = create_application(run).state.current.members
+    members = create_application(run).state.current.members
     agreed = LedgerSummary(0, 1, 7, b"\1" * 32, b"\2" * 32)
-    base = RoundState(0, 0, seats, 1, 3, (), (), agreed=agreed)
+    base = RoundState(0, 0, members, 1, 3, (), (), agreed=agreed)
     return msgspec.structs.replace(base, **fields)
 
 
 @pytest.fixture
 def models(run: RunSpec, proven: Path) -> ModelReplay:
     payloads = check_payloads(proven / "peers" / "peer-a" / "payloads", Findings(), 10_000)
-    made = ModelReplay(run, UpdatePipeline.from_run(run), payloads, [], Findings())
-    made.begin([proven / "peers" / "peer-a" / "start.safetensors"])
-    return made
+    replay = ModelReplay(run, UpdatePipeline.from_run(run), payloads, [], Findings())
+    replay.load_start([proven / "peers" / "peer-a" / "start.safetensors"])
+    return replay
 
 
 def payload_of(models: ModelReplay, number: int, index: int = 0) -> tuple[bytes, int]:
@@ -452,9 +457,14 @@ def test_a_payload_of_another_length_than_opened_is_found(
     assert state is not None
     item = PayloadRef("peer-a", root, length + 1, bytes(32))
     for _ in range(2):
-        models.redo(a_round(run, state), (item,), bytes(32))
-    assert told(models.findings).count("the payload of peer-a has another length") == 1
-    assert models.state is None, "nothing after it can be redone, so nothing more is said"
+        models.replay_round(a_round(run, state), (item,), bytes(32))
+    assert (
+        problem_text(models.findings).count(
+            "the payload of peer-a does not have the revealed length"
+        )
+        == 1
+    )
+    assert models.state is None, "later rounds cannot be replayed, and are not reported"
 
 
 def test_a_root_that_aggregation_does_not_give_is_found(models: ModelReplay, run: RunSpec) -> None:
@@ -463,25 +473,27 @@ def test_a_root_that_aggregation_does_not_give_is_found(models: ModelReplay, run
         root, length = payload_of(models, 0, index)
         items.append(PayloadRef(name, root, length, bytes(32)))
     assert models.state is not None
-    models.redo(a_round(run, models.state), tuple(items), b"\7" * 32)
-    assert "but a quorum signed 0707070707070707" in told(models.findings)
+    models.replay_round(a_round(run, models.state), tuple(items), b"\7" * 32)
+    assert "but a quorum signed 0707070707070707" in problem_text(models.findings)
 
 
 def test_a_payload_called_malformed_that_decodes_is_found(models: ModelReplay) -> None:
     root, length = payload_of(models, 0)
-    assert models.why_malformed(PayloadRef("peer-a", root, length, bytes(32))) is None
+    assert models.payload_error(PayloadRef("peer-a", root, length, bytes(32))) is None
 
 
 def test_why_a_payload_is_malformed(models: ModelReplay) -> None:
     oversized = PayloadRef("peer-a", bytes(32), 1 << 40, bytes(32))
-    assert "bytes where an update has at most" in (models.why_malformed(oversized) or "")
+    assert "bytes, but an update has at most" in (models.payload_error(oversized) or "")
     models.state = None  # as after a round that cannot be replayed
     gone = PayloadRef("peer-a", bytes(32), 10, bytes(32))
-    assert models.why_malformed(gone) == ""
+    assert models.payload_error(gone) == ""
     root, length = payload_of(models, 0)
-    lied = PayloadRef("peer-a", root, length - 1, bytes(32))
-    assert models.why_malformed(lied) == f"{length} bytes where {length - 1} were opened"
-    reasons = [models.why_malformed(PayloadRef("x", root, path.stat().st_size, bytes(32)))
+    wrong_length = PayloadRef("peer-a", root, length - 1, bytes(32))
+    assert (
+        models.payload_error(wrong_length) == f"{length} bytes, but the reveal claims {length - 1}"
+    )
+    reasons = [models.payload_error(PayloadRef("x", root, path.stat().st_size, bytes(32)))
                for root, path in models.payloads.items() if path.parent.name == "1"]  # fmt: skip
     assert [reason for reason in reasons if reason] == ["non-finite parameters"]
 
@@ -489,35 +501,35 @@ def test_why_a_payload_is_malformed(models: ModelReplay) -> None:
 def test_an_unreadable_start_is_found(run: RunSpec, proven: Path, tmp_path: Path) -> None:
     path = tmp_path / "start.safetensors"
     path.write_bytes(b"not a state")
-    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
-    made.begin([path])
-    assert str(path) in told(made.findings)
-    assert made.state is None
-    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
-    made.begin([])
-    assert "no peer kept the start state" in told(made.findings)
+    replay = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
+    replay.load_start([path])
+    assert str(path) in problem_text(replay.findings)
+    assert replay.state is None
+    replay = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
+    replay.load_start([])
+    assert "no peer kept the start state" in problem_text(replay.findings)
 
 
 def test_starts_of_all_peers_must_agree(run: RunSpec, proven: Path, tmp_path: Path) -> None:
     source = proven / "peers" / "peer-a" / "start.safetensors"
     other = tmp_path / "other.safetensors"
     shutil.copy(source, other)
-    made = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
-    made.begin([source, other])
-    assert made.findings.problems == []
+    replay = ModelReplay(run, UpdatePipeline.from_run(run), {}, [], Findings())
+    replay.load_start([source, other])
+    assert replay.findings.problems == []
     state = AgreedState.load(source)
     momentum = state.outer_momentum_D.clone()
     momentum[0] = 1.0
     dataclasses.replace(state, outer_momentum_D=momentum).save(other)
-    made.begin([source, other])
-    assert told(made.findings) == f"{other}: is not the start that the run file names"
-    assert made.state is not None
-    assert made.state.root().hex() == run.task.start_root
+    replay.load_start([source, other])
+    assert problem_text(replay.findings) == f"{other}: differs from the start state in the run file"
+    assert replay.state is not None
+    assert replay.state.root().hex() == run.task.start_root
     third = tmp_path / "third.safetensors"
     shutil.copy(source, third)
     unnamed = msgspec.structs.replace(run, task=Task())
-    made = ModelReplay(unnamed, UpdatePipeline.from_run(run), {}, [], Findings())
-    made.begin([other, source, third])
-    assert told(made.findings) == f"{other}: differs from most starts"
-    assert made.state is not None
-    assert made.state.root().hex() == run.task.start_root, "the rounds are read from the right one"
+    replay = ModelReplay(unnamed, UpdatePipeline.from_run(run), {}, [], Findings())
+    replay.load_start([other, source, third])
+    assert problem_text(replay.findings) == f"{other}: differs from the start state of most peers"
+    assert replay.state is not None
+    assert replay.state.root().hex() == run.task.start_root, "the replay uses the majority's state"

@@ -10,6 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
+from checks import raises
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Height, PeerId, View
@@ -28,7 +29,7 @@ from torchbft.protocols.peer import genesis_validators
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.run import Verdict, verify
+from torchbft.verify import Verdict, verify
 
 LOGS = ("blocks.log", "votes.log", "statements.log")
 
@@ -71,7 +72,7 @@ def edited_block(index: int, **fields: object) -> Callable[[list[bytes]], list[b
     return edit
 
 
-def says(verdict: Verdict, what: str, where: str = "") -> bool:
+def reports(verdict: Verdict, what: str, where: str = "") -> bool:
     return any(what in p.what and where in p.where for p in verdict.problems)
 
 
@@ -94,10 +95,10 @@ def test_c07_who_was_refused_and_why_is_read_off_the_ledger(proven: Path) -> Non
     assert [r.round for r in rounds] == [0, 1, 2]
     assert rounds[0].accepted == ("peer-a", "peer-b", "peer-c", "peer-d")
     assert rounds[1].accepted == ("peer-a", "peer-b", "peer-c")
-    (refused,) = [r for r in rounds[1].results if r.outcome != "accepted"]
-    assert (refused.peer, refused.outcome) == ("peer-d", "malformed")
-    assert refused.proof == "f+1 signed observations"
-    assert "non-finite" in refused.detail, "the verifier decodes what was refused"
+    (rejected,) = [r for r in rounds[1].results if r.outcome != "accepted"]
+    assert (rejected.peer, rejected.outcome) == ("peer-d", "malformed")
+    assert rejected.proof == "f+1 signed observations"
+    assert "non-finite" in rejected.detail, "the verifier decodes rejected payloads"
     assert len({r.root for r in rounds}) == 3
 
 
@@ -137,20 +138,20 @@ def test_any_flipped_byte_of_a_payload_is_found_and_placed(copied: Path, seed: i
 def test_a_cut_log_is_found(copied: Path) -> None:
     path = peer(copied) / "blocks.log"
     path.write_bytes(path.read_bytes()[:-5])
-    assert says(verify(copied), "incomplete", str(path))
+    assert reports(verify(copied), "incomplete", str(path))
 
 
 def test_a_block_with_a_transaction_more_and_chained_anew_is_found(copied: Path) -> None:
     path = peer(copied) / "blocks.log"
     last = decode_finalized(list(read_log(path))[-1])
     rewrite(path, edited_block(-1, txs=(*last.block.txs, b"x")))
-    assert says(verify(copied), "signature", str(path))
+    assert reports(verify(copied), "signature", str(path))
 
 
 def test_a_block_taken_out_of_the_middle_is_found(copied: Path) -> None:
     path = peer(copied) / "blocks.log"
     rewrite(path, lambda records: records[:3] + records[4:])
-    assert says(verify(copied), "comes after block 3", str(path))
+    assert reports(verify(copied), "comes after block 3", str(path))
 
 
 def test_a_certificate_of_too_few_is_found(copied: Path) -> None:
@@ -163,18 +164,18 @@ def test_a_certificate_of_too_few_is_found(copied: Path) -> None:
 
     path = peer(copied) / "blocks.log"
     rewrite(path, thin)
-    assert says(verify(copied), "fewer votes than a quorum", str(path))
+    assert reports(verify(copied), "less than a quorum", str(path))
 
 
 def test_a_forged_vote_is_found(copied: Path) -> None:
     path = peer(copied) / "votes.log"
     run = load_run(copied / "run.toml")
     forged = sign_vote(
-        SigningKey.derive(bytes(32), "stranger"), run.run_id, PeerId("peer-a"), VoteKind.PREPARE,
+        SigningKey.derive(bytes(32), "outsider"), run.run_id, PeerId("peer-a"), VoteKind.PREPARE,
         Height(1), View(0), bytes(32),
     )  # fmt: skip
     rewrite(path, lambda records: [*records, encode(forged)])
-    assert says(verify(copied), "peer-a did not sign", str(path))
+    assert reports(verify(copied), "peer-a did not sign", str(path))
 
 
 def test_a_statement_of_another_author_is_found(copied: Path) -> None:
@@ -184,7 +185,7 @@ def test_a_statement_of_another_author_is_found(copied: Path) -> None:
         return [*records[:-1], records[-1].replace(b"peer-b", b"peer-a", 1)]
 
     rewrite(path, swap)
-    assert says(verify(copied), "peer-a did not sign", str(path))
+    assert reports(verify(copied), "peer-a did not sign", str(path))
 
 
 def test_a_swapped_payload_under_the_right_name_is_found(copied: Path) -> None:
@@ -192,32 +193,32 @@ def test_a_swapped_payload_under_the_right_name_is_found(copied: Path) -> None:
         one, two = sorted((folder / "payloads" / "0").iterdir())[:2]
         one.write_bytes(two.read_bytes())
     verdict = verify(copied)
-    assert says(verdict, "not its name")
-    assert says(verdict, "nobody kept the payload of", "round 0")
+    assert reports(verdict, "does not match its name")
+    assert reports(verdict, "nobody kept the payload of", "round 0")
 
 
 def test_a_payload_that_nobody_kept_is_found(copied: Path) -> None:
     for folder in (copied / "peers").iterdir():
         shutil.rmtree(folder / "payloads" / "1")
-    assert says(verify(copied), "nobody kept the payload", "round 1")
+    assert reports(verify(copied), "nobody kept the payload", "round 1")
 
 
 def test_a_signed_checkpoint_excuses_nobody_from_what_it_signed_to_hold(copied: Path) -> None:
     for folder in (copied / "peers").iterdir():
         shutil.rmtree(folder / "payloads" / "2")
-    assert says(verify(copied), "nobody kept the payload", "round 2")
+    assert reports(verify(copied), "nobody kept the payload", "round 2")
 
 
 def test_a_payload_that_one_holder_lacks_is_found_though_others_have_it(copied: Path) -> None:
     path = min(peer(copied).glob("payloads/0/*"))
     path.unlink()
     verdict = verify(copied)
-    assert says(verdict, "in round 0, which peer-b signed to hold", str(path.parent.parent))
+    assert reports(verdict, "in round 0, which peer-b attested to hold", str(path.parent.parent))
     assert len(verdict.problems) == 1
     assert verdict.not_replayed == ()
 
 
-# A member that was away: nothing of the rounds before it came, then a copy of the agreed state.
+# A member that joined late has no payloads of the first rounds, and fetched the agreed state.
 
 
 @pytest.fixture
@@ -232,16 +233,16 @@ def test_who_was_away_proves_what_it_has_and_says_what_it_cannot(late: Path) -> 
     assert verdict.not_replayed == (0, 1)
     assert verdict.left_out.startswith("rounds 0 to 1 not aggregated again")
     assert verdict.checked["signed roots"] == 5
-    assert verdict.checked["rounds aggregated again"] == 3, "from the copy on that it took"
+    assert verdict.checked["rounds aggregated again"] == 3, "starting at the state that it fetched"
 
 
 def test_who_was_away_cannot_lose_what_came_after(late: Path) -> None:
     for path in peer(late, "peer-d").glob("payloads/4/*"):
         data = path.read_bytes()
         path.unlink()
-        assert says(verify(late), "in round 4, which peer-d signed to hold")
+        assert reports(verify(late), "in round 4, which peer-d attested to hold")
         path.write_bytes(data[:-1])
-        assert says(verify(late), "not its name", str(path))
+        assert reports(verify(late), "does not match its name", str(path))
         path.write_bytes(data)
     assert verify(late).ok
 
@@ -257,8 +258,8 @@ def test_a_false_copy_of_who_was_away_is_found(late: Path) -> None:
     path = peer(late, "peer-d") / "checkpoints" / "round-2.safetensors"
     moved(AgreedState.load(path)).save(path)
     verdict = verify(late)
-    assert says(verdict, "does not have the root that a quorum signed", str(path))
-    assert verdict.not_replayed == (0, 1, 2, 3, 4), "it is nothing to go on from"
+    assert reports(verdict, "does not have the root that a quorum signed", str(path))
+    assert verdict.not_replayed == (0, 1, 2, 3, 4), "the replay cannot resume from it"
 
 
 def moved(state: AgreedState) -> AgreedState:
@@ -273,8 +274,8 @@ def test_another_start_is_found(copied: Path) -> None:
     moved(AgreedState.load(path)).save(path)
     verdict = verify(copied)
     assert [(p.where, p.what) for p in verdict.problems] == [
-        (str(path), "is not the start that the run file names")
-    ], "neither the other starts nor the rounds that they lead to are false"
+        (str(path), "differs from the start state in the run file")
+    ], "the other start states and all rounds are valid"
     assert len(verdict.rounds) == 3
 
 
@@ -285,7 +286,7 @@ def test_a_start_that_all_changed_gives_other_roots(copied: Path) -> None:
         moved(AgreedState.load(path)).save(path)
     assert run.task.start_root
     verdict = verify(copied)
-    assert says(verdict, "but a quorum signed", "round 0")
+    assert reports(verdict, "but a quorum signed", "round 0")
 
 
 def test_an_edited_run_file_is_found(copied: Path) -> None:
@@ -294,7 +295,7 @@ def test_an_edited_run_file_is_found(copied: Path) -> None:
     edited = msgspec.structs.replace(run, outer=outer)
     (copied / "run.toml").write_text(dump_run(edited))
     verdict = verify(copied)
-    assert says(verdict, "0 of 3 needed members signed this content")
+    assert reports(verdict, "0 of 3 needed members signed this content")
     assert verdict.rounds == ()
 
 
@@ -303,7 +304,7 @@ def test_a_run_file_from_which_no_run_can_start_is_found(copied: Path) -> None:
     member = new_member("x", key, SigningKey.derive(bytes(32), "x/voting"))
     run = RunSpec(name="x", seed="11" * 32, members=(member,), aggregation=Aggregation(rule="mean"))
     (copied / "run.toml").write_text(dump_run(run.signed("x", key)))
-    assert says(verify(copied), "assigned data without samples")
+    assert reports(verify(copied), "assigned data without samples")
 
 
 def test_logs_of_another_run_are_found(copied: Path) -> None:
@@ -313,9 +314,9 @@ def test_logs_of_another_run_are_found(copied: Path) -> None:
         other = other.signed(name, SigningKey.derive(bytes(32), name))
     (copied / "run.toml").write_text(dump_run(other))
     verdict = verify(copied)
-    assert says(verdict, "of another run or version", "blocks.log")
-    assert says(verdict, "belongs to another run", "votes.log")
-    assert says(verdict, "is a statement of another run", "statements.log")
+    assert reports(verdict, "of another run or version", "blocks.log")
+    assert reports(verdict, "belongs to another run", "votes.log")
+    assert reports(verdict, "belongs to another run", "statements.log")
 
 
 def test_two_certified_blocks_of_one_height_convict_their_signers(copied: Path) -> None:
@@ -338,26 +339,26 @@ def test_two_certified_blocks_of_one_height_convict_their_signers(copied: Path) 
 
     rewrite(path, forked)
     verdict = verify(copied)
-    assert says(verdict, "both certified", str(path))
+    assert reports(verdict, "both certified", str(path))
     assert len(verdict.convicted) >= 2
     assert set(verdict.convicted) <= {"peer-b", "peer-c", "peer-d"}
 
 
 def test_an_empty_folder_is_not_verified(tmp_path: Path) -> None:
     assert not verify(tmp_path).ok
-    assert not Verdict({}).ok, "nothing checked is nothing proven"
+    assert not Verdict({}).ok, "a verdict without checks proves nothing"
 
 
 def test_a_run_without_logs_is_not_verified(copied: Path) -> None:
     for path in copied.glob("peers/*/blocks.log"):
         path.unlink()
-    assert says(verify(copied), "no log holds a finalized block")
+    assert reports(verify(copied), "no log holds a finalized block")
 
 
 def test_surplus_payloads_of_refused_contributions_are_hashed_too(copied: Path) -> None:
     odd = peer(copied) / "payloads" / "1" / ("0" * 64)
     odd.write_bytes(b"something")
-    assert says(verify(copied), "not its name", str(odd))
+    assert reports(verify(copied), "does not match its name", str(odd))
     odd.rename(odd.with_name(payload_root(b"something").hex()))
     assert verify(copied).ok
 
@@ -382,11 +383,11 @@ def test_a_log_with_a_liar_in_it_is_true_and_tells_what_it_did(
     verdict = verify(attacked(attack))
     assert verdict.problems == ()
     assert set(verdict.convicted) == convicted
-    refused = [r for told in verdict.rounds for r in told.results if r.outcome != "accepted"]
-    assert {r.peer for r in refused} <= {"peer-d"}
-    assert {r.outcome for r in refused} <= outcomes
-    found = {r.proof for r in refused} - {""}
-    # Whose second statement is late is convicted in the next round, which then goes without it.
+    rejected = [r for round_ in verdict.rounds for r in round_.results if r.outcome != "accepted"]
+    assert {r.peer for r in rejected} <= {"peer-d"}
+    assert {r.outcome for r in rejected} <= outcomes
+    found = {r.proof for r in rejected} - {""}
+    # A late second statement convicts its author in the next round, which then excludes it.
     assert found == proofs or (convicted and not found)
     assert verdict.checked["rounds aggregated again"] == verdict.checked["signed roots"] > 0
 
@@ -399,7 +400,7 @@ def test_a_newer_state_than_the_run_has_is_found(copied: Path, name: str) -> Non
     moved(AgreedState.load(folder / "round-3.safetensors")).save(forged)
     verdict = verify(copied)
     assert [p.where for p in verdict.problems] == [str(forged)]
-    assert says(verdict, "no quorum signed")
+    assert reports(verdict, "no quorum signed")
 
 
 def test_a_saved_state_whose_root_is_still_to_be_signed_must_come_out_of_its_round(
@@ -413,7 +414,7 @@ def test_a_saved_state_whose_root_is_still_to_be_signed_must_come_out_of_its_rou
     assert verdict.checked["signed roots"] == 2
     path = peer(copied) / "checkpoints" / "round-3.safetensors"
     moved(AgreedState.load(path)).save(path)
-    assert says(verify(copied), "is not what its round leads to", str(path))
+    assert reports(verify(copied), "differs from the replayed state", str(path))
 
 
 @pytest.mark.parametrize(
@@ -425,8 +426,8 @@ def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(copied: Path, place: st
     path = copied / place
     path.unlink(missing_ok=True)
     os.mkfifo(path)
-    assert says(verify(copied), "is no file", str(path))
-    with pytest.raises(ConfigError, match="is no file"):
+    assert reports(verify(copied), "not a regular file", str(path))
+    with raises(ConfigError, "special-file"):
         load_run_view(copied)
 
 
@@ -443,4 +444,4 @@ def test_payloads_that_are_no_files_or_without_end_are_not_read(copied: Path) ->
 def test_a_saved_state_that_nobody_signed_is_found_and_placed(copied: Path) -> None:
     path = peer(copied) / "checkpoints" / "round-3.safetensors"
     moved(AgreedState.load(path)).save(path)
-    assert says(verify(copied), "does not have the root that a quorum signed", str(path))
+    assert reports(verify(copied), "does not have the root that a quorum signed", str(path))

@@ -75,7 +75,7 @@ def edit(folder: Path, change: Callable[[list[ChainRecord]], object], *names: st
         rewrite(log_of(folder, name), [encode(record) for record in records])
 
 
-def says(verdict: Verdict, what: str, where: str = "") -> bool:
+def reports(verdict: Verdict, what: str, where: str = "") -> bool:
     return not verdict.ok and any(what in p.what and where in p.where for p in verdict.problems)
 
 
@@ -88,7 +88,7 @@ def test_a_true_run_is_verified_and_everything_was_counted(ordered_run: Ordered)
     assert verdict.checked["certificates"] == 4 * verdict.checked["blocks"]
     assert verdict.checked["certificate signatures"] == 4 * verdict.checked["certificates"]
     assert verdict.checked["evidence"] == 1
-    assert "votes" not in verdict.checked, "those of the embedded ledger"
+    assert "votes" not in verdict.checked, "only the embedded ledger has vote logs"
 
 
 def test_both_engines_give_the_same_rounds(ordered_run: Ordered) -> None:
@@ -100,13 +100,12 @@ def test_both_engines_give_the_same_rounds(ordered_run: Ordered) -> None:
     records = run.cluster.nodes[PeerId("peer-a")].disk.read()["blocks"]
     chain.add([LogRecord(str(i), record) for i, record in enumerate(records)])
     assert chain.blocks[1].block.txs == decode_finalized(records[0]).block.txs
-    payloads = {p.name: p for p in folder.glob("peers/peer-a/payloads/*/*")}
+    payloads = {bytes.fromhex(p.name): p for p in folder.glob("peers/peer-a/payloads/*/*")}
     models = ModelReplay(
-        run.spec, UpdatePipeline.from_run(run.spec), {bytes.fromhex(n): p for n, p in payloads.items()}, [],
-        findings, run.start,
-    )  # fmt: skip
+        run.spec, UpdatePipeline.from_run(run.spec), payloads, [], findings, run.start
+    )
     replay = LedgerReplay(run.spec, models, findings)
-    replay.through(chain)
+    replay.replay(chain)
     assert findings.problems == []
     assert tuple(replay.rounds.values()) == verdict.rounds
     assert {r.root for r in verdict.rounds[-1:]} == {
@@ -119,13 +118,13 @@ def test_the_command_gives_the_same_keys_without_the_engine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
     monkeypatch.setenv("PATH", "")
-    told = []
+    result = []
     for folder in (ordered_run[1], proven):
         assert main(["verify", str(folder), "--json"]) == 0
-        told.append(json.loads(capsys.readouterr().out))
-    assert told[0].keys() == told[1].keys()
-    assert told[0]["ledger_verified"] is True
-    assert set(told[1]["checked"]) - set(told[0]["checked"]) == {"votes"}
+        result.append(json.loads(capsys.readouterr().out))
+    assert result[0].keys() == result[1].keys()
+    assert result[0]["ledger_verified"] is True
+    assert set(result[1]["checked"]) - set(result[0]["checked"]) == {"votes"}
 
 
 def test_one_peers_folder_is_enough(copy: Path) -> None:
@@ -157,12 +156,12 @@ def test_a_flipped_byte_under_a_framing_made_anew_is_found(copy: Path, seed: int
 
 def test_a_block_taken_out_of_all_logs_is_found(copy: Path) -> None:
     edit(copy, lambda records: records.pop(3))
-    assert says(verify(copy), "no log holds it, but later ones are here", "block 4")
+    assert reports(verify(copy), "missing from every log", "block 4")
 
 
 def test_the_first_block_taken_out_is_found(copy: Path) -> None:
     edit(copy, lambda records: records.pop(0))
-    assert says(verify(copy), "no log holds it", "block 1")
+    assert reports(verify(copy), "missing from every log", "block 1")
 
 
 def test_a_gap_in_one_log_is_filled_by_another(copy: Path) -> None:
@@ -175,61 +174,63 @@ def test_a_gap_in_one_log_is_filled_by_another(copy: Path) -> None:
 
 def test_blocks_in_another_order_are_found(copy: Path) -> None:
     edit(copy, lambda records: records.reverse(), "peer-b")
-    assert says(verify(copy), "comes after block", CHAIN_LOG)
+    assert reports(verify(copy), "comes after block", CHAIN_LOG)
 
 
 def test_reordered_transactions_are_found(copy: Path) -> None:
-    def turn(records: list[ChainRecord]) -> None:
+    def tamper(records: list[ChainRecord]) -> None:
         at = next(i for i, record in enumerate(records) if len(record.txs) > 1)
         records[at] = replace(records[at], txs=records[at].txs[::-1])
 
-    edit(copy, turn)
-    assert says(verify(copy), "transactions do not fit their hash")
+    edit(copy, tamper)
+    assert reports(verify(copy), "transactions hash does not match")
 
 
 def test_a_signature_of_another_height_is_found(copy: Path) -> None:
-    def turn(records: list[ChainRecord]) -> None:
+    def tamper(records: list[ChainRecord]) -> None:
         places = list(records[4].commit.signatures)
         old = records[3].commit.signatures[1].signature
         places[1] = replace(places[1], signature=old)
         commit = replace(records[4].commit, signatures=tuple(places))
         records[4] = replace(records[4], commit=commit)
 
-    edit(copy, turn)
-    assert says(verify(copy), "block 5: the signature of", "record 4")
+    edit(copy, tamper)
+    assert reports(verify(copy), "block 5: invalid signature from", "record 4")
 
 
 def test_a_log_of_another_run_is_found(copy: Path) -> None:
-    def turn(records: list[ChainRecord]) -> None:
+    def tamper(records: list[ChainRecord]) -> None:
         header = replace(records[0].header, chain_id="another")
         records[0] = replace(records[0], header=header)
 
-    edit(copy, turn, "peer-b")
-    assert says(verify(copy), "is of chain 'another'", "record 0")
+    edit(copy, tamper, "peer-b")
+    assert reports(verify(copy), "is of chain 'another'", "record 0")
 
 
 def test_no_log_at_all(copy: Path) -> None:
     for name in ("peer-a", "peer-b"):
         log_of(copy, name).unlink()
     verdict = verify(copy)
-    assert says(verdict, "no log holds a finalized block")
+    assert reports(verdict, "no log holds a finalized block")
 
 
-# What a quorum of liars may sign, each time with perfect signatures.
+# Invalid blocks that a Byzantine quorum has signed correctly.
 
 
-def verified(run: Any, maker: ChainBuilder, *others: ChainBuilder) -> tuple[Findings, LedgerReplay]:
+def verified(
+    run: Any, builder: ChainBuilder, *others: ChainBuilder
+) -> tuple[Findings, LedgerReplay]:
     """The verdict on these chains' records alone, without payloads and models."""
     findings = Findings()
     chain = CometChain(run.spec, findings)
-    for number, each in enumerate((maker, *others)):
+    for number, each in enumerate((builder, *others)):
         chain.add([
             LogRecord(f"log {number}, record {i}", encode(record))
             for i, record in enumerate(each.records)
         ])  # fmt: skip
     models = ModelReplay(run.spec, UpdatePipeline.from_run(run.spec), {}, [], findings)
     replay = LedgerReplay(run.spec, models, findings)
-    replay.through(chain)
+    replay.replay(chain)
     replay.convicted |= chain.convicted
     return findings, replay
 
@@ -238,13 +239,13 @@ def blocks_of(run: Any) -> list[tuple[bytes, ...]]:
     return [record.txs for record in run.chain().records]
 
 
-def begun(run: Any, until: int) -> tuple[ChainBuilder, Any]:
+def chain_prefix(run: Any, until: int) -> tuple[ChainBuilder, Any]:
     """The true chain up to a height, and the application after it."""
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
-    maker = ChainBuilder(genesis, run.voting.values())
-    maker.drive(application, blocks_of(run)[:until])
-    return maker, application
+    builder = ChainBuilder(genesis, run.voting.values())
+    builder.drive(application, blocks_of(run)[:until])
+    return builder, application
 
 
 def test_the_true_chain_passes_this_way_too(ordered_run: Ordered) -> None:
@@ -254,22 +255,22 @@ def test_the_true_chain_passes_this_way_too(ordered_run: Ordered) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "says"),
+    ("fields", "expected"),
     [
-        ({"app_hash": bytes(32)}, "carries a false application hash"),
-        ({"last_results_hash": bytes(32)}, "carries a false hash of the results"),
+        ({"app_hash": bytes(32)}, "wrong application hash"),
+        ({"last_results_hash": bytes(32)}, "wrong results hash"),
         ({"next_validators_hash": bytes(32)}, "announces other validators"),
         ({"consensus_hash": bytes(32)}, "consensus parameters"),
     ],
 )
 @pytest.mark.parametrize("height", [1, 6])
 def test_a_false_header_that_a_quorum_signed_is_found(
-    ordered_run: Ordered, fields: dict[str, bytes], says: str, height: int
+    ordered_run: Ordered, fields: dict[str, bytes], expected: str, height: int
 ) -> None:
-    maker, _ = begun(ordered_run[0], height - 1)
-    maker.block(blocks_of(ordered_run[0])[height - 1], **fields)
-    findings, _ = verified(ordered_run[0], maker)
-    assert any(says in problem.what for problem in findings.problems)
+    builder, _ = chain_prefix(ordered_run[0], height - 1)
+    builder.block(blocks_of(ordered_run[0])[height - 1], **fields)
+    findings, _ = verified(ordered_run[0], builder)
+    assert any(expected in problem.what for problem in findings.problems)
 
 
 @pytest.mark.parametrize("change", ["fewer", "power", "key", "time"])
@@ -278,35 +279,35 @@ def test_the_genesis_is_the_run_files(ordered_run: Ordered, change: str) -> None
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
     first, *rest = genesis.validators
-    stranger = SigningKey.derive(bytes(32), "stranger")
+    outsider = SigningKey.derive(bytes(32), "outsider")
     fields: dict[str, Any] = {
         "fewer": {"validators": tuple(rest)},
         "power": {"validators": (replace(first, power=11), *rest)},
-        "key": {"validators": (replace(first, public=stranger.public), *rest)},
+        "key": {"validators": (replace(first, public=outsider.public), *rest)},
         "time": {"time": replace(genesis.time, nanos=1)},
     }[change]
     other = dataclasses.replace(genesis, **fields)
-    maker = ChainBuilder(other, [*run.voting.values(), stranger])
-    maker.drive(application, blocks_of(run)[:2])
-    findings, _ = verified(run, maker)
+    builder = ChainBuilder(other, [*run.voting.values(), outsider])
+    builder.drive(application, blocks_of(run)[:2])
+    findings, _ = verified(run, builder)
     assert any("block 1" in p.what and "genesis" in p.what for p in findings.problems)
 
 
-def test_a_chain_of_a_strangers_own_validators_takes_no_height_from_the_true_one(
+def test_a_chain_of_a_outsiders_own_validators_takes_no_height_from_the_true_one(
     ordered_run: Ordered,
 ) -> None:
     """Anybody can make one, under the run's own name, and its log may come first."""
     run = ordered_run[0]
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
-    strangers = [SigningKey.derive(bytes(32), f"stranger {i}") for i in range(4)]
-    own = tuple(CometValidator(key.public, 10) for key in strangers)
-    forger = ChainBuilder(dataclasses.replace(genesis, validators=own), strangers)
+    outsiders = [SigningKey.derive(bytes(32), f"outsider {i}") for i in range(4)]
+    own = tuple(CometValidator(key.public, 10) for key in outsiders)
+    forger = ChainBuilder(dataclasses.replace(genesis, validators=own), outsiders)
     forger.drive(application, [(), *blocks_of(run)[:3]])
     findings, replay = verified(run, forger, run.chain())
     assert len(replay.rounds) == 3
     first = next(p for p in findings.problems if p.where == "log 0, record 0")
-    assert first.what == "block 1 its validators are not the genesis file's"
+    assert first.what == "block 1: its validators are not the genesis file's"
     assert replay.convicted == verified(run, run.chain())[1].convicted
 
 
@@ -324,88 +325,92 @@ def test_changes_of_validators_have_the_engines_power(ordered_run: Ordered) -> N
     """The application counts seats; the engine hears of ten for each."""
     key = SigningKey.derive(bytes(32), "joins").public
     updates = (ValidatorUpdate(key, 2), ValidatorUpdate(bytes(32), 0))
-    told = with_cometbft_powers(FinalizeResult((), b"hash", updates))
-    assert told.validator_updates == (ValidatorUpdate(key, 20), ValidatorUpdate(bytes(32), 0))
-    maker, application = begun(ordered_run[0], 0)
+    result = with_cometbft_powers(FinalizeResult((), b"hash", updates))
+    assert result.validator_updates == (ValidatorUpdate(key, 20), ValidatorUpdate(bytes(32), 0))
+    builder, application = chain_prefix(ordered_run[0], 0)
     chain = CometChain(ordered_run[0].spec, Findings())
     chain.begin(application)
-    first = maker.block([], app_hash=b"hash")
-    maker.expect(next_validators=apply_validator_updates(maker.validators, told.validator_updates))
-    second = maker.block([], app_hash=b"hash")
+    first = builder.block([], app_hash=b"hash")
+    builder.expect(
+        next_validators=apply_validator_updates(builder.validators, result.validator_updates)
+    )
+    second = builder.block([], app_hash=b"hash")
     chain.add([LogRecord("log", encode(record)) for record in (first, second)])
-    assert chain.fault(1) == "carries a false application hash"
-    chain.applied(1, FinalizeResult((), b"hash", updates))
-    assert chain.fault(2) is None
+    assert chain.block_error(1) == "wrong application hash"
+    chain.on_applied(1, FinalizeResult((), b"hash", updates))
+    assert chain.block_error(2) is None
 
 
 def test_a_crafted_signature_does_not_make_a_valid_chain_fail(ordered_run: Ordered) -> None:
-    """One liar's votes pass the engine and fail OpenSSL and libsodium: everyone's log has them."""
+    """One byzantine's votes pass the engine and fail OpenSSL and libsodium: everyone's log has
+    them.
+    """
     run = ordered_run[0]
     application = create_application(run.spec)
-    maker = ChainBuilder(
+    builder = ChainBuilder(
         chain_genesis(run.spec, application.info().last_app_hash), run.voting.values()
     )
-    maker.sign[run.voting["peer-d"].public] = crafted_signature
-    maker.drive(application, blocks_of(run))
-    findings, replay = verified(run, maker)
+    builder.sign[run.voting["peer-d"].public] = crafted_signature
+    builder.drive(application, blocks_of(run))
+    findings, replay = verified(run, builder)
     assert findings.problems == []
     assert len(replay.rounds) == 3
 
 
 def test_evidence_in_a_block_convicts(ordered_run: Ordered) -> None:
     run = ordered_run[0]
-    maker, _ = begun(run, 5)
-    liar = next(v for v in maker.validators if v.public == run.voting["peer-d"].public)
-    maker.block(blocks_of(run)[5], evidence=[maker.double_vote(liar, 3)])
-    findings, replay = verified(run, maker)
+    builder, _ = chain_prefix(run, 5)
+    byzantine = next(v for v in builder.validators if v.public == run.voting["peer-d"].public)
+    builder.block(blocks_of(run)[5], evidence=[builder.double_vote(byzantine, 3)])
+    findings, replay = verified(run, builder)
     assert findings.problems == []
     assert findings.checked["double votes"] == 1
     assert replay.convicted == {"peer-d"}
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "expected"),
     [
         ({"power": 9}, "false powers"),
         ({"total_power": 30}, "false powers"),
         ({"signature": bytes(64)}, "false signature"),
-        ({"height": 9}, "a height to come"),
+        ({"height": 9}, "a future height"),
         ({"round": 1}, "not two contradicting votes"),
     ],
 )
 def test_false_evidence_that_a_quorum_signed_is_found(
-    ordered_run: Ordered, change: dict[str, Any], says: str
+    ordered_run: Ordered, change: dict[str, Any], expected: str
 ) -> None:
     run = ordered_run[0]
-    maker, _ = begun(run, 5)
-    told: DuplicateVote = maker.double_vote(maker.validators[1], 3)
+    builder, _ = chain_prefix(run, 5)
+    result: DuplicateVote = builder.double_vote(builder.validators[1], 3)
     if change.keys() & {"power", "total_power"}:
-        told = replace(told, **change)
+        result = replace(result, **change)
     else:
-        told = replace(told, first=replace(told.first, **change))
-    maker.block(blocks_of(run)[5], evidence=[told])
-    findings, replay = verified(run, maker)
-    assert any("evidence in block 6" in p.what and says in p.what for p in findings.problems)
+        result = replace(result, first=replace(result.first, **change))
+    builder.block(blocks_of(run)[5], evidence=[result])
+    findings, replay = verified(run, builder)
+    assert any("evidence in block 6" in p.what and expected in p.what for p in findings.problems)
     assert replay.convicted == set()
 
 
 def test_a_log_that_goes_on_from_another_block_is_found(ordered_run: Ordered) -> None:
     """It has a gap where the other log ends, and neither is wrong by itself."""
     run = ordered_run[0]
-    one, _ = begun(run, 2)
-    two, _ = begun(run, 1)
+    one, _ = chain_prefix(run, 2)
+    two, _ = chain_prefix(run, 1)
     two.block([])
     two.block(blocks_of(run)[2])
     two.records = two.records[2:]
     findings, _ = verified(run, one, two)
     (problem,) = findings.problems
-    assert problem.what == "block 3 in its last commit, the commit is for another block"
+    assert problem.what == "block 3: in its last commit, the commit is for another block"
 
 
 def test_a_fork_names_those_who_signed_both(ordered_run: Ordered) -> None:
     run = ordered_run[0]
-    one, _ = begun(run, 4)
-    two, _ = begun(run, 4)
+    one, _ = chain_prefix(run, 4)
+    two, _ = chain_prefix(run, 4)
     one.block(blocks_of(run)[4], absent=[0])
     two.block([], absent=[3])
     findings, replay = verified(run, one, two)
@@ -417,9 +422,9 @@ def test_a_fork_names_those_who_signed_both(ordered_run: Ordered) -> None:
 
 
 def test_whose_a_later_key_is_the_application_knows(ordered_run: Ordered) -> None:
-    maker, application = begun(ordered_run[0], 2)
+    builder, application = chain_prefix(ordered_run[0], 2)
     key = SigningKey.derive(bytes(32), "rotated").public
-    at = replace(maker.records[0], validators=(*maker.validators, CometValidator(key, 10)))
+    at = replace(builder.records[0], validators=(*builder.validators, CometValidator(key, 10)))
     chain = CometChain(ordered_run[0].spec, Findings())
     assert chain.names(at)[address_of(key)] == f"key-{key.hex()[:28]}"
     application.names[key] = PeerId("peer-a")
@@ -431,11 +436,11 @@ def test_whose_a_later_key_is_the_application_knows(ordered_run: Ordered) -> Non
 def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ordered) -> None:
     """What the follower finds in a block's evidence goes to the application as a transaction."""
     run = ordered_run[0]
-    maker, application = begun(run, 1)
-    liar = next(v for v in maker.validators if v.public == run.voting["peer-d"].public)
-    found = maker.double_vote(liar, 1)
+    builder, application = chain_prefix(run, 1)
+    byzantine = next(v for v in builder.validators if v.public == run.voting["peer-d"].public)
+    found = builder.double_vote(byzantine, 1)
     evidence = double_vote_evidence(
-        maker.genesis.chain_id, PeerId("peer-d"), found.first, found.second
+        builder.genesis.chain_id, PeerId("peer-d"), found.first, found.second
     )
     current = application.state.current
     head = (1, run.spec.run_id, current.epoch, current.number, "peer-a")
@@ -444,8 +449,8 @@ def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ord
     framed = replace(evidence, accused="peer-b")
     false = m.sign(m.EvidenceTx(*head, framed), run.voting["peer-a"])
     assert "does not convince" in str(application.validation_error(false))
-    maker.drive(application, [(tx,)])
-    findings, replay = verified(run, maker)
+    builder.drive(application, [(tx,)])
+    findings, replay = verified(run, builder)
     assert findings.problems == []
     assert findings.checked["convictions"] == 1
     assert replay.convicted == {"peer-d"}
@@ -455,11 +460,11 @@ def test_a_double_vote_of_the_embedded_ledger_is_none_here(ordered_run: Ordered)
     spec: RunSpec = ordered_run[0].spec
     member: Member = spec.members[0]
     embedded = replace(spec, ledger=replace(spec.ledger, kind="embedded"))
-    maker, _ = begun(ordered_run[0], 1)
-    validator = next(v for v in maker.validators if v.public == bytes.fromhex(member.voting))
-    told = maker.double_vote(validator, 1)
+    builder, _ = chain_prefix(ordered_run[0], 1)
+    validator = next(v for v in builder.validators if v.public == bytes.fromhex(member.voting))
+    result = builder.double_vote(validator, 1)
     evidence = double_vote_evidence(
-        maker.genesis.chain_id, PeerId(member.name), told.first, told.second
+        builder.genesis.chain_id, PeerId(member.name), result.first, result.second
     )
     public = bytes.fromhex(member.voting)
     assert evidence_checks(spec)["double-vote"](evidence, public)

@@ -1,0 +1,111 @@
+"""Keystore."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from torchbft.node.launch import PeerKeys
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.keys import KeyRing, SigningKey
+from torchbft.protocols.round.changes import Remove
+from torchbft.storage import fsync, keystore
+
+
+def holds(path: Path, key: SigningKey) -> bool:
+    data = path.read_bytes()
+    return key.seed() in data or key.seed().hex().encode() in data
+
+
+def test_wishes_are_files_that_may_be_garbage(tmp_path: Path) -> None:
+    changes = (Remove("peer-c"), Remove("peer-b"))
+    for change in changes:
+        keystore.save_proposal(tmp_path, change)
+    (tmp_path / keystore.PROPOSALS_DIR / "peer-x-0").write_bytes(b"\xff" * 9000)
+    (tmp_path / keystore.PROPOSALS_DIR / "peer-y-0").mkdir()
+    assert set(keystore.load_proposals(tmp_path)) == set(changes)
+    assert keystore.remove_proposal(tmp_path, changes[0])
+    assert not keystore.remove_proposal(tmp_path, changes[0])
+    assert keystore.load_proposals(tmp_path) == (changes[1],)
+
+
+def test_keys_of_rotations_lie_beside_the_first_in_order(tmp_path: Path) -> None:
+    first = PeerKeys.create(tmp_path).voting
+    assert keystore.load_keyring(first, tmp_path) is first
+    made = [keystore.create_rotated_key(tmp_path) for _ in range(10)]
+    assert [key.public for key in keystore.rotated_keys(tmp_path)] == [k.public for k in made]
+    ring = keystore.load_keyring(first, tmp_path)
+    assert isinstance(ring, KeyRing)
+    assert ring.publics == (first.public, *(key.public for key in made))
+    assert all((path.stat().st_mode & 0o077) == 0 for path in tmp_path.glob("*.key"))
+
+
+class Crash(BaseException):
+    """The process ends here."""
+
+
+@pytest.mark.parametrize("point", ["before", "overwritten", "drafted", "renamed"])
+def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
+) -> None:
+    first, second = PeerKeys.create(tmp_path).voting, keystore.create_rotated_key(tmp_path)
+    path = tmp_path / keystore.VOTING_KEY
+    calls = {"before": (Path, "open"), "overwritten": (keystore, "replace_file")}
+    calls |= {"drafted": (os, "replace"), "renamed": (fsync, "sync_directory")}
+
+    def crash(*_: object, **__: object) -> None:
+        raise Crash
+
+    with monkeypatch.context() as patched:
+        patched.setattr(*calls[point], crash)
+        with pytest.raises(Crash):
+            keystore._erase(path, first.public)
+    gone = point != "before"
+    assert keystore.is_erased(path) == gone
+    assert holds(path, first) != gone
+    assert PeerKeys.load(tmp_path).voting.public == (second if gone else first).public
+    assert PeerKeys.create(tmp_path).voting.public == PeerKeys.load(tmp_path).voting.public
+    keystore.erase_key(tmp_path, first.public)
+    assert keystore.is_erased(path)
+    ring = keystore.load_keyring(first, tmp_path)
+    assert isinstance(ring, KeyRing)
+    assert ring.publics == (second.public,), "not even if its owner still has it in memory"
+
+
+@pytest.mark.parametrize("written", [1, 32, 64])
+@pytest.mark.parametrize("end", ["first", "last"])
+def test_a_key_that_is_overwritten_in_part_is_no_key_any_more(
+    tmp_path: Path, written: int, end: str
+) -> None:
+    PeerKeys.create(tmp_path)
+    second = keystore.create_rotated_key(tmp_path)
+    path = tmp_path / keystore.VOTING_KEY
+    text, mark = path.read_bytes(), keystore.ERASED[:1] * written
+    path.write_bytes(mark + text[written:] if end == "first" else text[:-written] + mark)
+    assert keystore.is_erased(path)
+    assert PeerKeys.load(tmp_path).voting.public == second.public
+
+
+def test_erasing_takes_the_one_key_and_leaves_a_private_line(tmp_path: Path) -> None:
+    PeerKeys.create(tmp_path)
+    second, third = (keystore.create_rotated_key(tmp_path) for _ in range(2))
+    assert keystore.erase_key(tmp_path, second.public)
+    assert not keystore.erase_key(tmp_path, second.public)
+    assert [key.public for key in keystore.rotated_keys(tmp_path)] == [third.public]
+    left = tmp_path / "voting-2.key"
+    assert left.read_bytes() == keystore.ERASED + second.public.hex().encode() + b"\n"
+    assert left.stat().st_mode & 0o777 == 0o600
+    fourth = keystore.create_rotated_key(tmp_path)
+    assert [k.public for k in keystore.rotated_keys(tmp_path)] == [third.public, fourth.public]
+    assert not list(tmp_path.glob("*.tmp"))
+
+
+def test_a_lost_key_is_no_erased_one(tmp_path: Path) -> None:
+    """Only erasing makes a later key take the first one's place: a loss is recorded."""
+    PeerKeys.create(tmp_path)
+    keystore.create_rotated_key(tmp_path)
+    (tmp_path / keystore.VOTING_KEY).unlink()
+    with pytest.raises(ConfigError, match="cannot be read"):
+        PeerKeys.load(tmp_path)
