@@ -1,4 +1,4 @@
-"""Any bytes and descriptors on the trainer link: a message, the end or DecodeError; none leaks."""
+"""Fuzz the trainer socket: any input gives a message, EOF or DecodeError, and leaks nothing."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIMIT = 20.0
 
 @pytest.fixture(autouse=True, scope="module")
 def _clean() -> None:
-    """What earlier tests left open is closed now, and not while descriptors are counted."""
+    """Collect what earlier tests left open, so that it does not change the descriptor count."""
     gc.collect()
 
 
@@ -39,7 +39,7 @@ def descriptors() -> int:
 
 
 def receive_all(data: bytes, memories: int) -> list[IpcDelivery]:
-    """What the other end makes of these bytes until the end or an error."""
+    """Send raw bytes, and return the messages received before EOF or an error."""
     left, right = endpoint_pair()
     right.socket.settimeout(LIMIT)
     found: list[IpcDelivery] = []
@@ -62,7 +62,7 @@ def receive_all(data: bytes, memories: int) -> list[IpcDelivery]:
 
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=400), st.integers(0, MAX_BLOBS + 2))
-def test_random_bytes(data: bytes, memories: int) -> None:
+def test_random_bytes_leak_no_descriptor(data: bytes, memories: int) -> None:
     before = descriptors()
     for delivery in receive_all(data, memories):
         for blob in delivery.blobs:
@@ -72,7 +72,7 @@ def test_random_bytes(data: bytes, memories: int) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(BODIES), WORDS | st.integers(0, 200), WORDS | st.integers(0, 3), st.data())
-def test_frames_with_every_number_changed(
+def test_corrupted_frames_stay_within_the_limits(
     body: bytes, length: int, count: int, data: st.DataObject
 ) -> None:
     place = data.draw(st.integers(0, len(body) - 1))
@@ -89,7 +89,7 @@ def test_frames_with_every_number_changed(
 
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from(BODIES), st.integers(0, 120))
-def test_a_frame_cut_at_any_byte_is_the_end(body: bytes, cut: int) -> None:
+def test_a_truncated_frame_ends_the_stream(body: bytes, cut: int) -> None:
     frame = struct.pack("!II", len(body), 1) + body
     before = descriptors()
     found = receive_all(frame[:cut], 1)

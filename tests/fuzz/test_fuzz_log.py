@@ -1,4 +1,4 @@
-"""Any bytes are a log, a log with a torn tail, or one CorruptLogError; never another error."""
+"""Fuzz the write-ahead log: any file is a log, a log with a torn tail, or a CorruptLogError."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def log_bytes(records: list[bytes]) -> bytes:
 
 
 def opened(data: bytes) -> list[bytes] | None:
-    """What opening makes of a file's bytes; None when it refuses."""
+    """Open these bytes as a log and return its records, or None if it is corrupt."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "log"
         path.write_bytes(data)
@@ -60,7 +60,7 @@ def test_a_prefix_of_a_log_gives_a_prefix_of_its_records(
 
 @settings(max_examples=100, deadline=None)
 @given(RECORDS, st.data())
-def test_no_changed_byte_passes(records: list[bytes], data: st.DataObject) -> None:
+def test_any_changed_byte_is_detected(records: list[bytes], data: st.DataObject) -> None:
     whole = bytearray(log_bytes(records))
     place = data.draw(st.integers(0, len(whole) - 1))
     whole[place] ^= data.draw(st.integers(1, 255))

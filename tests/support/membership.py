@@ -1,4 +1,4 @@
-"""Changes of a local swarm's members, and how their operators wish for them."""
+"""Build membership changes for a local swarm, and propose them as its operators would."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torchbft.storage import keystore
 
 
 def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
-    """A member's folder and keys, known to nobody yet, and the change that admits it."""
+    """Create the directory and keys of a new member, and return the change that admits it."""
     folder = swarm.folder / name
     keys = swarm.keys[name] = PeerKeys.create(folder)
     port, ledger_port = free_ports(2)
@@ -27,7 +27,7 @@ def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
 
 
 def returning(swarm: LocalSwarm, name: PeerId) -> Admit:
-    """What admits a member again that was voted out: it has a new voting key."""
+    """Return the change that readmits a removed member under a new voting key."""
     key = keystore.create_rotated_key(swarm.folder / name)
     return _admission(swarm, swarm.run.member(name), key.public)
 

@@ -1,4 +1,4 @@
-"""Peers of one run in one event loop: real hosts, sockets and disks; trainers of a few lines."""
+"""Run the peers of one run on one event loop, with real sockets and disks and minimal trainers."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 LIMIT = 90.0
-"""Seconds that a run of a few rounds may take before its test fails; idle it takes about one."""
+"""Seconds after which a test fails. A run of a few rounds takes about one on an idle machine."""
 PAUSE = 0.01
 TIMING = Timing(commit_floor=1.0, open_floor=0.5, attest_floor=0.5, root_floor=2.0, first_round=6.0)
 PATIENT = Timing(
     commit_floor=60.0, open_floor=60.0, attest_floor=60.0, root_floor=60.0, first_round=60.0
 )
-"""For runs in which everybody does its part, and is to be waited for on the busiest machine."""
+"""Timeouts for runs in which every peer takes part, long enough for a heavily loaded machine."""
 
 EMBEDDED = Ledger(view_timeout=1.0)
 
@@ -65,7 +65,7 @@ Payload = Callable[[PeerId, int], bytes]
 
 @cache
 def initial_state() -> AgreedState:
-    """Made once: trainers in threads share torch's random generator."""
+    """Return the start state. Cached, because trainer threads share torch's random generator."""
     torch.manual_seed(5)
     return AgreedState.initial(nn.Linear(3, 2))
 
@@ -78,13 +78,13 @@ def update(value: float, size: int = 8) -> bytes:
 
 
 def honest(name: PeerId, round_: int) -> bytes:
-    """An update that depends on who sends it and when."""
+    """Return a valid update that differs by peer and round."""
     return update(0.01 * (ord(name[-1]) - ord("a") + 1) + 0.1 * round_)
 
 
 @dataclass
 class Trainee:
-    """A trainer in a thread: hands over a payload for each round that it is given."""
+    """A trainer thread that submits a payload for every round that it is assigned."""
 
     name: PeerId
     endpoint: IpcEndpoint
@@ -120,7 +120,7 @@ class Trainee:
 
 
 class LocalSwarm:
-    """A run's folder and whichever of its peers are up."""
+    """The directory of a run and those of its peers that are running."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class LocalSwarm:
             self.run = self.run.signed(name, self.keys[name].identity)
         self.names = names
         self.entries: dict[PeerId, Member] = {}
-        """Of members that are admitted during the run."""
+        """The entries of members that are admitted during the run."""
         self.hosts: dict[PeerId, PeerHost] = {}
         self.trainees: dict[PeerId, Trainee] = {}
         self.tasks: dict[PeerId, asyncio.Task[int]] = {}
@@ -176,7 +176,7 @@ class LocalSwarm:
         initial: AgreedState | None = None,
         **changes: Any,
     ) -> PeerHost:
-        """Start a peer with a trainer of its own, or start it again."""
+        """Start or restart a peer with its own trainer."""
         ours, theirs = endpoint_pair()
         keys = self.keys[name]
         member = self.entries.get(name) or self.run.member(name)
@@ -206,7 +206,7 @@ class LocalSwarm:
             link.socket.shutdown(socket.SHUT_RDWR)  # as process exit would
 
     async def down(self, name: PeerId) -> None:
-        """Stop a peer; its folder stays."""
+        """Stop a peer and keep its directory."""
         task = self.tasks.pop(name)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -216,8 +216,9 @@ class LocalSwarm:
             await self.down(name)
 
     async def until(self, reached: Callable[[], bool]) -> None:
-        """Let the peers run until something holds. One that failed fails the test, unless the test
-        has taken it out of ``tasks``."""
+        """Run until ``reached()`` is true. A peer that fails fails the test, unless it has been
+        removed from ``tasks``.
+        """
         try:
             async with asyncio.timeout(self.limit):
                 while not reached():
@@ -259,7 +260,7 @@ class LocalSwarm:
 
 
 def run_swarm(swarm: LocalSwarm, story: Callable[[LocalSwarm], Any]) -> None:
-    """Run a story about a swarm, leave no peer behind, and let no task fail unheard."""
+    """Run a scenario, stop all peers, and fail on any exception that asyncio would only log."""
     faults: list[dict[str, Any]] = []
 
     async def main() -> None:

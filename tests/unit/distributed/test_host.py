@@ -1,4 +1,4 @@
-"""Collective calls over real sockets, and the plane that carries their tensors."""
+"""Collective calls over real sockets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PACE = CollectiveTimeouts(timeout=20.0)
 
 
 async def endpoints(stack: AsyncExitStack) -> dict[PeerId, Endpoint]:
-    """One for each name, listening on loopback; all know each other."""
+    """Return one loopback endpoint for each member, all with the full roster."""
     found, contacts = {}, {}
     for name, key in KEYS.items():
         own = Contact("127.0.0.1", 0, key.public)
@@ -74,7 +74,7 @@ async def close_hosts(hosts: dict[PeerId, CollectiveHost]) -> None:
 def run_calls(
     specs: Sequence[CallSpec], reducers: dict[PeerId, Any] | None = None, **options: Any
 ) -> tuple[dict[PeerId, Tensor], list[dict[PeerId, CallResult]]]:
-    """What all gave, and what each got of one call after the other."""
+    """Make the calls in order, and return each member's input and the results of each call."""
     given = {
         name: torch.randn(D, generator=torch.Generator().manual_seed(ord(name))) for name in NAMES
     }
@@ -93,7 +93,7 @@ def run_calls(
 
 
 @pytest.mark.parametrize("encrypt", [True, False])
-def test_all_get_the_sum_over_sockets(encrypt: bool) -> None:
+def test_every_member_gets_the_sum(encrypt: bool) -> None:
     given, (outcomes,) = run_calls([spec("commitment")], encrypt=encrypt)
     a, b, c, d = given.values()
     for outcome in outcomes.values():
@@ -102,7 +102,7 @@ def test_all_get_the_sum_over_sockets(encrypt: bool) -> None:
         assert torch.equal(outcome.result, a + b + c + d)
 
 
-def test_a_gather_gives_every_contribution_and_a_barrier_nothing() -> None:
+def test_gather_returns_every_contribution_and_barrier_completes() -> None:
     given, (gathered, barrier) = run_calls(
         [
             spec("commitment", op="gather", collective="all_gather"),
@@ -114,7 +114,7 @@ def test_a_gather_gives_every_contribution_and_a_barrier_nothing() -> None:
     assert {outcome.accepted for outcome in barrier.values()} == {tuple(NAMES)}
 
 
-def test_a_lying_reducer_is_found_over_sockets() -> None:
+def test_a_byzantine_reducer_is_detected_and_excluded() -> None:
     def corrupt(*arguments: Any) -> bytes | Tensor:
         found = reduction.compute_slice(*arguments)
         return found if isinstance(found, bytes) else found * -10
@@ -130,7 +130,8 @@ def test_a_lying_reducer_is_found_over_sockets() -> None:
     assert "found" in outcomes[1][NAMES[0]].excluded[NAMES[1]]
 
 
-def test_a_liar_that_sends_its_part_byte_by_byte_fails_no_call(
+@pytest.mark.slow
+def test_a_member_that_trickles_its_part_fails_no_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tensor_plane, "TRIAL_SECONDS", 0.5)
@@ -152,7 +153,7 @@ def test_a_liar_that_sends_its_part_byte_by_byte_fails_no_call(
 
 
 class NeverDone(AllReduceMachine):
-    """Says in each commitment that it still needs the parts of all calls."""
+    """A Byzantine member that claims to still need the parts of all calls."""
 
     def _finished_through(self) -> int:
         return 0
@@ -160,10 +161,10 @@ class NeverDone(AllReduceMachine):
 
 @pytest.mark.parametrize("at_once", [1, 3])
 @pytest.mark.parametrize("bound", ["bytes", "calls"])
-def test_who_says_that_it_needs_all_parts_fills_nobodys_memory(
+def test_a_member_that_never_releases_parts_cannot_exhaust_memory(
     at_once: int, bound: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor does who is behind by as many calls as are made at once lose any."""
+    """A member that lags by the number of concurrent calls must still get its parts."""
     last = 4 * at_once
     if bound == "bytes":
         monkeypatch.setattr("torchbft.distributed.host.KEPT_BYTES", 0)

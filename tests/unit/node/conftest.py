@@ -1,4 +1,4 @@
-"""A small signed run, its states and updates, for the parts of a node."""
+"""Fixtures for the model store and state sync: a small run with its states and updates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def model() -> nn.Module:
 
 
 def run_of(names: tuple[PeerId, ...] = NAMES, *, start_root: str = "") -> RunSpec:
-    """A run of these members, unsigned."""
+    """Return an unsigned run of these members."""
     members = tuple(
         new_member(n, SigningKey.derive(bytes(32), n), SigningKey.derive(bytes(32), n + "/voting"))
         for n in names
@@ -47,7 +47,7 @@ def run_of(names: tuple[PeerId, ...] = NAMES, *, start_root: str = "") -> RunSpe
 
 @dataclass
 class StoredPeer:
-    """A model_store with what it stands on; ``restarted()`` is the same peer after a restart."""
+    """A model store with its payloads and checkpoints. ``restarted()`` reopens the directory."""
 
     run: RunSpec
     pipeline: UpdatePipeline
@@ -61,7 +61,7 @@ class StoredPeer:
         return open_peer(self.run, self.folder, self.initial)
 
     def payload(self, value: float, round: int = 0) -> bytes:
-        """Store an update whose parameters all have one value; returns its root."""
+        """Store an update whose values all equal ``value``, and return its root."""
         return self.store.put(self.encoded(value), Round(round))
 
     def encoded(self, value: float) -> bytes:
@@ -73,7 +73,7 @@ class StoredPeer:
         return LedgerFields(round + 1, 2 * (round + 1), 0, 0, bytes(32), bytes(32))
 
     def apply(self, round: int, value: float = 0.5) -> bytes:
-        """Apply a round in which all four sent the same; returns the new root."""
+        """Apply a round in which all four members sent the same update, and return the new root."""
         root = self.payload(value, round)
         applied = self.model_store.apply(
             round,
@@ -103,16 +103,14 @@ def initial() -> AgreedState:
 
 @pytest.fixture
 def peer(tmp_path: Path, initial: AgreedState) -> Callable[[str], StoredPeer]:
-    """``peer("a")``: a fresh model_store in a folder of its own, in a run that names the start
-    root.
-    """
+    """Return a factory for fresh peers, in a run whose file names the start root."""
     run = msgspec.structs.replace(run_of(), task=Task(start_root=initial.root().hex()))
     return lambda name: open_peer(run, tmp_path / name, initial)
 
 
 @pytest.fixture
 def started(peer: Callable[[str], StoredPeer], initial: AgreedState) -> StoredPeer:
-    """A model_store that began from the run's start state."""
+    """Return a peer that holds the run's start state."""
     made = peer("me")
     made.model_store.attach(initial)
     return made

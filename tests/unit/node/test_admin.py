@@ -1,4 +1,4 @@
-"""What an operator wishes of a running node: once, bounded, and only what it can do."""
+"""Operator commands to a running node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from torchbft.protocols.round.interface import VoidRequested
 A = PeerId("peer-a")
 
 
-def test_a_wish_is_signalled_and_taken_once(
+def test_a_void_request_is_signalled_truncated_and_read_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int]] = []
@@ -33,19 +33,19 @@ def test_a_wish_is_signalled_and_taken_once(
     assert not admin.has_void_request(tmp_path)
 
 
-def test_bytes_that_are_no_text_are_no_fault(tmp_path: Path) -> None:
+def test_a_request_with_invalid_utf8_is_still_read(tmp_path: Path) -> None:
     admin.cancel_void_request(tmp_path)
     (tmp_path / "prefer-void").write_bytes(b"\xff\xfe")
     assert admin.pop_void_request(tmp_path) == "\ufffd\ufffd"
 
 
-def test_the_signal_alone_ends_no_process() -> None:
-    """A node that has not begun to listen for it must live on."""
+def test_the_admin_signal_does_not_kill_a_process_without_a_handler() -> None:
+    """A node that is still starting has not installed its handler yet."""
     assert signal.getsignal(admin.ADMIN_SIGNAL) in (signal.SIG_DFL, None)
     os.kill(os.getpid(), admin.ADMIN_SIGNAL)
 
 
-def test_a_node_votes_to_void_the_round_whose_root_is_due_and_no_other(
+def test_a_node_votes_to_void_only_a_round_that_waits_for_its_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fed: list[Any] = []
@@ -55,7 +55,7 @@ def test_a_node_votes_to_void_the_round_whose_root_is_due_and_no_other(
         await swarm.until(lambda: swarm.phase(A) != "")
         admin.request_void(tmp_path / A, os.getpid(), "too early")
         await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
-        await swarm.until(lambda: bool(swarm.trainees[A].opened))  # the model is loaded
+        await swarm.until(lambda: host._node.model.ready)
         due = SimpleNamespace(unsigned_round=SimpleNamespace(number=4))
         monkeypatch.setattr(NodeContext, "state", due)
         monkeypatch.setattr(host._effects, "feed", fed.append)

@@ -1,8 +1,4 @@
-"""The host of one peer: real sockets and disks, several peers in one loop, trainers of few lines.
-
-What happens to it here: trainers that come late, die or send rubbish; restarts of one peer and of
-all; lost questions for the agreed state; full disks, damaged logs, occupied ports; our own defects.
-"""
+"""The peer host with real sockets and disks: trainer failures, restarts, state sync and bad input."""
 
 from __future__ import annotations
 
@@ -38,7 +34,7 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.errors import ConfigError, CorruptLogError, StorageError
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.pbft import catchup
+from torchbft.protocols.pbft import block_sync
 from torchbft.protocols.peer import ROUND, PbftPeer
 from torchbft.protocols.round.messages import try_parse
 from torchbft.protocols.round.state import RoundPhase
@@ -138,7 +134,7 @@ def test_a_node_serves_metrics_until_it_exits(tmp_path: Path) -> None:
     run_swarm(LocalSwarm(tmp_path, count=1), story)
 
 
-def test_one_peer_alone_is_a_run(tmp_path: Path) -> None:
+def test_a_single_peer_completes_a_run(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         swarm.up(A)
         await swarm.finished()
@@ -156,10 +152,11 @@ MALFORMED = (
     update(1.0) * 40,
     b"\xff" * 60,
 )
-"""Of a wrong shape, truncated, empty, not finite, oversized, and no payload at all."""
+"""Wrong shape, truncated, empty, NaN, oversized, and garbage."""
 
 
-def test_a01_a05_malformed_payloads_are_refused_by_name_and_stop_nobody(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_malformed_payloads_are_attributed_to_their_author_and_stop_nobody(tmp_path: Path) -> None:
     def payload(name: PeerId, round_: int) -> bytes:
         return MALFORMED[round_ % len(MALFORMED)] if name == D else honest(name, round_)
 
@@ -183,8 +180,10 @@ def test_a01_a05_malformed_payloads_are_refused_by_name_and_stop_nobody(tmp_path
     assert not any(closed.accepted for closed in swarm.trainees[D].closed)
 
 
-def test_who_draws_other_start_values_copies_the_right_ones(tmp_path: Path) -> None:
-    """The same seed gives other bits on another kind of processor."""
+def test_a_peer_with_differently_rounded_initial_weights_fetches_the_start_state(
+    tmp_path: Path,
+) -> None:
+    """The same seed gives slightly different weights on another type of CPU."""
 
     async def story(swarm: LocalSwarm) -> None:
         start = initial_state()
@@ -200,7 +199,8 @@ def test_who_draws_other_start_values_copies_the_right_ones(tmp_path: Path) -> N
     run_swarm(LocalSwarm(tmp_path, rounds=6), story)
 
 
-def test_a_trainer_that_dies_leaves_a_node_that_votes(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_node_keeps_voting_after_its_trainer_dies(tmp_path: Path) -> None:
     def payload(name: PeerId, round_: int) -> bytes:
         if name == D and round_ == 1:
             swarm.trainees[D].endpoint.socket.shutdown(socket.SHUT_RDWR)
@@ -218,7 +218,7 @@ def test_a_trainer_that_dies_leaves_a_node_that_votes(tmp_path: Path) -> None:
     assert swarm.rounds(A)[2].accepted == ("peer-a", "peer-b", "peer-c")
 
 
-def test_c08_a_restarted_peer_resumes_and_its_trainer_gets_the_round_at_once(
+def test_a_restarted_peer_resumes_and_its_trainer_gets_the_current_round(
     tmp_path: Path,
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -237,7 +237,8 @@ def test_c08_a_restarted_peer_resumes_and_its_trainer_gets_the_round_at_once(
     assert swarm.trainees[B].opened, "the restarted trainer was given no round"
 
 
-def test_c10_all_peers_stop_at_once_and_resume_to_the_same_root(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_all_peers_stop_at_once_and_resume_to_the_same_root(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
@@ -257,7 +258,7 @@ def test_c10_all_peers_stop_at_once_and_resume_to_the_same_root(tmp_path: Path) 
 
 
 class VotesOneRoot:
-    """A peer's machine that after round 0 neither sends nor hears root votes, as a silent liar."""
+    """A Byzantine peer that neither sends nor receives root votes after round 0."""
 
     def __init__(self, *arguments: Any) -> None:
         self._machine = PbftPeer(*arguments)
@@ -281,11 +282,11 @@ def _is_late_vote(what: object) -> bool:
     return vote is not None and vote.statement.round > 0
 
 
-def test_a_peer_that_is_needed_and_behind_asks_until_it_gets_the_state(
+@pytest.mark.slow
+def test_a_lagging_peer_retries_state_sync_until_it_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A quorum of roots needs the one that is behind, and its questions for the agreed state are
-    lost: if it asked once, all would wait for ever."""
+    """The root quorum needs the lagging peer, so one lost request would otherwise stall the run."""
     monkeypatch.setattr(service, "RETRY_SECONDS", 0.2)
     lost = []
 
@@ -316,7 +317,8 @@ def test_a_peer_that_is_needed_and_behind_asks_until_it_gets_the_state(
     assert 1 in swarm.rounds(A)
 
 
-def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
+@pytest.mark.slow
+def test_a_peer_without_the_final_state_does_not_report_finished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -350,7 +352,7 @@ def test_a_peer_that_lacks_the_last_state_does_not_call_itself_finished(
 
 
 def slow_down(host: PeerHost, seconds: float) -> None:
-    """Let copies of the state take so long."""
+    """Delay every payload that a host serves, including state copies."""
     serve = host._node.data.server.send
 
     async def later(*given: Any) -> None:
@@ -360,9 +362,9 @@ def slow_down(host: PeerHost, seconds: float) -> None:
     host._node.data.server.send = later  # type: ignore[method-assign]
 
 
-def test_who_comes_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
-    """Finished nodes served for a short while, whoever lacked the model; who came later never got
-    it, nor did who was still copying it."""
+@pytest.mark.slow
+def test_a_peer_that_joins_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
+    """Finished nodes keep serving beyond their linger time while a member is behind."""
 
     async def story(swarm: LocalSwarm) -> None:
         shutdown.LINGER_SECONDS = 1.0
@@ -383,9 +385,9 @@ def test_who_comes_after_the_end_still_gets_the_model(tmp_path: Path) -> None:
     assert equal_roots(swarm)
 
 
-def test_who_is_behind_when_the_run_halts_still_reads_why(tmp_path: Path) -> None:
-    """Two liars of four voted twice; the last honest peer, without the blocks that prove it, waited
-    for ever for members that had halted and gone."""
+@pytest.mark.slow
+def test_a_lagging_peer_learns_why_the_run_halted(tmp_path: Path) -> None:
+    """Two of four validators double-vote. Halted nodes must still serve the blocks that prove it."""
 
     async def story(swarm: LocalSwarm) -> None:
         shutdown.LINGER_SECONDS = LIMIT
@@ -403,10 +405,11 @@ def test_who_is_behind_when_the_run_halts_still_reads_why(tmp_path: Path) -> Non
     assert "peer-a, peer-b of 4 members in round 0 are convicted" in reason
 
 
-def test_blocks_that_left_the_memory_are_served_from_the_log(
+@pytest.mark.slow
+def test_blocks_evicted_from_memory_are_served_from_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catchup, "HISTORY_BYTES", 1)
+    monkeypatch.setattr(block_sync, "HISTORY_BYTES", 1)
 
     async def story(swarm: LocalSwarm) -> None:
         shutdown.LINGER_SECONDS = LIMIT
@@ -421,7 +424,8 @@ def test_blocks_that_left_the_memory_are_served_from_the_log(
     assert equal_roots(swarm)
 
 
-def test_a_state_that_was_damaged_on_the_disk_is_copied_from_the_others(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_peer_with_only_damaged_checkpoints_fetches_the_state(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
@@ -438,11 +442,10 @@ def test_a_state_that_was_damaged_on_the_disk_is_copied_from_the_others(tmp_path
     assert "skipped an unreadable checkpoint" in swarm.notices(C)
 
 
-def test_an_old_payload_that_goes_before_anybody_looks_at_it_stops_no_node(
+def test_a_payload_evicted_before_validation_does_not_stop_the_node(
     tmp_path: Path,
 ) -> None:
-    """Members may offer again what they sent long ago; the one thread for tensors may be busy until
-    the store has let go of it."""
+    """A member can push an old payload again while the worker thread is busy."""
 
     async def story(swarm: LocalSwarm) -> None:
         free = threading.Event()
@@ -464,7 +467,7 @@ def test_an_old_payload_that_goes_before_anybody_looks_at_it_stops_no_node(
     run_swarm(LocalSwarm(tmp_path, count=1), story)
 
 
-def test_one_folder_serves_one_run_after_another(tmp_path: Path) -> None:
+def test_one_directory_serves_several_runs_in_turn(tmp_path: Path) -> None:
     """The second run found the first one's log of votes, and halted."""
 
     async def story(swarm: LocalSwarm) -> None:
@@ -488,7 +491,7 @@ def test_one_folder_serves_one_run_after_another(tmp_path: Path) -> None:
 # --- bad input ------------------------------------------------------------------------------------
 
 
-def test_a_trainer_with_another_model_is_told_what_to_do(
+def test_a_trainer_with_a_different_model_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = AgreedState.initial(torch.nn.Linear(2, 2))
@@ -509,7 +512,7 @@ def test_a_trainer_with_another_model_is_told_what_to_do(
     assert "torchbft admit" in rejected.hint
 
 
-def test_an_occupied_port_names_its_holder_to_the_trainer_and_leaves_nothing_running(
+def test_an_occupied_port_is_reported_and_leaves_nothing_running(
     tmp_path: Path,
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -526,7 +529,7 @@ def test_an_occupied_port_names_its_holder_to_the_trainer_and_leaves_nothing_run
     run_swarm(LocalSwarm(tmp_path, count=1), story)
 
 
-def test_a_folder_that_another_process_uses_is_left_alone(tmp_path: Path) -> None:
+def test_a_locked_directory_is_rejected(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         swarm.up(A)
         await swarm.until(lambda: swarm.phase(A) != "")
@@ -539,7 +542,8 @@ def test_a_folder_that_another_process_uses_is_left_alone(tmp_path: Path) -> Non
     run_swarm(LocalSwarm(tmp_path), story)
 
 
-def test_c28_a_torn_last_record_is_dropped_with_a_line_and_the_peer_goes_on(
+@pytest.mark.slow
+def test_a_torn_last_record_is_dropped_and_logged(
     tmp_path: Path,
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -563,7 +567,8 @@ def test_c28_a_torn_last_record_is_dropped_with_a_line_and_the_peer_goes_on(
 @pytest.mark.parametrize(
     ("log", "where"), [("votes", "last"), ("blocks", "middle"), ("statements", "last")]
 )
-def test_c28_a_damaged_record_is_refused_with_its_offset_and_the_others_go_on(
+@pytest.mark.slow
+def test_a_damaged_log_stops_only_its_peer_and_reports_the_offset(
     tmp_path: Path, log: str, where: str
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -589,7 +594,8 @@ def test_c28_a_damaged_record_is_refused_with_its_offset_and_the_others_go_on(
 
 
 @pytest.mark.parametrize("where", ["log", "payload", "checkpoint"])
-def test_a_full_disk_stops_its_peer_with_one_line_and_nobody_else(
+@pytest.mark.slow
+def test_a_full_disk_stops_only_its_peer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     full = OSError(errno.ENOSPC, "No space left on device")
@@ -629,7 +635,8 @@ def test_a_full_disk_stops_its_peer_with_one_line_and_nobody_else(
     )
 
 
-def test_what_was_durable_before_the_disk_was_full_is_still_there(
+@pytest.mark.slow
+def test_a_peer_resumes_after_its_disk_was_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(*_: object) -> None:
@@ -653,7 +660,7 @@ def test_what_was_durable_before_the_disk_was_full_is_still_there(
 
 
 @pytest.mark.parametrize("place", ["machine", "work", "result"])
-def test_a_defect_of_ours_ends_the_node_and_never_leaves_it_deaf(
+def test_an_internal_error_stops_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     def broken(*_: object) -> Any:
@@ -678,8 +685,9 @@ def test_a_defect_of_ours_ends_the_node_and_never_leaves_it_deaf(
     run_swarm(LocalSwarm(tmp_path, count=1, rounds=50), story)
 
 
-def test_old_rounds_are_pushed_to_nobody(tmp_path: Path) -> None:
-    """A member that never comes would otherwise cost one waiting task for each round."""
+@pytest.mark.slow
+def test_pushes_of_old_rounds_are_cancelled(tmp_path: Path) -> None:
+    """Otherwise a member that never connects would cost one waiting task per round."""
 
     async def story(swarm: LocalSwarm) -> None:
         for name in (A, B, C):
@@ -693,11 +701,10 @@ def test_old_rounds_are_pushed_to_nobody(tmp_path: Path) -> None:
     run_swarm(swarm, story)
 
 
-def test_the_same_bytes_in_each_round_are_kept_as_long_as_a_round_needs_them(
+def test_a_repeated_payload_is_kept_while_a_round_needs_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Old payloads are let go of; one that a later round opens again is not old, even if nobody
-    pushed it again. Their files stay, so the run can be verified."""
+    """A later round reveals an old payload again without pushing it. Files stay for the verifier."""
     monkeypatch.setattr(plane, "ROUNDS_SERVED", 1)
     push = plane.DataPlane.push
 
@@ -726,7 +733,8 @@ def test_the_same_bytes_in_each_round_are_kept_as_long_as_a_round_needs_them(
         assert [swarm.rounds(name)[r].accepted for r in range(5)] == [tuple(swarm.names)] * 5
 
 
-def test_who_was_never_connected_is_told_so_and_the_trace_has_the_model_s_size(
+@pytest.mark.slow
+def test_the_trace_records_absent_peers_and_the_model_size(
     tmp_path: Path,
 ) -> None:
     async def story(swarm: LocalSwarm) -> None:
@@ -746,7 +754,7 @@ def test_who_was_never_connected_is_told_so_and_the_trace_has_the_model_s_size(
     assert found == [0, initial_state().layout.parameter_count]
 
 
-def test_verdicts_on_payloads_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_verdict_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload_service, "MAX_VERDICTS", 3)
 
     async def story(swarm: LocalSwarm) -> None:
@@ -761,7 +769,8 @@ def test_verdicts_on_payloads_are_bounded(tmp_path: Path, monkeypatch: pytest.Mo
     assert [len(swarm.rounds(A)[r].accepted) for r in range(5)] == [4] * 5
 
 
-def test_c11_a_peer_that_waits_says_for_whom(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_waiting_peer_reports_whom_it_waits_for(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         swarm.up(A)
         await swarm.until(lambda: "waiting for 2 more of quorum 3" in swarm.notices(A))
@@ -775,7 +784,7 @@ def test_c11_a_peer_that_waits_says_for_whom(tmp_path: Path) -> None:
     assert swarm.status(A)["waiting_for"] == ["peer-b", "peer-c", "peer-d"]
 
 
-def test_effects_are_carried_out_in_order_and_durable_before_they_are_sent(
+def test_records_are_durable_before_messages_are_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Persist, then send: what a peer signed is on its disk before anybody can hold it."""

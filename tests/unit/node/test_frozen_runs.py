@@ -1,4 +1,4 @@
-"""Frozen tensors, digests and shared memory between real nodes and real training loops."""
+"""Frozen tensors, fingerprints and shared memory, with real nodes and real training loops."""
 
 import threading
 
@@ -79,6 +79,7 @@ class FrozenRun:
         return all(torch.equal(each, weights[0]) for each in weights)
 
 
+@pytest.mark.slow
 def test_a_large_model_is_shared_through_mappings_and_replays(tmp_path, monkeypatch):
     members = FrozenRun(tmp_path, monkeypatch)
     members.models = {name: build(width=1100) for name in members.models}
@@ -93,14 +94,18 @@ def test_a_large_model_is_shared_through_mappings_and_replays(tmp_path, monkeypa
     assert verdict.checked["rounds aggregated again"] == 4
 
 
-def test_a_member_that_missed_the_unfreezing_copies_the_larger_state(tmp_path, monkeypatch):
+@pytest.mark.slow
+def test_a_member_that_missed_the_unfreezing_fetches_the_larger_state(tmp_path, monkeypatch):
     members = FrozenRun(tmp_path, monkeypatch, timing=node_swarm.TIMING)
     members.run([A, B, C], [D])
     assert members.sessions[D].over.status == "finished"
     assert members.agree(A, B, C, D)
 
 
-def test_a_member_with_other_frozen_weights_is_named_and_halts(tmp_path, monkeypatch, caplog):
+@pytest.mark.slow
+def test_a_member_with_different_frozen_weights_is_reported_and_halts(
+    tmp_path, monkeypatch, caplog
+):
     timing = msgspec.structs.replace(node_swarm.TIMING, first_round=60.0, open_floor=2.0)
     members = FrozenRun(tmp_path, monkeypatch, timing=timing)
     members.models[D] = build(error=0.5)
@@ -129,7 +134,7 @@ def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("differs", [True, False])
-def test_a_member_with_other_data_is_named(tmp_path, monkeypatch, caplog, differs):
+def test_a_member_with_different_data_is_reported(tmp_path, monkeypatch, caplog, differs):
     members = FrozenRun(tmp_path, monkeypatch)
     members.samples[C] = SAMPLES + differs
     members.run()

@@ -1,4 +1,4 @@
-"""The link between a node and its trainer: framing, shared memory, and no descriptor left open."""
+"""The trainer socket: framing, shared memory and descriptor leaks."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ MESSAGES = (
 
 @pytest.fixture(autouse=True, scope="module")
 def _clean() -> None:
-    """What earlier tests left open is closed now, and not while descriptors are counted."""
+    """Collect what earlier tests left open, so that it does not change the descriptor count."""
     gc.collect()
 
 
@@ -73,7 +73,7 @@ def pair() -> Iterator[tuple[IpcEndpoint, IpcEndpoint]]:
 
 
 @pytest.mark.parametrize(("message", "blobs"), MESSAGES, ids=lambda value: type(value).__name__)
-def test_every_message_arrives_whole_with_its_memory_and_leaves_nothing_open(
+def test_every_message_round_trips_with_its_blobs_and_leaks_no_descriptor(
     pair: tuple[IpcEndpoint, IpcEndpoint], message: IpcMessage, blobs: tuple[bytes, ...]
 ) -> None:
     left, right = pair
@@ -86,7 +86,7 @@ def test_every_message_arrives_whole_with_its_memory_and_leaves_nothing_open(
     assert descriptors() == before
 
 
-def test_large_and_empty_memory_is_descriptor_for_and_not_sent(
+def test_large_and_empty_blobs_bypass_the_socket(
     pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
@@ -99,7 +99,7 @@ def test_large_and_empty_memory_is_descriptor_for_and_not_sent(
     delivery.blobs[0].close()
 
 
-def test_taking_a_blob_that_did_not_come_is_a_decode_error(
+def test_a_missing_blob_is_a_decode_error(
     pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
@@ -110,7 +110,7 @@ def test_taking_a_blob_that_did_not_come_is_a_decode_error(
         delivery.take()
 
 
-def test_messages_keep_their_order_and_borders(pair: tuple[IpcEndpoint, IpcEndpoint]) -> None:
+def test_messages_keep_their_order_and_boundaries(pair: tuple[IpcEndpoint, IpcEndpoint]) -> None:
     left, right = pair
     for number in range(50):
         left.send(BeginRun(number), number.to_bytes(4, "big"))
@@ -137,7 +137,9 @@ def test_a_header_larger_than_the_buffer_is_sent_in_pieces(
     assert delivery.take() == b"state"
 
 
-def test_the_end_of_the_other_side_is_none(pair: tuple[IpcEndpoint, IpcEndpoint]) -> None:
+def test_receive_returns_none_after_the_other_end_closes(
+    pair: tuple[IpcEndpoint, IpcEndpoint],
+) -> None:
     left, right = pair
     left.close()
     assert right.receive() is None
@@ -145,7 +147,7 @@ def test_the_end_of_the_other_side_is_none(pair: tuple[IpcEndpoint, IpcEndpoint]
 
 
 @pytest.mark.parametrize("cut", [1, 7, 8, 9, 20])
-def test_a_message_that_is_cut_off_is_the_end_and_closes_what_came_with_it(
+def test_a_truncated_message_ends_the_stream_and_leaks_no_descriptor(
     pair: tuple[IpcEndpoint, IpcEndpoint], cut: int, tmp_path: Path
 ) -> None:
     left, right = pair
@@ -164,7 +166,7 @@ def test_a_message_that_is_cut_off_is_the_end_and_closes_what_came_with_it(
 @pytest.mark.parametrize(
     ("length", "count"), [(MAX_HEADER_BYTES + 1, 0), (2**32 - 1, 0), (4, 1), (4, 2**31)]
 )
-def test_a_header_beyond_its_bounds_is_refused_before_anything_is_read(
+def test_an_invalid_frame_header_is_rejected_before_the_body_is_read(
     pair: tuple[IpcEndpoint, IpcEndpoint], length: int, count: int
 ) -> None:
     left, right = pair
@@ -173,7 +175,7 @@ def test_a_header_beyond_its_bounds_is_refused_before_anything_is_read(
         right.receive()
 
 
-def test_more_memory_than_a_message_may_have_is_refused_and_closed(
+def test_too_many_blobs_are_rejected_and_closed(
     pair: tuple[IpcEndpoint, IpcEndpoint], tmp_path: Path
 ) -> None:
     left, right = pair
@@ -189,7 +191,7 @@ def test_more_memory_than_a_message_may_have_is_refused_and_closed(
     assert descriptors() == before
 
 
-def test_a_descriptor_that_is_no_memory_is_refused_and_closed(
+def test_an_unmappable_descriptor_is_rejected_and_closed(
     pair: tuple[IpcEndpoint, IpcEndpoint], tmp_path: Path
 ) -> None:
     left, right = pair
@@ -204,7 +206,7 @@ def test_a_descriptor_that_is_no_memory_is_refused_and_closed(
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x92\xa5hello", b"\x92\xa3bad\x00", b"x" * 100])
-def test_a_body_that_is_no_message_is_a_decode_error(
+def test_a_malformed_body_is_a_decode_error(
     pair: tuple[IpcEndpoint, IpcEndpoint], body: bytes
 ) -> None:
     left, right = pair
@@ -213,7 +215,7 @@ def test_a_body_that_is_no_message_is_a_decode_error(
         right.receive()
 
 
-def test_sending_to_a_process_that_is_gone_says_so_and_closes_the_memory(
+def test_sending_to_an_exited_process_raises_and_leaks_no_descriptor(
     pair: tuple[IpcEndpoint, IpcEndpoint],
 ) -> None:
     left, right = pair
@@ -225,7 +227,7 @@ def test_sending_to_a_process_that_is_gone_says_so_and_closes_the_memory(
     assert descriptors() == before
 
 
-def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
+def test_a_failure_to_create_a_blob_leaks_no_descriptor(
     pair: tuple[IpcEndpoint, IpcEndpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left, _ = pair
@@ -253,9 +255,7 @@ def test_a_disk_that_refuses_the_memory_leaves_no_descriptor(
         (ValueError("a"), "halted"),
     ],
 )
-def test_what_keeps_a_node_from_starting_fits_into_one_message(
-    error: Exception, status: str
-) -> None:
+def test_a_startup_error_fits_into_one_message(error: Exception, status: str) -> None:
     over = startup_failure(error)
     assert (over.status, over.reason) == (status, str(error))
     assert (over.hint, over.code) == (getattr(error, "hint", ""), getattr(error, "code", ""))

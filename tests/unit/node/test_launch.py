@@ -1,4 +1,4 @@
-"""From keys and a run file to a node, and what is message when they do not fit."""
+"""Loading a peer's keys, and starting its node in this process or as a subprocess."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def test_keys_are_fresh_private_and_never_overwritten(tmp_path: Path) -> None:
     assert again.identity.public == keys.identity.public
     assert again.secret.public == keys.secret.public
     assert again.voting.public != keys.voting.public
-    with pytest.raises(ConfigError, match="already there"):
+    with raises(ConfigError, "key-exists"):
         keys.save(tmp_path / "a")
     assert PeerKeys.load(tmp_path / "a").voting.public == again.voting.public
     assert keys.identity.seed().hex() not in repr(keys)
 
 
-def test_keys_must_be_those_of_the_roster(swarm: LocalSwarm, tmp_path: Path) -> None:
+def test_keys_must_match_the_roster(swarm: LocalSwarm, tmp_path: Path) -> None:
     swarm.keys[A].check(swarm.run, A)
     other = PeerKeys.create(tmp_path / "other")
     for mixed, what in (
@@ -75,11 +75,11 @@ def test_keys_must_be_those_of_the_roster(swarm: LocalSwarm, tmp_path: Path) -> 
         with raises(ConfigError, "key-not-in-roster") as caught:
             mixed.check(swarm.run, A)
         assert f"{what} key of 'peer-a'" in str(caught.value)
-    with pytest.raises(ConfigError, match="not in the roster"):
+    with raises(ConfigError, "unknown-member"):
         other.check(swarm.run, "peer-z")
 
 
-def test_a_folder_belongs_to_the_member_with_its_identity_key(
+def test_a_directory_belongs_to_the_member_with_its_identity_key(
     swarm: LocalSwarm, tmp_path: Path
 ) -> None:
     assert peer_name(swarm.run, tmp_path / A) == A
@@ -94,7 +94,7 @@ def edited(run: RunSpec) -> RunSpec:
 
 
 @pytest.mark.parametrize("fault", ["edited", "keys", "folder"])
-def test_what_keeps_a_node_from_starting_is_raised_and_told_to_its_trainer(
+def test_a_startup_error_is_raised_and_sent_to_the_trainer(
     swarm: LocalSwarm, tmp_path: Path, link: tuple[IpcEndpoint, IpcEndpoint], fault: str
 ) -> None:
     node, trainer = link
@@ -130,7 +130,8 @@ def test_a_node_runs_in_this_process_until_its_end(
     assert lock_holder(tmp_path / A) is None
 
 
-def test_a_node_of_its_own_process_writes_its_log_and_stops_when_asked(
+@pytest.mark.slow
+def test_a_spawned_node_writes_its_log_and_stops_on_sigterm(
     swarm: LocalSwarm, tmp_path: Path
 ) -> None:
     run_file = tmp_path / "run.toml"
@@ -150,7 +151,8 @@ def test_a_node_of_its_own_process_writes_its_log_and_stops_when_asked(
     assert "ERROR" not in (tmp_path / A / "node.log").read_text()
 
 
-def test_the_program_says_in_one_line_why_it_does_not_start(
+@pytest.mark.slow
+def test_the_node_program_logs_a_startup_error_with_its_hint(
     swarm: LocalSwarm, tmp_path: Path
 ) -> None:
     run_file = tmp_path / "run.toml"

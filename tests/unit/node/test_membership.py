@@ -1,4 +1,4 @@
-"""A membership that changes under running nodes: rosters, keys, and what operators wish."""
+"""Membership changes with running nodes: rosters, key rotation and proposals."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def state_of(swarm: LocalSwarm, name: PeerId) -> Any:
 
 
 def has_begun(swarm: LocalSwarm) -> bool:
-    """Whether the first round is behind all that were started."""
+    """Return whether all initial members are past the first round."""
     return all(swarm.status(name).get("round", 0) >= 1 for name in swarm.tasks if name != E)
 
 
@@ -50,9 +50,9 @@ def roster(swarm: LocalSwarm, name: PeerId = A) -> list[str]:
     return [member.name for member in state_of(swarm, name).current.members]
 
 
-def test_c15_over_real_connections(tmp_path: Path) -> None:
-    """A key is rotated and a fifth member comes; the others only vote, and their files stay. The
-    logs prove the run offline, from the first run file."""
+@pytest.mark.slow
+def test_a_rotation_and_an_admission_take_effect_and_verify_offline(tmp_path: Path) -> None:
+    """The run file does not change, and the logs still verify against it."""
     peers = tmp_path / "peers"
     peers.mkdir()
 
@@ -86,7 +86,7 @@ def test_c15_over_real_connections(tmp_path: Path) -> None:
     assert verdict.checked["signed roots"] == 24
 
 
-def test_who_is_voted_out_is_let_go_of(tmp_path: Path) -> None:
+def test_a_removed_member_is_disconnected_and_exits(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
@@ -111,7 +111,8 @@ def test_who_is_voted_out_is_let_go_of(tmp_path: Path) -> None:
     run_swarm(LocalSwarm(tmp_path, rounds=30), story)
 
 
-def test_who_was_voted_out_comes_back_with_a_new_key(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_removed_member_is_readmitted_with_a_new_key(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
@@ -130,7 +131,8 @@ def test_who_was_voted_out_comes_back_with_a_new_key(tmp_path: Path) -> None:
     run_swarm(LocalSwarm(tmp_path, rounds=40), story)
 
 
-def test_an_old_key_is_erased_while_the_run_goes_on_and_its_owner_restarts_without_it(
+@pytest.mark.slow
+def test_a_rotated_key_is_erased_and_its_owner_restarts_without_it(
     tmp_path: Path,
 ) -> None:
     folder = tmp_path / B
@@ -163,7 +165,7 @@ def holds(path: Path, key: SigningKey) -> bool:
     return key.seed() in data or key.seed().hex().encode() in data
 
 
-def test_a_key_that_cannot_be_erased_now_is_told_and_the_node_goes_on(
+def test_a_failure_to_erase_a_key_is_logged_and_not_raised(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recorded: list[str] = []
@@ -184,13 +186,13 @@ def test_a_key_that_cannot_be_erased_now_is_told_and_the_node_goes_on(
     assert len(recorded) == 1, "a key that is not in this directory is ignored"
 
 
-def test_a_newcomer_is_known_by_its_own_entry_and_a_stranger_is_not(tmp_path: Path) -> None:
+def test_a_new_member_is_identified_by_its_own_entry(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path)
     newcomer(swarm, E)
     folder = tmp_path / E
     assert peer_name(swarm.run, folder) == E
     swarm.keys[E].check(swarm.run, E, folder)
-    with pytest.raises(ConfigError, match="not in the roster"):
+    with raises(ConfigError, "unknown-member"):
         swarm.keys[E].check(swarm.run, E)
     with raises(ConfigError, "key-not-in-roster"):
         swarm.keys[A].check(swarm.run, E, folder)
@@ -200,7 +202,7 @@ def test_a_newcomer_is_known_by_its_own_entry_and_a_stranger_is_not(tmp_path: Pa
         peer_name(swarm.run, other)
 
 
-def test_the_roster_keeps_who_still_signs_for_the_last_round(tmp_path: Path) -> None:
+def test_the_roster_keeps_a_removed_member_until_its_last_round_is_over(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path)
     state = genesis_state(GenesisConfig.from_run(swarm.run))
     own: Member = swarm.run.member(A)
@@ -213,7 +215,7 @@ def test_the_roster_keeps_who_still_signs_for_the_last_round(tmp_path: Path) -> 
     assert A in contacts(replace(later, members=()), own), "a node is always in its own roster"
 
 
-def test_a_member_is_done_once_nothing_of_it_is_needed(tmp_path: Path) -> None:
+def test_a_removed_member_leaves_only_when_it_is_no_longer_needed(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path)
     state = genesis_state(GenesisConfig.from_run(swarm.run))
     is_out = partial(is_voted_out, own=swarm.run.member(D), folder=tmp_path / D)
@@ -234,7 +236,7 @@ def test_a_member_is_done_once_nothing_of_it_is_needed(tmp_path: Path) -> None:
     assert not is_out(after), "a new key means that it is being readmitted"
 
 
-def test_the_signal_makes_a_node_look(tmp_path: Path) -> None:
+def test_the_admin_signal_reloads_the_proposals(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         swarm.up(A)
         await swarm.until(lambda: swarm.phase(A) != "")

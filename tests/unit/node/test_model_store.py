@@ -1,4 +1,4 @@
-"""The model_store of the agreed state: where it starts, what it refuses, what a restart finds."""
+"""The model store: start states, restarts, rollback, payload validation and aggregation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torchbft.tensors.state import AgreedState
 NAMES = ("peer-a", "peer-b", "peer-c", "peer-d")
 
 
-def test_a_fresh_peer_has_no_state_and_says_so(peer: Any) -> None:
+def test_a_fresh_peer_has_no_state(peer: Any) -> None:
     model_store = peer("me").model_store
     assert not model_store.resume()
     assert not model_store.ready
@@ -26,7 +26,7 @@ def test_a_fresh_peer_has_no_state_and_says_so(peer: Any) -> None:
         model_store.current()
 
 
-def test_another_start_than_the_run_file_names_is_to_be_replaced(
+def test_an_initial_state_that_differs_by_rounding_is_replaced(
     peer: Any, initial: AgreedState
 ) -> None:
     member = peer("me")
@@ -44,24 +44,24 @@ def rounded(state: AgreedState, by: float) -> AgreedState:
     return dataclasses.replace(state, parameters_D=state.parameters_D * (1 + by))
 
 
-def test_a_start_that_is_no_other_rounding_of_the_own_is_refused(
+def test_a_start_state_that_differs_by_more_than_rounding_is_rejected(
     peer: Any, initial: AgreedState
 ) -> None:
-    """Whoever wrote the run file may have put weights of its own making there."""
+    """The author of the run file could have named weights of their own choosing."""
     model_store = peer("me").model_store
     model_store.attach(rounded(initial, 1e-2))
     with raises(HaltError, "initial-weights-mismatch"):
         model_store.adopt(initial)
 
 
-def test_a_copy_for_another_model_than_the_trainers_halts(peer: Any, initial: AgreedState) -> None:
+def test_adopting_a_state_of_a_different_model_halts(peer: Any, initial: AgreedState) -> None:
     model_store = peer("me").model_store
     model_store.attach(AgreedState.initial(torch.nn.Linear(7, 1)))
     with raises(HaltError, "model-mismatch"):
         model_store.adopt(initial)
 
 
-def test_a_restart_takes_up_the_newest_round_or_the_start(started: Any) -> None:
+def test_a_restart_resumes_from_the_newest_checkpoint_or_the_start(started: Any) -> None:
     restarted = started.restarted()
     assert restarted.model_store.resume()
     assert restarted.model_store.current().round == 0
@@ -74,9 +74,7 @@ def test_a_restart_takes_up_the_newest_round_or_the_start(started: Any) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"not a state", b"\xff" * 300])
-def test_a_checkpoint_that_cannot_be_read_is_passed_over_and_named(
-    started: Any, damage: bytes
-) -> None:
+def test_an_unreadable_checkpoint_is_skipped_and_reported(started: Any, damage: bytes) -> None:
     started.apply(0)
     started.apply(1)
     newest = started.checkpoints.path(Round(2))
@@ -87,14 +85,14 @@ def test_a_checkpoint_that_cannot_be_read_is_passed_over_and_named(
     assert [str(newest) in line for line in restarted.model_store.load_errors] == [True]
 
 
-def test_a_folder_of_nothing_but_damage_is_a_fresh_peer(started: Any) -> None:
+def test_a_peer_with_only_unreadable_states_starts_fresh(started: Any) -> None:
     (started.folder / START).write_bytes(b"rubbish")
     restarted = started.restarted()
     assert not restarted.model_store.resume()
     assert len(restarted.model_store.load_errors) == 1
 
 
-def test_c26_rounds_without_a_result_never_push_out_the_last_agreed_model(started: Any) -> None:
+def test_void_rounds_never_evict_the_last_agreed_model(started: Any) -> None:
     root = started.apply(0)
     for void in range(1, 40):
         assert not started.model_store.rollback(void)  # void: nothing was applied, nothing is saved
@@ -110,7 +108,7 @@ def test_retention_keeps_the_newest_rounds(started: Any) -> None:
     assert (started.folder / START).exists()
 
 
-def test_a_round_is_applied_once_from_the_state_it_names(started: Any) -> None:
+def test_a_round_is_applied_only_to_the_state_that_it_starts_from(started: Any) -> None:
     start = started.model_store.current().root()
     first = started.apply(0)
     payload = started.payload(0.5)
@@ -120,7 +118,7 @@ def test_a_round_is_applied_once_from_the_state_it_names(started: Any) -> None:
     assert started.model_store.current().root() == first
 
 
-def test_applying_gives_what_every_peer_gets(peer: Any, initial: AgreedState) -> None:
+def test_two_peers_compute_the_same_root(peer: Any, initial: AgreedState) -> None:
     roots = set()
     for name in ("x", "y"):
         member = peer(name)
@@ -130,7 +128,7 @@ def test_applying_gives_what_every_peer_gets(peer: Any, initial: AgreedState) ->
     assert len(roots) == 1
 
 
-def test_a_round_is_taken_back_to_the_state_before_also_after_a_restart(started: Any) -> None:
+def test_a_round_is_rolled_back_even_after_a_restart(started: Any) -> None:
     first = started.apply(0)
     started.apply(1)
     restarted = started.restarted()
@@ -148,7 +146,9 @@ def test_a_round_is_taken_back_to_the_state_before_also_after_a_restart(started:
     )
 
 
-def test_the_first_round_is_taken_back_to_the_start(started: Any, initial: AgreedState) -> None:
+def test_rolling_back_the_first_round_restores_the_start_state(
+    started: Any, initial: AgreedState
+) -> None:
     started.apply(0)
     restarted = started.restarted()
     restarted.model_store.resume()
@@ -157,9 +157,7 @@ def test_the_first_round_is_taken_back_to_the_start(started: Any, initial: Agree
     assert restarted.checkpoints.rounds() == []
 
 
-def test_a_copy_becomes_the_state_that_a_restart_finds(
-    peer: Any, started: Any, initial: AgreedState
-) -> None:
+def test_an_adopted_state_survives_a_restart(peer: Any, started: Any, initial: AgreedState) -> None:
     started.apply(0)
     behind = peer("behind")
     behind.model_store.attach(initial)
@@ -169,7 +167,7 @@ def test_a_copy_becomes_the_state_that_a_restart_finds(
     assert restarted.model_store.current().root() == started.model_store.current().root()
 
 
-def test_states_are_found_by_root_while_others_may_ask_for_them(started: Any) -> None:
+def test_the_current_previous_and_start_states_are_found_by_root(started: Any) -> None:
     start = started.model_store.current().root()
     roots = [started.apply(number, 0.1 * (number + 1)) for number in range(3)]
     assert started.model_store.by_root(roots[2]).root() == roots[2]
@@ -179,8 +177,8 @@ def test_states_are_found_by_root_while_others_may_ask_for_them(started: Any) ->
     assert started.model_store.by_root(bytes(32)) is None
 
 
-def test_after_a_restart_the_state_before_the_newest_can_still_be_given_out(started: Any) -> None:
-    """The newest may be unsigned, and who is behind needs the one before to sign it."""
+def test_the_previous_state_can_be_served_after_a_restart(started: Any) -> None:
+    """The newest state may be unsigned, and a lagging peer needs the previous one to sign it."""
     start = started.model_store.current().root()
     roots = [started.apply(number, 0.1 * (number + 1)) for number in range(2)]
     restarted = started.restarted()
@@ -194,7 +192,7 @@ def test_after_a_restart_the_state_before_the_newest_can_still_be_given_out(star
 # --- payload validation -----------------------------------------------------------------------------
 
 
-def test_a_well_formed_payload_is_held(started: Any) -> None:
+def test_a_well_formed_payload_is_valid(started: Any) -> None:
     root = started.payload(1.0)
     assert started.model_store.payload_error(root) is None
     assert started.model_store.payload_error(root) is None
@@ -213,7 +211,7 @@ def test_a_well_formed_payload_is_held(started: Any) -> None:
     ],
     ids=["truncated", "longer", "empty", "half", "oversized", "rubbish", "one value less"],
 )
-def test_payloads_of_another_size_or_form_are_malformed_with_a_reason(
+def test_payloads_of_the_wrong_size_or_format_are_malformed(
     started: Any, spoil: Any, reason: str
 ) -> None:
     root = started.store.put(spoil(started.encoded(1.0)), Round(0))
@@ -223,7 +221,7 @@ def test_payloads_of_another_size_or_form_are_malformed_with_a_reason(
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_a01_values_that_are_not_finite_are_malformed(started: Any, value: float) -> None:
+def test_nan_and_inf_are_malformed(started: Any, value: float) -> None:
     assert started.model_store.payload_error(started.payload(value)) == "non-finite parameters"
 
 
@@ -237,7 +235,7 @@ def test_a_payload_of_another_codec_is_malformed(started: Any) -> None:
     assert started.model_store.payload_error(root)
 
 
-def test_what_the_disk_damaged_is_an_error_of_this_peer_and_not_the_authors(started: Any) -> None:
+def test_local_disk_damage_is_not_blamed_on_the_author(started: Any) -> None:
     root = started.payload(1.0)
     started.store.path(root).write_bytes(b"other bytes")
     with raises(StorageError, "payload-corrupt"):
@@ -255,9 +253,7 @@ def test_a_malformed_payload_that_was_accepted_halts(started: Any) -> None:
     assert "peer-a" in str(caught.value)
 
 
-def test_a01_one_poisoned_update_changes_nothing_that_the_others_agree_on(
-    started: Any, initial: AgreedState
-) -> None:
+def test_one_huge_update_does_not_move_the_model_far(started: Any, initial: AgreedState) -> None:
     start = started.model_store.current().root()
     good, wild = started.payload(0.5), started.payload(1e20)
     accepted = [("peer-a", wild), *((name, good) for name in NAMES[1:])]

@@ -1,4 +1,4 @@
-"""Figures for Prometheus: what is counted, how it reads, and who asks in vain."""
+"""Prometheus metrics: their values, text format and HTTP route."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def counted() -> Metrics:
 
 
 def samples(text: str) -> dict[str, float]:
-    """Values by name and labels; every line must be one of the format's."""
+    """Parse the text format strictly, and return the values by name and labels."""
     found: dict[str, float] = {}
     assert text.endswith("\n")
     for line in text.splitlines():
@@ -66,7 +66,7 @@ def test_records_are_counted() -> None:
     assert found['torchbft_sent_bytes_total{plane="control"}'] == 0
 
 
-def test_every_figure_is_described_once_and_before_its_values() -> None:
+def test_every_metric_is_described_once_before_its_samples() -> None:
     lines = generate_latest(counted()).decode().splitlines()
     for name in METRICS:
         of = [line for line in lines if re.search(rf"\btorchbft_{name}\b", line)]

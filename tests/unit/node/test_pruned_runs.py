@@ -1,4 +1,4 @@
-"""Real nodes that prune, and what the verifier makes of their directories."""
+"""Real nodes that prune their payloads, and the verifier's verdict on their directories."""
 
 from __future__ import annotations
 
@@ -108,7 +108,9 @@ def test_deleting_more_than_the_budget_explains_fails(
     }
 
 
-def test_a_round_that_all_deleted_within_the_budget_is_not_called_pruned(pruned: Path) -> None:
+def test_a_round_that_everyone_deleted_within_the_budget_is_not_reported_as_pruned(
+    pruned: Path,
+) -> None:
     delete_rounds(pruned, 7)
     verdict = verify(pruned)
     assert "round 7" in {problem.where for problem in verdict.problems}
@@ -129,6 +131,7 @@ def test_a_forged_checkpoint_is_not_resumed_from(pruned: Path) -> None:
     assert 8 in verdict.not_replayed
 
 
+@pytest.mark.slow
 def test_the_last_two_rounds_are_required_under_any_budget(tmp_path: Path) -> None:
     finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=1))
     verdict = verify(tmp_path)
@@ -147,6 +150,7 @@ def test_the_last_two_rounds_are_required_under_any_budget(tmp_path: Path) -> No
     ],
     ids=["version 1", "default budget", "archive"],
 )
+@pytest.mark.slow
 def test_a_run_that_prunes_nothing_replays_fully_and_must_keep_round_0(
     tmp_path: Path, fields: dict[str, Any]
 ) -> None:
@@ -158,10 +162,11 @@ def test_a_run_that_prunes_nothing_replays_fully_and_must_keep_round_0(
     assert (verdict.ok, verdict.pruned) == (False, ())
 
 
+@pytest.mark.slow
 def test_a_node_may_prune_while_the_verifier_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Round 0 is there when payloads are hashed, and gone when it is to be aggregated."""
+    """Round 0 exists when the payloads are hashed, and is gone when it is replayed."""
     finish(tmp_path, version=2, storage=Storage(payload_budget_bytes=ROUNDS * ROUND_BYTES))
     original = verify_module.LedgerReplay.replay
 
@@ -175,7 +180,8 @@ def test_a_node_may_prune_while_the_verifier_reads(
     assert 0 in verdict.not_replayed
 
 
-def test_a_member_that_needs_pruned_payloads_copies_the_state(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_member_that_needs_pruned_payloads_fetches_the_state(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
@@ -196,6 +202,7 @@ def test_a_member_that_needs_pruned_payloads_copies_the_state(tmp_path: Path) ->
     assert {swarm.root(name) for name in swarm.names} == {verdict.rounds[-1].root}
 
 
+@pytest.mark.slow
 def test_a_member_whose_payloads_are_pruned_before_it_aggregates_them_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

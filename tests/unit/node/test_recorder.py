@@ -1,4 +1,4 @@
-"""What a node writes for people: phases, refusals, the status file; and what a full disk costs."""
+"""The telemetry recorder: phase timings, round records, the status file and write failures."""
 
 from __future__ import annotations
 
@@ -65,15 +65,22 @@ def decided(round_: int) -> RoundDecided:
 
 
 def ledger_round(number: int, *accepted: PeerId) -> RoundState:
-    """A round of three members, of which the last only votes."""
+    """Return a round of three members, the last of which does not contribute."""
     members = tuple(RoundMember(name, bytes(32), 1, name != C, True) for name in (A, B, C))
     return RoundState(
-        number, 0, members, f=0, m_min=1, waited=(), shares=(), accepted=tuple(map(item, accepted))
+        number,
+        0,
+        members,
+        f=0,
+        m_min=1,
+        expected=(),
+        assignments=(),
+        accepted=tuple(map(item, accepted)),
     )
 
 
 def record_round(recorder: TelemetryRecorder, round_: int = 0) -> None:
-    """A round with each mark one second after the one before, evaluation included."""
+    """Record a round whose marks are one second apart, with an evaluation."""
     recorder.mark(round_, "start", 100.0)
     recorder.evaluated(Evaluation(round_ - 1, 0.5, 0.9, 0.4, 0.25))
     recorder.trained(round_, 4096, 0.5, 101.0)
@@ -87,9 +94,7 @@ def record_round(recorder: TelemetryRecorder, round_: int = 0) -> None:
     recorder.round_ended(round_, None, root=b"\x11" * 32)
 
 
-def test_the_phases_of_a_round_add_up_and_evaluation_is_no_part_of_training(
-    recorder: TelemetryRecorder, tmp_path: Path
-) -> None:
+def test_phases_add_up_and_exclude_evaluation(recorder: TelemetryRecorder, tmp_path: Path) -> None:
     record_round(recorder)
     phases = {r.name: r.seconds for r in records(tmp_path, telemetry.PhaseTimed)}
     assert phases == {
@@ -104,7 +109,7 @@ def test_the_phases_of_a_round_add_up_and_evaluation_is_no_part_of_training(
     assert not ended.void
 
 
-def test_moments_that_never_came_or_came_in_another_order_cost_no_negative_time(
+def test_missing_or_reordered_marks_give_no_negative_time(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
     times = dict(zip(MARKS, (5.0, 9.0, 4.0, 8.0, 8.5), strict=False))
@@ -117,10 +122,10 @@ def test_moments_that_never_came_or_came_in_another_order_cost_no_negative_time(
 
 
 @pytest.mark.parametrize("missing", ["start", "commit", "reveal", "decide", "fetch", "root"])
-def test_a_round_that_was_not_lived_through_is_not_measured(
+def test_a_partly_observed_round_has_no_timings(
     recorder: TelemetryRecorder, tmp_path: Path, missing: str
 ) -> None:
-    """After a restart, or with a copied state: no time at all, which is another thing than 0 s."""
+    """This happens after a restart or state sync. The timings are None, not 0."""
     for at, mark in enumerate(mark for mark in MARKS if mark != missing):
         recorder.mark(0, mark, float(at))
     recorder.round_ended(0, None, root=bytes(32))
@@ -131,7 +136,7 @@ def test_a_round_that_was_not_lived_through_is_not_measured(
 
 
 @pytest.mark.parametrize("missing", ["trained", "heard", "aggregate"])
-def test_who_does_not_train_measures_agreement_all_the_same(
+def test_a_peer_that_does_not_train_still_measures_consensus_time(
     recorder: TelemetryRecorder, tmp_path: Path, missing: str
 ) -> None:
     for at, mark in enumerate(MARKS):
@@ -143,7 +148,7 @@ def test_who_does_not_train_measures_agreement_all_the_same(
     assert (ended.train_seconds is None) == (missing == "trained")
 
 
-def test_a_void_round_accepts_nobody_and_names_its_reason(
+def test_a_void_round_has_a_reason_and_no_accepted_members(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
     absent = MemberOutcome(B, ContributionOutcome.ABSENT, "no-commitment", "")
@@ -154,7 +159,7 @@ def test_a_void_round_accepts_nobody_and_names_its_reason(
     assert [(r.peer, r.reason) for r in ended.refusals] == [("peer-b", "no-commitment")]
 
 
-def test_c07_every_refusal_stands_in_the_record_with_reason_and_kind_of_proof(
+def test_every_exclusion_is_recorded_with_its_reason_and_proof(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
     malformed = MemberOutcome(
@@ -171,13 +176,13 @@ def test_c07_every_refusal_stands_in_the_record_with_reason_and_kind_of_proof(
     ]
 
 
-def test_a_round_is_told_once(recorder: TelemetryRecorder, tmp_path: Path) -> None:
+def test_a_round_is_recorded_once(recorder: TelemetryRecorder, tmp_path: Path) -> None:
     record_round(recorder)
     recorder.round_ended(0, None, root=b"\x22" * 32)
     assert len(records(tmp_path, telemetry.RoundEnded)) == 1
 
 
-def test_a_round_is_told_once_over_restarts_and_never_without_those_who_counted(
+def test_a_round_is_recorded_once_across_restarts_with_its_accepted_set(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
     record_round(recorder)
@@ -216,7 +221,7 @@ def test_notices_are_logged_at_their_level(
     assert logged == [("INFO", "100% routine"), ("WARNING", "unusual")]
 
 
-def test_rounds_do_not_grow_with_the_run(recorder: TelemetryRecorder) -> None:
+def test_round_statistics_are_bounded(recorder: TelemetryRecorder) -> None:
     for number in range(200):
         record_round(recorder, number)
     assert len(recorder._rounds) == ROUNDS_KEPT
@@ -239,7 +244,7 @@ def test_blocks_notices_and_evaluations_are_written(
     assert recorder.height == 9
 
 
-def test_the_status_file_is_whole_replaced_not_too_often_and_at_once_when_it_matters(
+def test_the_status_file_is_replaced_atomically_and_rate_limited(
     recorder: TelemetryRecorder, tmp_path: Path
 ) -> None:
     recorder.update_status(force=True, phase="commit", round=3)
@@ -253,7 +258,7 @@ def test_the_status_file_is_whole_replaced_not_too_often_and_at_once_when_it_mat
     assert not (tmp_path / "status.part").exists()
 
 
-def test_a_disk_that_refuses_costs_a_record_and_never_the_node(
+def test_a_full_disk_loses_records_but_raises_nothing(
     recorder: TelemetryRecorder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:

@@ -1,4 +1,4 @@
-"""How long a finished node serves the others."""
+"""How long a finished node keeps serving the others."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from torchbft.protocols.round.state import RoundPhase
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")
 
 
-def test_a_part_in_the_last_round_is_no_sign_of_having_its_model(
+def test_a_node_waits_for_a_contributor_that_has_not_confirmed_the_final_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Who crashed between its last contribution and the last root found nobody when it was back."""
+    """A member can crash between its last contribution and the last root."""
     monkeypatch.setattr(shutdown, "LINGER_SECONDS", 0.01)
     late: list[object] = []
 

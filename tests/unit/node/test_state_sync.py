@@ -1,4 +1,4 @@
-"""Copies of the agreed state between peers: lost questions, liars, holders that die (C08, C27)."""
+"""The state sync protocol: lost requests, Byzantine holders and stale states."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A, B, C, OUTSIDER = (PeerId(f"peer-{letter}") for letter in "abcz")
 
 @pytest.fixture
 def holder(peer: Any, initial: AgreedState) -> Any:
-    """A peer that has applied one round, and its protocol."""
+    """Return a peer that has applied one round, and its protocol."""
     member = peer("holder")
     member.model_store.attach(initial)
     member.apply(0)
@@ -29,7 +29,7 @@ def holder(peer: Any, initial: AgreedState) -> Any:
 
 @pytest.fixture
 def behind(peer: Any, initial: AgreedState) -> Any:
-    """A peer that is still at the start, and its protocol."""
+    """Return a peer that is still at the start state, and its protocol."""
     member = peer("behind")
     member.model_store.attach(initial)
     return member, StateSyncProtocol(member.model_store, member.store)
@@ -43,7 +43,7 @@ def request(
 
 
 def deliver(data: bytes, into: Any) -> bytes:
-    """What the data plane does: the payload lies in the other store, whole and checked."""
+    """Store a payload at a peer, as the data plane would."""
     return bytes(into.store.put(data, Round(0)))
 
 
@@ -53,9 +53,7 @@ def offer_of(protocol: StateSyncProtocol, sender: PeerId, answer: bytes) -> Stat
     return offered
 
 
-def test_who_is_behind_asks_gets_an_offer_and_adopts_the_signed_state(
-    holder: Any, behind: Any
-) -> None:
+def test_a_lagging_peer_fetches_and_adopts_the_signed_state(holder: Any, behind: Any) -> None:
     (source, server), (target, client) = holder, behind
     signed = source.model_store.current().root()
     messages = request(client, 0, signed, [A, B])
@@ -76,16 +74,14 @@ def test_who_is_behind_asks_gets_an_offer_and_adopts_the_signed_state(
     assert client.requests() == []
 
 
-def test_it_asks_again_until_it_has_a_copy_for_messages_may_be_lost(
-    holder: Any, behind: Any
-) -> None:
+def test_requests_are_repeated_until_the_state_arrives(holder: Any, behind: Any) -> None:
     (source, _), (_, client) = holder, behind
     assert client.requests() == []
     first = request(client, 0, source.model_store.current().root(), [A, B])
     assert client.requests() == first == client.requests()
 
 
-def test_an_offer_that_comes_twice_after_a_second_question_is_one_copy(
+def test_a_repeated_request_gets_the_same_offer_and_stores_one_copy(
     holder: Any, behind: Any
 ) -> None:
     (source, server), (_, client) = holder, behind
@@ -97,12 +93,12 @@ def test_an_offer_that_comes_twice_after_a_second_question_is_one_copy(
     assert len(source.store.roots()) == 2, "the round's payload and one copy of the state"
 
 
-def test_who_does_not_hold_the_state_says_nothing(holder: Any) -> None:
+def test_a_request_for_an_unknown_state_gets_no_reply(holder: Any) -> None:
     _, server = holder
     assert server.on_message(C, encode(StateWanted(0, bytes(32)))) is None
 
 
-def test_a_question_that_the_disk_cannot_answer_stops_nobody(
+def test_a_full_disk_does_not_make_a_request_raise(
     behind: Any, initial: AgreedState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> bytes:
@@ -113,10 +109,10 @@ def test_a_question_that_the_disk_cannot_answer_stops_nobody(
     assert server.on_message(C, encode(StateWanted(0, initial.root()))) is None
 
 
-def test_questions_for_roots_that_never_were_read_no_state_again(
+def test_requests_for_unknown_roots_load_no_state(
     holder: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a run whose file names no start root, each would cost reading and hashing a model."""
+    """Otherwise each would cost reading and hashing a model, if the run file names no start root."""
     source, server = holder
     source.model_store._run = msgspec.structs.replace(source.model_store._run, task=Task())
     read, load = [], AgreedState.load
@@ -127,14 +123,12 @@ def test_questions_for_roots_that_never_were_read_no_state_again(
 
 
 @pytest.mark.parametrize("message", [b"", b"\x00", b"\xc1", b"\x93\x01\x02\x03", b"x" * 5000])
-def test_bytes_that_are_no_message_of_ours_are_left_alone(holder: Any, message: bytes) -> None:
+def test_malformed_messages_are_ignored(holder: Any, message: bytes) -> None:
     _, server = holder
     assert server.on_message(C, message) is None
 
 
-def test_offers_from_strangers_of_other_rounds_or_roots_are_ignored(
-    holder: Any, behind: Any
-) -> None:
+def test_offers_from_non_holders_or_for_other_states_are_ignored(holder: Any, behind: Any) -> None:
     (source, _), (_, client) = holder, behind
     signed = source.model_store.current().root()
     good = StateOffered(0, signed, bytes(32), 100)
@@ -148,14 +142,14 @@ def test_offers_from_strangers_of_other_rounds_or_roots_are_ignored(
     assert client.on_message(A, encode(good)) == good
 
 
-def test_an_offer_beyond_any_state_of_this_model_is_ignored(holder: Any, behind: Any) -> None:
+def test_an_oversized_offer_is_ignored(holder: Any, behind: Any) -> None:
     (source, _), (_, client) = holder, behind
     signed = source.model_store.current().root()
     request(client, 0, signed, [A])
     assert client.on_message(A, encode(StateOffered(0, signed, bytes(32), 2**40))) is None
 
 
-def test_a_holder_offers_one_copy_and_no_more(holder: Any, behind: Any) -> None:
+def test_only_the_first_offer_of_a_holder_is_fetched(holder: Any, behind: Any) -> None:
     (source, _), (_, client) = holder, behind
     signed = source.model_store.current().root()
     request(client, 0, signed, [A])
@@ -165,7 +159,7 @@ def test_a_holder_offers_one_copy_and_no_more(holder: Any, behind: Any) -> None:
     assert [client.expects(offer.payload_root) for offer in offers] == [True, *[False] * 8]
 
 
-def test_c27_the_first_holder_dies_or_lies_and_another_takes_over(
+def test_forged_states_are_discarded_and_an_honest_holder_takes_over(
     holder: Any, behind: Any, initial: AgreedState
 ) -> None:
     (source, server), (target, client) = holder, behind
@@ -199,7 +193,7 @@ def test_c27_the_first_holder_dies_or_lies_and_another_takes_over(
     assert target.model_store.current().root() == signed
 
 
-def test_a_later_wish_replaces_the_earlier_one(holder: Any, behind: Any) -> None:
+def test_a_new_request_replaces_the_previous_one(holder: Any, behind: Any) -> None:
     (source, server), (target, client) = holder, behind
     old = source.model_store.current().root()
     question = request(client, 0, old, [A])[0][1]
@@ -214,9 +208,7 @@ def test_a_later_wish_replaces_the_earlier_one(holder: Any, behind: Any) -> None
     assert [to for to, _ in client.requests()] == [B]
 
 
-def test_a_copy_never_puts_a_peer_back_behind_what_it_computed_itself(
-    holder: Any, behind: Any
-) -> None:
+def test_a_fetched_state_never_replaces_a_later_one(holder: Any, behind: Any) -> None:
     (source, server), (target, client) = holder, behind
     signed = source.model_store.current().root()
     answer = server.on_message(C, request(client, 0, signed, [A])[0][1])
@@ -230,7 +222,7 @@ def test_a_copy_never_puts_a_peer_back_behind_what_it_computed_itself(
     assert client.requests() == []
 
 
-def test_a_peer_without_a_model_takes_no_offer(peer: Any, holder: Any) -> None:
+def test_a_peer_without_a_model_accepts_no_offer(peer: Any, holder: Any) -> None:
     (source, _), fresh = holder, peer("fresh")
     client = StateSyncProtocol(fresh.model_store, fresh.store)
     signed = source.model_store.current().root()
@@ -239,7 +231,7 @@ def test_a_peer_without_a_model_takes_no_offer(peer: Any, holder: Any) -> None:
     assert client.on_message(A, small) is None
 
 
-def test_the_start_state_is_asked_for_as_round_0(holder: Any, initial: AgreedState) -> None:
+def test_the_start_state_is_requested_as_round_0(holder: Any, initial: AgreedState) -> None:
     _, server = holder
     asked = request(StateSyncProtocol(None, None), -1, initial.root(), [A])[0][1]  # type: ignore[arg-type]
     assert decode(asked, StateWanted) == StateWanted(0, initial.root())

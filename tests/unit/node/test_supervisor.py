@@ -1,4 +1,4 @@
-"""Who starts, reaps and brings back the two processes of a peer. Real forks, no torch in them."""
+"""The supervisor, with real forks of small functions that do not use torch."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 
 LIMIT = 60.0
-"""Seconds that anything may take before the test fails; a busy machine forks slowly."""
+"""Seconds after which a test fails. A loaded machine forks slowly."""
 PAUSE = 0.005
 A, B = PeerId("peer-a"), PeerId("peer-b")
 
 
 def wait(name: PeerId, sock: socket.socket) -> int:
-    """A role that stays until its other half ends, as a node or trainer does."""
+    """Run until the peer's other process exits, as a node or trainer does."""
     sock.recv(1)
     return EXIT_FINISHED
 
 
 def stay(name: PeerId, sock: socket.socket) -> int:
-    """A role that stays until it is killed, whatever happens to its other half."""
+    """Run until killed."""
     while True:
         signal.pause()
 
@@ -49,7 +49,7 @@ def exiting(code: int) -> Role:
 
 
 def until(running: Supervisor, reached: Callable[[], bool]) -> None:
-    """Poll as a host does until something holds."""
+    """Poll the supervisor until ``reached()`` is true."""
     end = time.monotonic() + LIMIT
     while not reached():
         assert time.monotonic() < end, {n: (s.pids, s.codes) for n, s in running.peers.items()}
@@ -90,7 +90,7 @@ def alive(pid: int) -> bool:
     return True
 
 
-def test_each_peer_has_two_processes_joined_by_a_link(start: Start, tmp_path: Path) -> None:
+def test_each_peer_has_two_processes_connected_by_a_socket(start: Start, tmp_path: Path) -> None:
     def node(name: PeerId, sock: socket.socket) -> int:
         sock.sendall(name.encode())
         return EXIT_FINISHED
@@ -107,7 +107,7 @@ def test_each_peer_has_two_processes_joined_by_a_link(start: Start, tmp_path: Pa
 
 
 @pytest.mark.parametrize("role", ["node", "trainer"])
-def test_half_a_peer_that_is_killed_comes_back_as_a_whole(start: Start, role: str) -> None:
+def test_killing_one_process_restarts_both(start: Start, role: str) -> None:
     running = start(stay, wait, A, B)
     before = dict(running.peers[A].pids)
     others = dict(running.peers[B].pids)
@@ -118,7 +118,7 @@ def test_half_a_peer_that_is_killed_comes_back_as_a_whole(start: Start, role: st
     assert running.peers[B].pids == others, "another peer is left alone"
 
 
-def test_a_trainer_whose_node_was_killed_is_ended_whatever_it_does(start: Start) -> None:
+def test_a_trainer_is_killed_with_its_node(start: Start) -> None:
     running = start(wait, stay)
     before = dict(running.peers[A].pids)
     running.kill(A)
@@ -126,9 +126,7 @@ def test_a_trainer_whose_node_was_killed_is_ended_whatever_it_does(start: Start)
     assert not alive(before["trainer"])
 
 
-def test_a_stopped_process_does_not_keep_the_supervisor(
-    start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_kills_a_suspended_process(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "STOP_GRACE", 0.1)
     running = start(stay, stay)
     pids = dict(running.peers[A].pids)
@@ -138,7 +136,8 @@ def test_a_stopped_process_does_not_keep_the_supervisor(
 
 
 @pytest.mark.parametrize("code", [EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED])
-def test_who_ended_for_good_is_not_started_again(start: Start, code: int) -> None:
+@pytest.mark.slow
+def test_a_final_exit_code_prevents_a_restart(start: Start, code: int) -> None:
     running = start(exiting(code), wait)
     until(running, lambda: not running.running)
     assert running.peers[A].restarts == 0
@@ -146,7 +145,8 @@ def test_who_ended_for_good_is_not_started_again(start: Start, code: int) -> Non
 
 
 @pytest.mark.parametrize("code", [EXIT_FAILED, EXIT_RESTART])
-def test_who_failed_is_started_again_more_and_more_slowly(start: Start, code: int) -> None:
+@pytest.mark.slow
+def test_a_failing_peer_is_restarted_with_growing_backoff(start: Start, code: int) -> None:
     running = start(exiting(code), wait)
     peer = running.peers[A]
     waits: list[float] = []
@@ -159,7 +159,8 @@ def test_who_failed_is_started_again_more_and_more_slowly(start: Start, code: in
     assert waits[0] < waits[-1] <= MAX_BACKOFF
 
 
-def test_a_peer_that_dies_too_often_is_left_down(
+@pytest.mark.slow
+def test_a_peer_stays_down_after_the_restart_limit(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervisor, "MAX_RESTARTS", 2)
@@ -168,7 +169,7 @@ def test_a_peer_that_dies_too_often_is_left_down(
     assert running.peers[A].restarts == 2
 
 
-def test_a_node_goes_on_without_a_trainer_that_gave_up(start: Start) -> None:
+def test_a_node_keeps_running_after_its_trainer_fails(start: Start) -> None:
     running = start(stay, exiting(EXIT_FAILED))
     until(running, lambda: "trainer" in running.peers[A].codes)
     running.poll()
@@ -176,7 +177,7 @@ def test_a_node_goes_on_without_a_trainer_that_gave_up(start: Start) -> None:
     assert running.running == [A]
 
 
-def test_an_error_in_a_role_is_one_line_in_its_log_and_a_defect_a_traceback(
+def test_an_expected_error_is_logged_with_its_hint_and_a_bug_with_a_traceback(
     start: Start, tmp_path: Path
 ) -> None:
     def rejected(name: PeerId, sock: socket.socket) -> int:
@@ -200,9 +201,8 @@ def test_an_error_in_a_role_is_one_line_in_its_log_and_a_defect_a_traceback(
     assert "ZeroDivisionError: a defect" in log
 
 
-def test_logs_are_kept_over_restarts_and_read_by_their_owner_alone(
-    start: Start, tmp_path: Path
-) -> None:
+@pytest.mark.slow
+def test_logs_are_appended_across_restarts_and_private(start: Start, tmp_path: Path) -> None:
     def node(name: PeerId, sock: socket.socket) -> int:
         print("started", flush=True)
         return wait(name, sock)
@@ -215,7 +215,8 @@ def test_logs_are_kept_over_restarts_and_read_by_their_owner_alone(
     assert log.stat().st_mode & 0o777 == 0o600
 
 
-def test_stop_asks_first_and_leaves_no_child(start: Start, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_stop_sends_sigterm_first_and_leaves_no_child(start: Start, tmp_path: Path) -> None:
     def polite(name: PeerId, sock: socket.socket) -> int:
         def leave(*_: object) -> None:
             print("asked to leave", flush=True)
@@ -237,7 +238,7 @@ def test_stop_asks_first_and_leaves_no_child(start: Start, tmp_path: Path) -> No
     assert running.running == [], "what was stopped stays stopped"
 
 
-def test_killing_what_does_not_run_says_so(start: Start) -> None:
+def test_kill_returns_false_for_a_process_that_is_not_running(start: Start) -> None:
     running = start(exiting(EXIT_FINISHED), exiting(EXIT_FINISHED))
     until(running, lambda: not running.running)
     assert not running.kill(A)

@@ -1,4 +1,4 @@
-"""The node's side of its trainer: late submissions, void rounds, restarts, the end."""
+"""The order of a node's messages to its trainer: late submissions, void rounds, restarts, the end."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.tensors.state import AgreedState
 
 LIMIT = 20.0
-"""Seconds that a message may take before the test fails."""
+"""Seconds to wait for a message before the test fails."""
 ROOT = bytes(32)
 
 
 class Loop:
-    """Stands for the event loop: callbacks wait until the test takes them."""
+    """A fake event loop whose callbacks run only when the test says so."""
 
     def __init__(self) -> None:
         self.calls: queue.Queue[Any] = queue.Queue()
@@ -54,7 +54,7 @@ class Loop:
 
 
 class Wired:
-    """A port, the trainer's end of its link, and the messages that the port passed on."""
+    """A port, the trainer's end of its socket, and the messages that the port received."""
 
     def __init__(self, state: AgreedState, folder: Path) -> None:
         self.state, self.folder = state, folder
@@ -99,7 +99,7 @@ class Wired:
         return self.delivery().message
 
     def is_quiet(self) -> bool:
-        """Whether nothing waits for the trainer."""
+        """Return whether no message is waiting for the trainer."""
         self.trainer.socket.setblocking(False)
         try:
             self.trainer.socket.recv(1, socket.MSG_PEEK)
@@ -118,7 +118,7 @@ def wired(initial: AgreedState, tmp_path: Path) -> Iterator[Wired]:
     made.ours.close()
 
 
-def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
+def test_a_round_is_opened_then_closed_before_the_next_one_opens(wired: Wired) -> None:
     wired.begin()
     wired.assign(0, [4, 1, 9])
     opened = wired.delivery()
@@ -135,13 +135,13 @@ def test_a_trainer_is_answered_in_the_order_of_a_round(wired: Wired) -> None:
     assert opened.take() == b"", "the same state is not sent twice"
 
 
-def test_a_state_is_read_after_its_file_is_gone(wired: Wired) -> None:
+def test_a_state_can_be_read_after_its_file_is_deleted(wired: Wired) -> None:
     (wired.folder / "state.safetensors").unlink()
     wired.port.begin()
     assert AgreedState.decode(wired.delivery().take()).root() == wired.state.root()
 
 
-def test_a_round_that_was_decided_long_ago_is_closed_and_the_newest_opened(wired: Wired) -> None:
+def test_a_slow_trainer_gets_its_old_result_and_then_the_newest_round(wired: Wired) -> None:
     wired.begin()
     wired.assign(0)
     assert wired.next_message().round == 0
@@ -155,7 +155,7 @@ def test_a_round_that_was_decided_long_ago_is_closed_and_the_newest_opened(wired
     assert wired.is_quiet()
 
 
-def test_a_void_round_is_told_as_void_with_its_reason(wired: Wired) -> None:
+def test_a_void_round_is_closed_with_its_reason(wired: Wired) -> None:
     wired.begin()
     wired.assign(3)
     wired.next_message()
@@ -166,7 +166,7 @@ def test_a_void_round_is_told_as_void_with_its_reason(wired: Wired) -> None:
     assert wired.next_message().round == 4
 
 
-def test_a_round_that_was_assigned_before_the_trainer_came_is_opened_when_it_comes(
+def test_a_round_assigned_before_the_trainer_connects_is_opened_afterwards(
     wired: Wired,
 ) -> None:
     wired.assign(7)  # after a restart, the model is loaded before the trainer connects
@@ -175,7 +175,7 @@ def test_a_round_that_was_assigned_before_the_trainer_came_is_opened_when_it_com
     assert wired.next_message().round == 7
 
 
-def test_a_run_that_was_over_before_the_trainer_came_ends_when_it_comes(wired: Wired) -> None:
+def test_a_trainer_that_connects_after_the_end_gets_the_end(wired: Wired) -> None:
     wired.finish()
     assert not wired.port.is_idle
     wired.begin()
@@ -183,7 +183,7 @@ def test_a_run_that_was_over_before_the_trainer_came_ends_when_it_comes(wired: W
     assert wired.port.is_idle
 
 
-def test_the_end_waits_for_the_round_that_the_trainer_is_in(wired: Wired) -> None:
+def test_a_normal_end_waits_for_the_trainers_current_round(wired: Wired) -> None:
     wired.begin()
     wired.assign(0)
     wired.next_message()
@@ -208,7 +208,7 @@ def test_a_halt_reaches_a_trainer_in_the_middle_of_a_round(wired: Wired, status:
     assert wired.is_quiet(), "the end is announced only once"
 
 
-def test_a_trainer_that_is_gone_is_told_nothing_and_breaks_nothing(wired: Wired) -> None:
+def test_a_disconnected_trainer_causes_no_error(wired: Wired) -> None:
     wired.begin()
     wired.trainer.close()
     wired.loop.run_one()
@@ -219,14 +219,14 @@ def test_a_trainer_that_is_gone_is_told_nothing_and_breaks_nothing(wired: Wired)
     assert wired.port.is_idle
 
 
-def test_sending_to_a_trainer_that_died_unnoticed_marks_it_gone(wired: Wired) -> None:
+def test_a_failed_send_marks_the_port_idle(wired: Wired) -> None:
     wired.begin()
     wired.trainer.close()
     wired.assign(0)
     assert wired.port.is_idle
 
 
-def test_what_the_trainer_says_comes_to_the_event_loop_in_order(wired: Wired) -> None:
+def test_messages_reach_the_event_loop_in_order(wired: Wired) -> None:
     sent = [
         TrainerHello(ROOT),
         SubmitUpdate(0, ROOT, 0.5),
@@ -243,13 +243,13 @@ def test_what_the_trainer_says_comes_to_the_event_loop_in_order(wired: Wired) ->
     assert wired.received[1].take() == b"payload"
 
 
-def test_a_broken_frame_ends_the_link_as_if_the_trainer_were_gone(wired: Wired) -> None:
+def test_a_malformed_frame_counts_as_a_disconnect(wired: Wired) -> None:
     wired.trainer.socket.sendall(b"\xff" * 64)
     wired.loop.run_one()
     assert wired.received == [None]
 
 
-def test_an_event_loop_that_has_ended_ends_the_reader(wired: Wired) -> None:
+def test_the_reader_thread_exits_when_the_event_loop_is_closed(wired: Wired) -> None:
     def closed(call: Any, argument: Any) -> None:
         raise RuntimeError("Event loop is closed")
 
@@ -270,7 +270,7 @@ def pair(initial: AgreedState) -> Iterator[tuple[IpcEndpoint, ProcessLink]]:
     node.close()
 
 
-def test_the_trainers_end_speaks_in_rounds(
+def test_the_trainer_link_decodes_a_whole_round(
     pair: tuple[IpcEndpoint, ProcessLink], initial: AgreedState
 ) -> None:
     node, link = pair
@@ -302,7 +302,7 @@ def test_the_trainers_end_speaks_in_rounds(
     ("status", "raised"),
     [("refused", ConfigError), ("storage", StorageError), ("halted", HaltError)],
 )
-def test_a_node_that_cannot_start_says_why_through_its_trainer(
+def test_the_trainer_link_raises_the_nodes_startup_error(
     pair: tuple[IpcEndpoint, ProcessLink],
     initial: AgreedState,
     status: str,
@@ -315,7 +315,7 @@ def test_a_node_that_cannot_start_says_why_through_its_trainer(
     assert error.value.hint == "stop it"  # type: ignore[attr-defined]
 
 
-def test_a_node_that_stops_in_the_middle_of_a_round_ends_the_training_without_an_error(
+def test_a_node_that_stops_mid_round_ends_training_without_an_error(
     pair: tuple[IpcEndpoint, ProcessLink], initial: AgreedState
 ) -> None:
     node, link = pair

@@ -1,4 +1,4 @@
-"""A value that is replaced whole: whatever happens while it is written, the old or the new one."""
+"""Atomic files hold the old or the new value, whatever happens during a write."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "value"
 
 
-def test_there_is_none_before_the_first(path: Path) -> None:
+def test_a_missing_file_loads_as_none(path: Path) -> None:
     assert load_value(path, HINT) is None
 
 
@@ -37,7 +37,7 @@ def test_the_newest_value_is_read_back(path: Path, values: list[bytes]) -> None:
     assert [each.name for each in path.parent.iterdir()] == ["value"]
 
 
-def test_a_file_damaged_or_cut_anywhere_is_told_with_what_to_do(path: Path) -> None:
+def test_any_damage_or_truncation_is_reported_with_the_hint(path: Path) -> None:
     save_value(path, b"some state")
     good = path.read_bytes()
     for at in range(len(good)):
@@ -54,14 +54,14 @@ def test_a_file_damaged_or_cut_anywhere_is_told_with_what_to_do(path: Path) -> N
     assert load_value(path, HINT) == b"some state"
 
 
-def test_a_file_beyond_the_bound_is_damaged_and_not_read_whole(path: Path) -> None:
+def test_an_oversized_file_is_reported_as_corrupt(path: Path) -> None:
     path.write_bytes(MAGIC)
     os.truncate(path, MAX_VALUE_BYTES + 100)
     with raises(StorageError, "corrupt-file"):
         load_value(path, HINT)
 
 
-def test_a_file_that_cannot_be_read_is_told(path: Path) -> None:
+def test_an_unreadable_file_is_a_disk_error(path: Path) -> None:
     path.mkdir()
     with raises(StorageError, "disk-error"):
         load_value(path, HINT)
@@ -101,10 +101,10 @@ def test_a_full_disk_keeps_the_old_value(
     assert load_value(path, HINT) == b"new"
 
 
-def test_what_a_crash_left_half_written_is_never_the_value(
+def test_a_crash_during_a_write_keeps_the_old_value(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A kill runs no clean-up: the half file stays beside the old value, and is replaced later."""
+    """A kill runs no cleanup, so the partial file stays until the next write replaces it."""
 
     class Killed(BaseException):
         pass
@@ -124,7 +124,7 @@ def test_what_a_crash_left_half_written_is_never_the_value(
     assert load_value(path, HINT) == b"newer"
 
 
-def test_it_is_durable_before_it_takes_the_old_ones_place(
+def test_the_file_is_synced_before_it_is_renamed(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []

@@ -1,5 +1,4 @@
-"""Checkpoints: whole or absent, and only the newest. That the last signed state is among them (C26)
-is tested where rounds are applied, in ``test_model.py``."""
+"""Checkpoint files are complete or absent, and only the newest are kept."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ def test_the_newest_are_kept(tmp_path: Path) -> None:
         CheckpointStore(tmp_path, keep=0)
 
 
-def test_reopening_drops_half_files(tmp_path: Path) -> None:
+def test_reopening_deletes_partial_files(tmp_path: Path) -> None:
     CheckpointStore(tmp_path).save(Round(4), b"whole")
     (tmp_path / "round-5.safetensors.tmp").write_bytes(b"half")
     assert CheckpointStore(tmp_path).rounds() == [4]

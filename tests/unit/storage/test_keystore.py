@@ -1,4 +1,4 @@
-"""Keystore."""
+"""Voting keys and membership proposals on disk."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import KeyRing, SigningKey
@@ -19,7 +20,7 @@ def holds(path: Path, key: SigningKey) -> bool:
     return key.seed() in data or key.seed().hex().encode() in data
 
 
-def test_wishes_are_files_that_may_be_garbage(tmp_path: Path) -> None:
+def test_proposals_round_trip_and_garbage_files_are_skipped(tmp_path: Path) -> None:
     changes = (Remove("peer-c"), Remove("peer-b"))
     for change in changes:
         keystore.save_proposal(tmp_path, change)
@@ -31,7 +32,7 @@ def test_wishes_are_files_that_may_be_garbage(tmp_path: Path) -> None:
     assert keystore.load_proposals(tmp_path) == (changes[1],)
 
 
-def test_keys_of_rotations_lie_beside_the_first_in_order(tmp_path: Path) -> None:
+def test_rotated_keys_are_private_and_load_in_order(tmp_path: Path) -> None:
     first = PeerKeys.create(tmp_path).voting
     assert keystore.load_keyring(first, tmp_path) is first
     made = [keystore.create_rotated_key(tmp_path) for _ in range(10)]
@@ -43,11 +44,11 @@ def test_keys_of_rotations_lie_beside_the_first_in_order(tmp_path: Path) -> None
 
 
 class Crash(BaseException):
-    """The process ends here."""
+    """Simulates the death of the process."""
 
 
 @pytest.mark.parametrize("point", ["before", "overwritten", "drafted", "renamed"])
-def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
+def test_a_crash_during_erasure_leaves_the_key_intact_or_erased(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     first, second = PeerKeys.create(tmp_path).voting, keystore.create_rotated_key(tmp_path)
@@ -76,9 +77,7 @@ def test_a_crash_while_a_key_is_erased_leaves_it_whole_or_gone(
 
 @pytest.mark.parametrize("written", [1, 32, 64])
 @pytest.mark.parametrize("end", ["first", "last"])
-def test_a_key_that_is_overwritten_in_part_is_no_key_any_more(
-    tmp_path: Path, written: int, end: str
-) -> None:
+def test_a_partly_overwritten_key_counts_as_erased(tmp_path: Path, written: int, end: str) -> None:
     PeerKeys.create(tmp_path)
     second = keystore.create_rotated_key(tmp_path)
     path = tmp_path / keystore.VOTING_KEY
@@ -88,7 +87,7 @@ def test_a_key_that_is_overwritten_in_part_is_no_key_any_more(
     assert PeerKeys.load(tmp_path).voting.public == second.public
 
 
-def test_erasing_takes_the_one_key_and_leaves_a_private_line(tmp_path: Path) -> None:
+def test_erasing_replaces_only_that_key_with_a_private_marker(tmp_path: Path) -> None:
     PeerKeys.create(tmp_path)
     second, third = (keystore.create_rotated_key(tmp_path) for _ in range(2))
     assert keystore.erase_key(tmp_path, second.public)
@@ -102,10 +101,10 @@ def test_erasing_takes_the_one_key_and_leaves_a_private_line(tmp_path: Path) -> 
     assert not list(tmp_path.glob("*.tmp"))
 
 
-def test_a_lost_key_is_no_erased_one(tmp_path: Path) -> None:
-    """Only erasing makes a later key take the first one's place: a loss is recorded."""
+def test_a_missing_key_is_an_error_and_not_treated_as_erased(tmp_path: Path) -> None:
+    """Only erasure lets a later key replace the first one."""
     PeerKeys.create(tmp_path)
     keystore.create_rotated_key(tmp_path)
     (tmp_path / keystore.VOTING_KEY).unlink()
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with raises(ConfigError, "key-unreadable"):
         PeerKeys.load(tmp_path)

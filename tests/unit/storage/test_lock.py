@@ -1,4 +1,4 @@
-"""One process per folder."""
+"""Only one process can use a peer directory."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ sys.stdin.read()
 """
 
 
-def test_a_second_process_is_refused_with_the_holders_pid(tmp_path: Path) -> None:
+def test_a_second_process_is_rejected_with_the_holders_pid(tmp_path: Path) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)],
         stdin=subprocess.PIPE,
@@ -53,14 +53,14 @@ def test_a_second_process_is_refused_with_the_holders_pid(tmp_path: Path) -> Non
         DirectoryLock(tmp_path).release()
 
 
-def test_a_missing_folder_is_named(tmp_path: Path) -> None:
+def test_locking_a_missing_directory_is_a_disk_error(tmp_path: Path) -> None:
     with raises(StorageError, "disk-error"):
         DirectoryLock(tmp_path / "nowhere")
 
 
 @pytest.fixture
 def while_polling(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], object]]:
-    """What happens while somebody waits for the file to settle: one thing for each look."""
+    """Replace the lock's sleeps with a list of actions, one for each poll."""
     events: list[Callable[[], object]] = []
     pause = SimpleNamespace(sleep=lambda seconds: events.pop(0)() if events else None)
     monkeypatch.setattr(lock_module, "time", pause)
@@ -68,7 +68,7 @@ def while_polling(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], object]]
 
 
 def held(folder: Path, kind: int, text: str = "") -> int:
-    """The lock file in somebody's hands, with this text in it."""
+    """Lock the lock file as another process would, with ``text`` as its content."""
     descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT)
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, text.encode(), 0)
@@ -76,7 +76,7 @@ def held(folder: Path, kind: int, text: str = "") -> int:
     return descriptor
 
 
-def test_who_asks_for_the_holder_keeps_no_node_from_starting(
+def test_probing_the_lock_does_not_prevent_taking_it(
     tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
     prober = held(tmp_path, fcntl.LOCK_SH)
@@ -85,10 +85,10 @@ def test_who_asks_for_the_holder_keeps_no_node_from_starting(
         assert lock_holder(tmp_path) == os.getpid()
 
 
-def test_the_number_of_a_dead_holder_is_not_taken_for_the_new_one(
+def test_a_stale_pid_is_not_reported_as_the_holder(
     tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
-    """Between taking the lock and writing its number, the file holds that of the one before."""
+    """A new holder takes the lock before it overwrites the previous holder's PID."""
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     for before in (gone.pid, 1):  # a dead PID, and one that another process has
@@ -100,7 +100,7 @@ def test_the_number_of_a_dead_holder_is_not_taken_for_the_new_one(
         os.close(new)
 
 
-def test_a_holder_that_cannot_be_told_is_an_error_and_never_a_number(
+def test_an_unidentifiable_holder_is_an_error(
     tmp_path: Path, while_polling: list[Callable[[], object]]
 ) -> None:
     taken = held(tmp_path, fcntl.LOCK_EX, "1\n")
@@ -112,7 +112,7 @@ def test_a_holder_that_cannot_be_told_is_an_error_and_never_a_number(
     assert lock_holder(tmp_path) is None
 
 
-def test_a_full_disk_costs_the_number_and_not_the_lock(
+def test_the_lock_works_on_a_full_disk(
     tmp_path: Path, while_polling: list[Callable[[], object]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
@@ -136,10 +136,8 @@ signal.pause()
 
 
 @pytest.mark.parametrize("trainer", ["alone", "attached"])
-def test_a_node_without_a_trainer_makes_room_for_one_that_has_one(
-    tmp_path: Path, trainer: str
-) -> None:
-    """Who starts the program again whose training was killed need not stop its node first."""
+def test_only_a_node_without_a_trainer_is_taken_over(tmp_path: Path, trainer: str) -> None:
+    """After a training script is killed, it can be restarted without stopping its node first."""
     command = [sys.executable, "-c", ALONE, str(tmp_path), trainer]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as before:
         assert before.stdout is not None

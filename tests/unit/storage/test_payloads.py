@@ -25,7 +25,7 @@ def payload(size: int) -> bytes:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_what_was_put_is_found_by_its_root_also_after_reopening(tmp_path: Path, size: int) -> None:
+def test_a_payload_is_found_by_its_root_after_reopening(tmp_path: Path, size: int) -> None:
     data = payload(size)
     root = PayloadStore(tmp_path).put(data, Round(3))
     assert root == payload_root(data)
@@ -36,7 +36,7 @@ def test_what_was_put_is_found_by_its_root_also_after_reopening(tmp_path: Path, 
     assert store.chunks(root) == chunk_digests(data) == store.chunks(root)
 
 
-def test_files_and_memory_maps_are_stored_without_a_copy_in_memory(
+def test_a_memory_map_is_stored_without_a_copy_in_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     size = 16 * payloads.READ_BYTES + 3
@@ -55,7 +55,7 @@ def test_files_and_memory_maps_are_stored_without_a_copy_in_memory(
     assert store.path(root).read_bytes() == payload(size)
 
 
-def test_each_flipped_byte_of_a_payload_is_found(tmp_path: Path) -> None:
+def test_a_flipped_byte_is_detected(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path)
     root = store.put(payload(CHUNK_BYTES + 40), Round(1))
     path = store.path(root)
@@ -94,8 +94,8 @@ def test_pieces_in_any_order_become_the_payload(tmp_path: Path) -> None:
     assert store.path(root).read_bytes() == data
 
 
-def test_old_rounds_are_let_go_of_and_the_files_of_contributions_stay(tmp_path: Path) -> None:
-    """A verifier needs them after the run; copies of the state are of no use to it."""
+def test_release_evicts_old_rounds_but_keeps_the_files_of_contributions(tmp_path: Path) -> None:
+    """The verifier needs contributions after the run, but not state copies."""
     store = PayloadStore(tmp_path)
     roots = [store.put(bytes([r]) * 100, Round(r)) for r in range(6)]
     shared = store.put(bytes([0]) * 100, Round(5))
@@ -112,8 +112,8 @@ def test_old_rounds_are_let_go_of_and_the_files_of_contributions_stay(tmp_path: 
     assert not paths[-1].exists()
 
 
-def test_what_was_pushed_and_never_named_by_the_ledger_leaves_the_disk(tmp_path: Path) -> None:
-    """A liar may push another payload each round: it would fill every honest member's disk."""
+def test_release_deletes_pushed_payloads_that_were_never_revealed(tmp_path: Path) -> None:
+    """A Byzantine member could otherwise fill every honest member's disk."""
     store = PayloadStore(tmp_path)
 
     def pushed(data: bytes, round_: int) -> bytes:
@@ -134,7 +134,7 @@ def test_what_was_pushed_and_never_named_by_the_ledger_leaves_the_disk(tmp_path:
     assert [path.exists() for path in paths] == [False, True, True]
 
 
-def test_who_offers_an_accepted_payload_again_does_not_remove_its_file(tmp_path: Path) -> None:
+def test_pushing_an_accepted_payload_again_does_not_delete_its_file(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path)
     root = store.put(b"accepted", Round(5))
     path = store.path(root)
@@ -145,7 +145,7 @@ def test_who_offers_an_accepted_payload_again_does_not_remove_its_file(tmp_path:
     assert path.exists()
 
 
-def test_a_contribution_that_came_as_a_copy_outlives_the_process_once_it_counts(
+def test_a_transient_payload_made_permanent_survives_a_restart(
     tmp_path: Path,
 ) -> None:
     store = PayloadStore(tmp_path)
@@ -166,7 +166,7 @@ def test_keeping_a_payload_for_an_earlier_round_does_not_shorten_its_life(tmp_pa
     assert not store.keep(bytes(32), Round(2))
 
 
-def test_a_full_disk_is_one_clear_line_and_leaves_no_file(
+def test_a_full_disk_raises_and_leaves_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = PayloadStore(tmp_path)
@@ -181,10 +181,10 @@ def test_a_full_disk_is_one_clear_line_and_leaves_no_file(
     assert list((tmp_path / payloads.INCOMING).iterdir()) == []
 
 
-def test_a_fault_that_the_disk_told_early_is_not_forgotten(
+def test_a_sync_failure_during_a_download_is_raised_by_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The system tells it once: the next sync of the same file succeeds."""
+    """The kernel reports it only once, and the next sync of the same file succeeds."""
 
     def broken(_: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -200,7 +200,7 @@ def test_a_fault_that_the_disk_told_early_is_not_forgotten(
     assert not store.has(payload_root(data))
 
 
-def test_an_unknown_root_and_a_vanished_file_are_named(tmp_path: Path) -> None:
+def test_an_unknown_root_and_a_deleted_file_raise_different_errors(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path)
     with raises(StorageError, "payload-missing"):
         store.check(bytes(32))
@@ -210,9 +210,7 @@ def test_an_unknown_root_and_a_vanished_file_are_named(tmp_path: Path) -> None:
         store.check(root)
 
 
-def test_digest_lists_in_memory_are_bounded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_chunk_digest_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payloads, "DIGEST_LISTS", 2)
     store = PayloadStore(tmp_path)
     roots = [store.put(bytes([r]), Round(1)) for r in range(5)]

@@ -23,7 +23,7 @@ def contribution(round_: int, member: int) -> bytes:
 
 
 def receive(store: PayloadStore, data: bytes, round_: int) -> bytes:
-    """Store a push, as the data plane does before the ledger names it."""
+    """Store a pushed payload, as the data plane does before the ledger reveals it."""
     root = payload_root(data)
     incoming = store.receive(root, len(data))
     incoming.write(0, data)

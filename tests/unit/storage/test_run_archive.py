@@ -1,4 +1,4 @@
-"""One folder for one run after another: each finds what it left, whenever a crash comes between."""
+"""Reusing a peer directory: every run finds its own files again, even after crashes."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ KEYS = ("voting.key", "member.toml", "lock", "node.log")
 
 
 class Crash(BaseException):
-    """The process is gone."""
+    """Simulates the death of the process."""
 
 
 def crashing(after: int) -> pytest.MonkeyPatch:
-    """Let a crash come after so many effects on the disk."""
+    """Patch the module to crash after this many disk operations."""
     patch, left = pytest.MonkeyPatch(), [after]
 
     def until_crash(effect: Callable[..., Any]) -> Callable[..., Any]:
@@ -45,7 +45,7 @@ def crashing(after: int) -> pytest.MonkeyPatch:
 
 
 @given(st.lists(st.tuples(st.sampled_from(RUNS), st.integers(0, 12)), min_size=1, max_size=8))
-def test_every_run_finds_what_it_left(starts: list[tuple[bytes, int]]) -> None:
+def test_every_run_finds_its_own_files_after_any_crashes(starts: list[tuple[bytes, int]]) -> None:
     folder = Path(tempfile.mkdtemp())
     try:
         for name in KEYS:
@@ -71,7 +71,7 @@ def test_every_run_finds_what_it_left(starts: list[tuple[bytes, int]]) -> None:
         shutil.rmtree(folder)
 
 
-def test_it_says_where_another_runs_files_went(tmp_path: Path) -> None:
+def test_the_archive_directory_is_returned(tmp_path: Path) -> None:
     assert archive_previous_run(tmp_path, RUNS[0]) is None
     (tmp_path / "votes.log").write_text("0")
     assert archive_previous_run(tmp_path, RUNS[0]) is None
@@ -80,13 +80,13 @@ def test_it_says_where_another_runs_files_went(tmp_path: Path) -> None:
     assert (archive / "votes.log").read_text() == "0"
 
 
-def test_files_without_a_mark_are_this_runs(tmp_path: Path) -> None:
+def test_files_without_a_run_id_belong_to_the_current_run(tmp_path: Path) -> None:
     (tmp_path / "votes.log").write_text("0")
     assert archive_previous_run(tmp_path, RUNS[0]) is None
     assert (tmp_path / "votes.log").exists()
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_a_failed_move_is_a_disk_error(tmp_path: Path) -> None:
     (tmp_path / ARCHIVE_DIR).write_text("a file in the way")
     archive_previous_run(tmp_path, RUNS[0])
     with raises(StorageError, "disk-error"):

@@ -1,4 +1,4 @@
-"""The append-only log: torn tails, damage, full disks (C28)."""
+"""The write-ahead log: torn tails, corruption and full disks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_records_come_back_in_order_and_after_reopening(path: Path) -> None:
     assert list(read_log(path)) == RECORDS
 
 
-def test_any_record_is_read_by_position_as_it_stands_on_the_disk(path: Path) -> None:
+def test_records_are_read_and_verified_by_index(path: Path) -> None:
     write(path, RECORDS[:3])
     out = AppendLog(path)
     for record in RECORDS[3:]:
@@ -68,7 +68,7 @@ def test_any_record_is_read_by_position_as_it_stands_on_the_disk(path: Path) -> 
     out.close()
 
 
-def test_c28_a_log_cut_anywhere_in_its_last_record_opens_and_loses_only_that(path: Path) -> None:
+def test_a_torn_last_record_is_dropped_and_nothing_else(path: Path) -> None:
     sizes = write(path, RECORDS)
     whole = path.read_bytes()
     for end in range(sizes[-2] + 1, sizes[-1]):
@@ -84,7 +84,7 @@ def test_c28_a_log_cut_anywhere_in_its_last_record_opens_and_loses_only_that(pat
         assert list(read_log(path)) == [*RECORDS[:-1], b"after the crash"]
 
 
-def test_c28_every_flipped_bit_is_refused_with_the_offset_of_its_record(path: Path) -> None:
+def test_every_flipped_bit_is_reported_with_the_offset_of_its_record(path: Path) -> None:
     sizes = write(path, RECORDS)
     whole = path.read_bytes()
     starts = [0, len(wal.MAGIC), *sizes[:-1]]
@@ -102,7 +102,7 @@ def test_c28_every_flipped_bit_is_refused_with_the_offset_of_its_record(path: Pa
             assert path.read_bytes() == bytes(damaged), "a damaged log is left as it is"
 
 
-def test_records_in_another_order_or_missing_from_the_middle_are_damage(path: Path) -> None:
+def test_reordered_removed_or_repeated_records_are_corruption(path: Path) -> None:
     sizes = write(path, [b"aaaa", b"bbbb", b"cccc"])
     whole = path.read_bytes()
     head, a, b, c = (
@@ -135,10 +135,8 @@ def test_reserved_space_that_was_never_written_is_a_torn_tail(path: Path) -> Non
 
 
 @pytest.mark.parametrize("size", [1, 5000, 9000])
-def test_pages_of_the_last_record_that_were_never_written_are_a_torn_tail(
-    path: Path, size: int
-) -> None:
-    """The power failed when the file had its new length, and not yet all of its pages."""
+def test_unwritten_pages_of_the_last_record_are_a_torn_tail(path: Path, size: int) -> None:
+    """After a power failure the file can have its new length without all of its pages."""
     whole = write(path, [b"x" * 4070, b"y" * size])
     for page in range(whole[0] // 4096 + 1, whole[1] // 4096 + 1):
         data = path.read_bytes()
@@ -150,10 +148,8 @@ def test_pages_of_the_last_record_that_were_never_written_are_a_torn_tail(
         assert list(read_log(path)) == [b"x" * 4070, b"y" * size]
 
 
-def test_what_a_killed_process_had_not_made_durable_is_so_once_it_is_read(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It is acted on from then on: a vote that the others know must not be forgotten."""
+def test_opening_rewrites_and_syncs_the_tail(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node acts on recovered records, so it must not be able to lose them afterwards."""
     write(path, RECORDS)
     done: list[str] = []
     true_write, true_sync = wal.write_all, os.fsync
@@ -163,14 +159,14 @@ def test_what_a_killed_process_had_not_made_durable_is_so_once_it_is_read(
     assert done == ["write", "sync"], "after a failed sync, the pages must be rewritten"
 
 
-def test_another_file_is_refused_at_its_first_byte(path: Path) -> None:
+def test_a_file_with_the_wrong_magic_is_rejected_at_offset_0(path: Path) -> None:
     path.write_bytes(b"SQLite format 3\0" * 8)
     with raises(CorruptLogError, "corrupt-log") as caught:
         AppendLog(path)
     assert caught.value.offset == 0
 
 
-def test_a_full_disk_is_one_clear_line_and_leaves_the_log_whole(
+def test_a_full_disk_raises_and_leaves_the_log_intact(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(path, RECORDS)
@@ -194,7 +190,7 @@ def test_a_full_disk_is_one_clear_line_and_leaves_the_log_whole(
     assert list(out) == [*RECORDS, b"space again"]
 
 
-def test_a_real_limit_on_the_file_size_leaves_the_log_whole(path: Path) -> None:
+def test_a_file_size_limit_leaves_the_log_intact(path: Path) -> None:
     write(path, RECORDS)
     out = AppendLog(path)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -209,7 +205,7 @@ def test_a_real_limit_on_the_file_size_leaves_the_log_whole(path: Path) -> None:
     assert list(out) == RECORDS
 
 
-def test_after_a_failed_sync_the_log_refuses_until_it_is_opened_again(
+def test_after_a_failed_sync_the_log_rejects_writes_until_reopened(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = AppendLog(path)
@@ -230,7 +226,7 @@ def test_after_a_failed_sync_the_log_refuses_until_it_is_opened_again(
     AppendLog(path).append(b"more")
 
 
-def test_where_a_half_record_cannot_be_removed_nothing_is_written_after_it(
+def test_nothing_is_written_after_a_partial_record_that_cannot_be_removed(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = AppendLog(path)
@@ -247,12 +243,12 @@ def test_where_a_half_record_cannot_be_removed_nothing_is_written_after_it(
         out.append(b"after it")
 
 
-def test_oversized_records_are_our_own_misuse(path: Path) -> None:
+def test_an_oversized_record_is_rejected(path: Path) -> None:
     with pytest.raises(MisuseError):
         AppendLog(path).append(bytes(wal.MAX_RECORD_BYTES + 1))
 
 
-def test_a_missing_log_or_folder_is_named(tmp_path: Path) -> None:
+def test_errors_name_the_missing_path(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="nowhere"):
         AppendLog(tmp_path / "nowhere" / "votes.log")
     with pytest.raises(StorageError, match=r"gone\.log"):
@@ -260,6 +256,6 @@ def test_a_missing_log_or_folder_is_named(tmp_path: Path) -> None:
 
 
 def test_the_format_is_frozen(path: Path) -> None:
-    """Old logs must stay readable; another digest here is another format and another magic."""
+    """Old logs must stay readable. A change to this digest needs a new magic."""
     write(path, RECORDS)
     assert hashlib.sha256(path.read_bytes()).hexdigest() == FROZEN

@@ -1,4 +1,4 @@
-"""The parts of the verifier, each against a log that is wrong in one way."""
+"""The verifier's components, each against a log with one defect."""
 
 import dataclasses
 import shutil
@@ -94,7 +94,7 @@ def publics_of(run: RunSpec) -> Callable[[str], list[bytes]]:
 def certified(
     run: RunSpec, final: FinalizedBlock, names: tuple[PeerId, ...] = NAMES[:3], **fields: object
 ) -> FinalizedBlock:
-    """The block with other fields, under true signatures of these validators."""
+    """Return the block with changed fields and a valid certificate from these validators."""
     block = msgspec.structs.replace(final.block, **fields)
     votes = {
         name: sign_vote(
@@ -113,7 +113,7 @@ def problem_text(findings: Findings) -> str:
 # Findings
 
 
-def test_problems_are_bounded_per_file_not_in_all() -> None:
+def test_problems_are_limited_per_file() -> None:
     findings = Findings()
     for index in range(20):
         findings.problem(f"a.log, record {index} (byte {index})", "false")
@@ -131,7 +131,7 @@ def test_a_verdict_needs_blocks(checked: dict[str, int], ok: bool) -> None:
 # Logs
 
 
-def test_records_know_their_byte(tmp_path: Path) -> None:
+def test_records_carry_their_byte_offset(tmp_path: Path) -> None:
     path = write(tmp_path / "x.log", b"one", b"three")
     findings = Findings()
     places = [record.place for record in log_records(path, findings)]
@@ -140,7 +140,7 @@ def test_records_know_their_byte(tmp_path: Path) -> None:
     assert findings.checked["log records"] == 2
 
 
-def test_records_before_the_damage_are_given(tmp_path: Path) -> None:
+def test_records_before_the_damage_are_returned(tmp_path: Path) -> None:
     path = write(tmp_path / "x.log", b"one", b"two", b"three")
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
@@ -150,13 +150,13 @@ def test_records_before_the_damage_are_given(tmp_path: Path) -> None:
     assert "a record is damaged at byte" in problem_text(findings)
 
 
-def test_a_log_that_is_not_there_holds_nothing(tmp_path: Path) -> None:
+def test_a_missing_log_is_empty(tmp_path: Path) -> None:
     findings = Findings()
     assert list(log_records(tmp_path / "no.log", findings)) == []
     assert findings.problems == []
 
 
-def test_an_empty_file_is_no_log(tmp_path: Path) -> None:
+def test_an_empty_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "x.log").touch()
     findings = Findings()
     assert list(log_records(tmp_path / "x.log", findings)) == []
@@ -174,7 +174,7 @@ def a_vote(run: RunSpec, signer: PeerId = NAMES[0], author: PeerId = NAMES[0]) -
     )
 
 
-def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
+def test_valid_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
     first = encode(SignerRecord(run.run_id, VOTING[NAMES[0]].public))
     path = write(tmp_path / "votes.log", first, a_vote(run), a_vote(run, NAMES[1], NAMES[1]))
     findings = Findings()
@@ -205,7 +205,7 @@ def test_true_votes_are_counted(run: RunSpec, tmp_path: Path) -> None:
         ),
     ],
 )  # fmt: skip
-def test_false_votes_are_found(run: RunSpec, tmp_path: Path, record: Vote, what: str) -> None:
+def test_invalid_votes_are_reported(run: RunSpec, tmp_path: Path, record: Vote, what: str) -> None:
     path = write(tmp_path / "votes.log", record(run))
     findings = Findings()
     check_votes(path, run, ValidatorSets(run), findings)
@@ -213,7 +213,7 @@ def test_false_votes_are_found(run: RunSpec, tmp_path: Path, record: Vote, what:
     assert f"{path}, record 0 (byte 16)" in problem_text(findings)
 
 
-def test_time_outs_in_proposals_are_kept_for_convictions(
+def test_timeout_certificates_in_proposals_are_collected(
     run: RunSpec, blocks: list[FinalizedBlock], tmp_path: Path
 ) -> None:
     block = blocks[0].block
@@ -256,7 +256,7 @@ def test_statements_must_be_signed_for_this_run(run: RunSpec, tmp_path: Path) ->
     assert len(findings.problems) == len(cases) - 1
 
 
-def test_payloads_in_work_are_left_out(tmp_path: Path) -> None:
+def test_incoming_payloads_are_skipped(tmp_path: Path) -> None:
     (tmp_path / INCOMING).mkdir()
     (tmp_path / INCOMING / "half").write_bytes(b"half")
     (tmp_path / "3").mkdir()
@@ -270,7 +270,7 @@ def test_payloads_in_work_are_left_out(tmp_path: Path) -> None:
 # The chain
 
 
-def test_a_true_chain_is_taken_in(run: RunSpec, blocks: list[FinalizedBlock]) -> None:
+def test_a_valid_chain_is_accepted(run: RunSpec, blocks: list[FinalizedBlock]) -> None:
     chain = chain_of(run, blocks)
     assert chain.findings.problems == []
     assert sorted(chain.blocks) == list(range(1, len(blocks) + 1))
@@ -303,7 +303,9 @@ def test_a_certified_block_that_does_not_follow_is_found(
     assert "does not follow the previous" in problem_text(chain.findings)
 
 
-def test_another_quorums_certificate_is_as_good(run: RunSpec, blocks: list[FinalizedBlock]) -> None:
+def test_a_certificate_from_a_different_quorum_is_equally_valid(
+    run: RunSpec, blocks: list[FinalizedBlock]
+) -> None:
     chain = chain_of(run, blocks)
     chain.add(records_of([certified(run, final, NAMES[1:]) for final in blocks], "other"))
     assert chain.findings.problems == []
@@ -340,11 +342,12 @@ def replay_of(run: RunSpec, proven: Path, chain: PbftChain) -> LedgerReplay:
     return replay
 
 
-def test_rounds_that_are_settled_at_once_are_found(
+def test_two_rounds_settled_in_one_block_are_reported(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
-    """Members who all lie can sign all of a round before the one before it ends; the state that is
-    left knows no more what was opened there."""
+    """A Byzantine quorum can sign a whole round before the previous one ends. The resulting state
+    no longer holds its reveals.
+    """
     replay = replay_of(run, proven, chain_of(run, blocks[:1]))
     outcome = MemberOutcome(NAMES[0], ContributionOutcome.MALFORMED, "payload", OBSERVATIONS)
     replay._on_event(RoundVoid(Round(7), "made up", (outcome,)), lambda number: None, "block 9")
@@ -360,17 +363,17 @@ def test_a_gap_in_all_logs_is_found(
     assert "block 3: missing from every log" in problem_text(chain.findings)
 
 
-def test_a_shorter_log_is_a_shorter_run(
+def test_a_log_truncated_at_a_record_boundary_verifies_as_a_shorter_run(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
-    """A log that ends cleanly cannot be told from one whose end was cut off."""
+    """This is a documented limit of the verifier."""
     replay = replay_of(run, proven, chain_of(run, blocks[:6]))
     assert replay.findings.problems == []
     assert 0 < len(replay.rounds) < 3
 
 
 @pytest.mark.parametrize("cut", [0, 3])
-def test_a_certified_block_that_follows_none_of_another_log_is_found(
+def test_a_certified_block_that_does_not_extend_another_log_is_found(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock], cut: int
 ) -> None:
     chain = chain_of(run, blocks[:cut])
@@ -382,10 +385,10 @@ def test_a_certified_block_that_follows_none_of_another_log_is_found(
     )
 
 
-def test_keys_of_an_epoch_that_is_over_certify_nothing_whichever_log_comes_first(
+def test_keys_of_a_past_epoch_certify_nothing_in_any_log_order(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
-    """A log without its beginning is checked by the sets that are known, then by the true ones."""
+    """A log without its first blocks is checked again once the real validator sets are known."""
     chain = PbftChain(run.run_id, ValidatorSets(run), Findings())
     chain.add(records_of(blocks[3:], "other"))
     chain.add(records_of(blocks[:3]))
@@ -399,7 +402,7 @@ def test_keys_of_an_epoch_that_is_over_certify_nothing_whichever_log_comes_first
     assert "other 0: block 4: invalid signature from peer-a" in problem_text(chain.findings)
 
 
-def test_a_false_application_hash_is_found(
+def test_a_wrong_application_hash_is_found(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
     forged = certified(run, blocks[0], app_hash=b"\1" * 32)
@@ -408,7 +411,7 @@ def test_a_false_application_hash_is_found(
     assert "block 1: wrong application hash" in problem_text(chain.findings)
 
 
-def test_a_certified_block_with_a_false_transaction_is_found(
+def test_a_certified_block_with_a_forged_transaction_is_found(
     run: RunSpec, proven: Path, blocks: list[FinalizedBlock]
 ) -> None:
     ready = sign(Ready(1, run.run_id, 0, 0, "peer-a"), VOTING[NAMES[1]])
@@ -434,7 +437,7 @@ def models(run: RunSpec, proven: Path) -> ModelReplay:
 
 
 def payload_of(models: ModelReplay, number: int, index: int = 0) -> tuple[bytes, int]:
-    """Root and length of a stored payload of a round."""
+    """Return the root and length of a stored payload of a round."""
     found = sorted(r for r, path in models.payloads.items() if path.parent.name == str(number))
     return found[index], models.payloads[found[index]].stat().st_size
 
@@ -449,7 +452,7 @@ def test_fields_after_a_round_come_from_ledger_and_run(models: ModelReplay, run:
     assert fields.credit_digest == b"\2" * 32
 
 
-def test_a_payload_of_another_length_than_opened_is_found(
+def test_a_payload_that_differs_from_its_revealed_length_is_found(
     models: ModelReplay, run: RunSpec
 ) -> None:
     root, length = payload_of(models, 0)
@@ -467,7 +470,9 @@ def test_a_payload_of_another_length_than_opened_is_found(
     assert models.state is None, "later rounds cannot be replayed, and are not reported"
 
 
-def test_a_root_that_aggregation_does_not_give_is_found(models: ModelReplay, run: RunSpec) -> None:
+def test_a_signed_root_that_the_replay_does_not_reproduce_is_found(
+    models: ModelReplay, run: RunSpec
+) -> None:
     items = []
     for index, name in enumerate(NAMES):
         root, length = payload_of(models, 0, index)
@@ -477,12 +482,12 @@ def test_a_root_that_aggregation_does_not_give_is_found(models: ModelReplay, run
     assert "but a quorum signed 0707070707070707" in problem_text(models.findings)
 
 
-def test_a_payload_called_malformed_that_decodes_is_found(models: ModelReplay) -> None:
+def test_a_valid_payload_has_no_error(models: ModelReplay) -> None:
     root, length = payload_of(models, 0)
     assert models.payload_error(PayloadRef("peer-a", root, length, bytes(32))) is None
 
 
-def test_why_a_payload_is_malformed(models: ModelReplay) -> None:
+def test_payload_error_explains_each_defect(models: ModelReplay) -> None:
     oversized = PayloadRef("peer-a", bytes(32), 1 << 40, bytes(32))
     assert "bytes, but an update has at most" in (models.payload_error(oversized) or "")
     models.state = None  # as after a round that cannot be replayed
@@ -510,7 +515,9 @@ def test_an_unreadable_start_is_found(run: RunSpec, proven: Path, tmp_path: Path
     assert "no peer kept the start state" in problem_text(replay.findings)
 
 
-def test_starts_of_all_peers_must_agree(run: RunSpec, proven: Path, tmp_path: Path) -> None:
+def test_start_states_must_match_the_run_file_or_the_majority(
+    run: RunSpec, proven: Path, tmp_path: Path
+) -> None:
     source = proven / "peers" / "peer-a" / "start.safetensors"
     other = tmp_path / "other.safetensors"
     shutil.copy(source, other)

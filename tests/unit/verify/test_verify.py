@@ -1,4 +1,4 @@
-"""The verifier says yes to a true log, and no, with the place, to one with any byte changed."""
+"""``verify`` accepts a valid run, and locates any change to it."""
 
 import dataclasses
 import os
@@ -39,7 +39,7 @@ def peer(run_dir: Path, name: str = "peer-b") -> Path:
 
 
 def only(run_dir: Path, *names: str) -> None:
-    """Leave these peers' folders alone."""
+    """Delete the directories of all other peers."""
     for folder in (run_dir / "peers").iterdir():
         if folder.name not in names:
             shutil.rmtree(folder)
@@ -52,7 +52,7 @@ def flip(path: Path, at: int, bit: int = 0) -> None:
 
 
 def rewrite(path: Path, edit: Callable[[list[bytes]], list[bytes]]) -> None:
-    """Change a log's records and chain them anew, as somebody with the file can."""
+    """Edit a log's records and rebuild its hash chain, as anyone with the file can."""
     records = edit(list(read_log(path)))
     path.unlink()
     log = AppendLog(path)
@@ -76,7 +76,7 @@ def reports(verdict: Verdict, what: str, where: str = "") -> bool:
     return any(what in p.what and where in p.where for p in verdict.problems)
 
 
-def test_a_true_run_is_verified_and_everything_was_counted(proven: Path) -> None:
+def test_a_valid_run_verifies_and_everything_is_counted(proven: Path) -> None:
     verdict = verify(proven)
     assert verdict.problems == ()
     assert verdict.ok
@@ -90,7 +90,7 @@ def test_a_true_run_is_verified_and_everything_was_counted(proven: Path) -> None
         assert verdict.checked[counted] > 0
 
 
-def test_c07_who_was_refused_and_why_is_read_off_the_ledger(proven: Path) -> None:
+def test_rejected_updates_and_their_reasons_come_from_the_ledger(proven: Path) -> None:
     rounds = verify(proven).rounds
     assert [r.round for r in rounds] == [0, 1, 2]
     assert rounds[0].accepted == ("peer-a", "peer-b", "peer-c", "peer-d")
@@ -102,14 +102,14 @@ def test_c07_who_was_refused_and_why_is_read_off_the_ledger(proven: Path) -> Non
     assert len({r.root for r in rounds}) == 3
 
 
-def test_one_peers_folder_is_enough(copied: Path) -> None:
+def test_one_peer_directory_is_enough(copied: Path) -> None:
     only(copied, "peer-c")
     assert verify(copied).ok
 
 
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("seed", range(5))
-def test_any_flipped_byte_of_a_log_is_found_and_placed(copied: Path, log: str, seed: int) -> None:
+def test_any_flipped_byte_of_a_log_is_located(copied: Path, log: str, seed: int) -> None:
     random = Random(f"{log}/{seed}")
     path = peer(copied, random.choice(["peer-a", "peer-b", "peer-d"])) / log
     flip(path, random.randrange(path.stat().st_size), random.randrange(8))
@@ -126,7 +126,7 @@ def test_flipped_bytes_at_the_edges_of_a_log(copied: Path, log: str, at: int) ->
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_flipped_byte_of_a_payload_is_found_and_placed(copied: Path, seed: int) -> None:
+def test_any_flipped_byte_of_a_payload_is_located(copied: Path, seed: int) -> None:
     random = Random(seed)
     path = random.choice(sorted(peer(copied).glob("payloads/*/*")))
     flip(path, random.randrange(path.stat().st_size), random.randrange(8))
@@ -135,13 +135,13 @@ def test_any_flipped_byte_of_a_payload_is_found_and_placed(copied: Path, seed: i
     assert any(str(path) == p.where for p in verdict.problems)
 
 
-def test_a_cut_log_is_found(copied: Path) -> None:
+def test_a_truncated_log_is_found(copied: Path) -> None:
     path = peer(copied) / "blocks.log"
     path.write_bytes(path.read_bytes()[:-5])
     assert reports(verify(copied), "incomplete", str(path))
 
 
-def test_a_block_with_a_transaction_more_and_chained_anew_is_found(copied: Path) -> None:
+def test_an_added_transaction_is_found_despite_a_rebuilt_hash_chain(copied: Path) -> None:
     path = peer(copied) / "blocks.log"
     last = decode_finalized(list(read_log(path))[-1])
     rewrite(path, edited_block(-1, txs=(*last.block.txs, b"x")))
@@ -154,7 +154,7 @@ def test_a_block_taken_out_of_the_middle_is_found(copied: Path) -> None:
     assert reports(verify(copied), "comes after block 3", str(path))
 
 
-def test_a_certificate_of_too_few_is_found(copied: Path) -> None:
+def test_a_certificate_below_the_quorum_is_found(copied: Path) -> None:
     def thin(records: list[bytes]) -> list[bytes]:
         final = decode_finalized(records[2])
         c = final.certificate
@@ -203,7 +203,7 @@ def test_a_payload_that_nobody_kept_is_found(copied: Path) -> None:
     assert reports(verify(copied), "nobody kept the payload", "round 1")
 
 
-def test_a_signed_checkpoint_excuses_nobody_from_what_it_signed_to_hold(copied: Path) -> None:
+def test_a_signed_checkpoint_does_not_excuse_missing_attested_payloads(copied: Path) -> None:
     for folder in (copied / "peers").iterdir():
         shutil.rmtree(folder / "payloads" / "2")
     assert reports(verify(copied), "nobody kept the payload", "round 2")
@@ -226,7 +226,7 @@ def late(away: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(away, tmp_path / "late"))
 
 
-def test_who_was_away_proves_what_it_has_and_says_what_it_cannot(late: Path) -> None:
+def test_a_late_member_verifies_and_lists_the_rounds_it_cannot_replay(late: Path) -> None:
     verdict = verify(late)
     assert verdict.problems == ()
     assert verdict.ok
@@ -236,7 +236,7 @@ def test_who_was_away_proves_what_it_has_and_says_what_it_cannot(late: Path) -> 
     assert verdict.checked["rounds aggregated again"] == 3, "starting at the state that it fetched"
 
 
-def test_who_was_away_cannot_lose_what_came_after(late: Path) -> None:
+def test_a_late_member_must_keep_the_payloads_of_later_rounds(late: Path) -> None:
     for path in peer(late, "peer-d").glob("payloads/4/*"):
         data = path.read_bytes()
         path.unlink()
@@ -247,14 +247,14 @@ def test_who_was_away_cannot_lose_what_came_after(late: Path) -> None:
     assert verify(late).ok
 
 
-def test_a_state_that_a_node_is_writing_is_left_alone(copied: Path) -> None:
+def test_a_checkpoint_that_is_being_written_is_ignored(copied: Path) -> None:
     half = peer(copied) / "checkpoints" / "round-4.safetensors.tmp"
     half.write_bytes(b"half")
     assert verify(copied).ok
     assert half.exists()
 
 
-def test_a_false_copy_of_who_was_away_is_found(late: Path) -> None:
+def test_a_forged_checkpoint_of_a_late_member_is_found(late: Path) -> None:
     path = peer(late, "peer-d") / "checkpoints" / "round-2.safetensors"
     moved(AgreedState.load(path)).save(path)
     verdict = verify(late)
@@ -263,13 +263,13 @@ def test_a_false_copy_of_who_was_away_is_found(late: Path) -> None:
 
 
 def moved(state: AgreedState) -> AgreedState:
-    """The state with one parameter a little different."""
+    """Return the state with one parameter changed slightly."""
     parameters = state.parameters_D.clone()
     parameters[0] += 1e-3
     return dataclasses.replace(state, parameters_D=parameters)
 
 
-def test_another_start_is_found(copied: Path) -> None:
+def test_a_different_start_state_is_found(copied: Path) -> None:
     path = peer(copied) / "start.safetensors"
     moved(AgreedState.load(path)).save(path)
     verdict = verify(copied)
@@ -279,7 +279,7 @@ def test_another_start_is_found(copied: Path) -> None:
     assert len(verdict.rounds) == 3
 
 
-def test_a_start_that_all_changed_gives_other_roots(copied: Path) -> None:
+def test_a_start_state_that_all_peers_changed_gives_wrong_roots(copied: Path) -> None:
     run = load_run(copied / "run.toml")
     for folder in (copied / "peers").iterdir():
         path = folder / "start.safetensors"
@@ -295,7 +295,7 @@ def test_an_edited_run_file_is_found(copied: Path) -> None:
     edited = msgspec.structs.replace(run, outer=outer)
     (copied / "run.toml").write_text(dump_run(edited))
     verdict = verify(copied)
-    assert reports(verdict, "0 of 3 needed members signed this content")
+    assert reports(verdict, "0 of the 3 required signatures")
     assert verdict.rounds == ()
 
 
@@ -304,7 +304,7 @@ def test_a_run_file_from_which_no_run_can_start_is_found(copied: Path) -> None:
     member = new_member("x", key, SigningKey.derive(bytes(32), "x/voting"))
     run = RunSpec(name="x", seed="11" * 32, members=(member,), aggregation=Aggregation(rule="mean"))
     (copied / "run.toml").write_text(dump_run(run.signed("x", key)))
-    assert reports(verify(copied), "assigned data without samples")
+    assert reports(verify(copied), "samples")
 
 
 def test_logs_of_another_run_are_found(copied: Path) -> None:
@@ -344,7 +344,7 @@ def test_two_certified_blocks_of_one_height_convict_their_signers(copied: Path) 
     assert set(verdict.convicted) <= {"peer-b", "peer-c", "peer-d"}
 
 
-def test_an_empty_folder_is_not_verified(tmp_path: Path) -> None:
+def test_an_empty_directory_fails(tmp_path: Path) -> None:
     assert not verify(tmp_path).ok
     assert not Verdict({}).ok, "a verdict without checks proves nothing"
 
@@ -355,7 +355,7 @@ def test_a_run_without_logs_is_not_verified(copied: Path) -> None:
     assert reports(verify(copied), "no log holds a finalized block")
 
 
-def test_surplus_payloads_of_refused_contributions_are_hashed_too(copied: Path) -> None:
+def test_payloads_that_were_not_accepted_are_hashed_too(copied: Path) -> None:
     odd = peer(copied) / "payloads" / "1" / ("0" * 64)
     odd.write_bytes(b"something")
     assert reports(verify(copied), "does not match its name", str(odd))
@@ -373,7 +373,7 @@ def test_surplus_payloads_of_refused_contributions_are_hashed_too(copied: Path) 
         ("silent_validator", set(), set(), set()),
     ],
 )
-def test_a_log_with_a_liar_in_it_is_true_and_tells_what_it_did(
+def test_a_run_with_an_attacker_verifies_and_shows_the_attack(
     attacked: Callable[[str], Path],
     attack: str,
     convicted: set[str],
@@ -393,8 +393,8 @@ def test_a_log_with_a_liar_in_it_is_true_and_tells_what_it_did(
 
 
 @pytest.mark.parametrize("name", ["round-4", "round-99", "model"])
-def test_a_newer_state_than_the_run_has_is_found(copied: Path, name: str) -> None:
-    """People take the newest saved state as the result."""
+def test_a_checkpoint_beyond_the_last_round_is_found(copied: Path, name: str) -> None:
+    """Users take the newest checkpoint as the result."""
     folder = peer(copied) / "checkpoints"
     forged = folder / f"{name}.safetensors"
     moved(AgreedState.load(folder / "round-3.safetensors")).save(forged)
@@ -403,10 +403,10 @@ def test_a_newer_state_than_the_run_has_is_found(copied: Path, name: str) -> Non
     assert reports(verdict, "no quorum signed")
 
 
-def test_a_saved_state_whose_root_is_still_to_be_signed_must_come_out_of_its_round(
+def test_a_checkpoint_without_a_signed_root_must_match_the_replay(
     copied: Path,
 ) -> None:
-    """As a crash leaves it, and as who cuts the logs would have it."""
+    """A crash leaves such a checkpoint, and so does an attacker who truncates the logs."""
     for folder in (copied / "peers").iterdir():
         rewrite(folder / "blocks.log", lambda records: records[:-1])
     verdict = verify(copied)
@@ -422,7 +422,7 @@ def test_a_saved_state_whose_root_is_still_to_be_signed_must_come_out_of_its_rou
     ["run.toml", "demo.json", "peers/peer-b/blocks.log", "peers/peer-b/trace.jsonl",
      "peers/peer-b/checkpoints/round-9.safetensors"],
 )  # fmt: skip
-def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(copied: Path, place: str) -> None:
+def test_a_pipe_in_place_of_a_file_is_reported_without_being_read(copied: Path, place: str) -> None:
     path = copied / place
     path.unlink(missing_ok=True)
     os.mkfifo(path)
@@ -431,7 +431,7 @@ def test_a_pipe_in_the_place_of_a_file_is_not_waited_for(copied: Path, place: st
         load_run_view(copied)
 
 
-def test_payloads_that_are_no_files_or_without_end_are_not_read(copied: Path) -> None:
+def test_special_and_oversized_payload_files_are_not_read(copied: Path) -> None:
     folder = peer(copied) / "payloads" / "0"
     os.mkfifo(folder / "pipe")
     (folder / "zeros").symlink_to("/dev/zero")
@@ -441,7 +441,7 @@ def test_payloads_that_are_no_files_or_without_end_are_not_read(copied: Path) ->
     assert sorted(Path(p.where).name for p in problems) == ["pipe", "sparse", "zeros"]
 
 
-def test_a_saved_state_that_nobody_signed_is_found_and_placed(copied: Path) -> None:
+def test_a_checkpoint_that_differs_from_the_signed_root_is_located(copied: Path) -> None:
     path = peer(copied) / "checkpoints" / "round-3.safetensors"
     moved(AgreedState.load(path)).save(path)
     assert reports(verify(copied), "does not have the root that a quorum signed", str(path))

@@ -1,4 +1,4 @@
-"""The verifier on a run that CometBFT ordered: yes to a true one, no, with the place, to others."""
+"""``verify`` on a CometBFT run: accepts a valid chain, and locates any change to it."""
 
 import dataclasses
 import json
@@ -47,7 +47,7 @@ replace = msgspec.structs.replace
 
 @pytest.fixture
 def copy(ordered_run: Ordered, tmp_path: Path) -> Path:
-    """A copy of the run's folder with two of its four peers, which a test may damage."""
+    """Return a copy of the run directory with two of its four peers, for a test to damage."""
     folder = Path(shutil.copytree(ordered_run[1], tmp_path / "run"))
     for name in ("peer-c", "peer-d"):
         shutil.rmtree(folder / "peers" / name)
@@ -59,7 +59,7 @@ def log_of(folder: Path, name: str = "peer-b") -> Path:
 
 
 def rewrite(path: Path, records: list[bytes]) -> None:
-    """A log of these records, chained anew as somebody with the file can."""
+    """Replace a log's records and rebuild its hash chain, as anyone with the file can."""
     path.unlink()
     log = AppendLog(path)
     for record in records:
@@ -68,7 +68,7 @@ def rewrite(path: Path, records: list[bytes]) -> None:
 
 
 def edit(folder: Path, change: Callable[[list[ChainRecord]], object], *names: str) -> None:
-    """Change the records of these peers' logs (of both)."""
+    """Change the records in these peers' logs, by default both."""
     for name in names or ("peer-a", "peer-b"):
         records = [decode_record(data) for data in read_log(log_of(folder, name))]
         change(records)
@@ -79,7 +79,7 @@ def reports(verdict: Verdict, what: str, where: str = "") -> bool:
     return not verdict.ok and any(what in p.what and where in p.where for p in verdict.problems)
 
 
-def test_a_true_run_is_verified_and_everything_was_counted(ordered_run: Ordered) -> None:
+def test_a_valid_run_verifies_and_everything_is_counted(ordered_run: Ordered) -> None:
     verdict = verify(ordered_run[1])
     assert verdict.problems == ()
     assert verdict.ok
@@ -92,7 +92,7 @@ def test_a_true_run_is_verified_and_everything_was_counted(ordered_run: Ordered)
 
 
 def test_both_engines_give_the_same_rounds(ordered_run: Ordered) -> None:
-    """Differential: the very same blocks through the embedded ledger's certificates."""
+    """Replay the same blocks under the embedded ledger's certificates, and compare."""
     run, folder = ordered_run
     verdict = verify(folder)
     findings = Findings()
@@ -113,7 +113,7 @@ def test_both_engines_give_the_same_rounds(ordered_run: Ordered) -> None:
     }
 
 
-def test_the_command_gives_the_same_keys_without_the_engine(
+def test_the_command_gives_the_same_json_keys_without_a_cometbft_binary(
     ordered_run: Ordered, proven: Path, capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
@@ -127,13 +127,13 @@ def test_the_command_gives_the_same_keys_without_the_engine(
     assert set(result[1]["checked"]) - set(result[0]["checked"]) == {"votes"}
 
 
-def test_one_peers_folder_is_enough(copy: Path) -> None:
+def test_one_peer_directory_is_enough(copy: Path) -> None:
     shutil.rmtree(copy / "peers" / "peer-a")
     assert verify(copy).ok
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_any_flipped_byte_of_a_log_is_found_and_placed(copy: Path, seed: int) -> None:
+def test_any_flipped_byte_of_a_log_is_located(copy: Path, seed: int) -> None:
     random = Random(seed)
     path = log_of(copy)
     data = bytearray(path.read_bytes())
@@ -143,7 +143,7 @@ def test_any_flipped_byte_of_a_log_is_found_and_placed(copy: Path, seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_flipped_byte_under_a_framing_made_anew_is_found(copy: Path, seed: int) -> None:
+def test_a_flipped_byte_is_found_despite_a_rebuilt_hash_chain(copy: Path, seed: int) -> None:
     random = Random(seed)
     records = list(read_log(log_of(copy)))
     at = random.randrange(len(records))
@@ -165,7 +165,7 @@ def test_the_first_block_taken_out_is_found(copy: Path) -> None:
 
 
 def test_a_gap_in_one_log_is_filled_by_another(copy: Path) -> None:
-    """As of a peer whose engine was given a snapshot."""
+    """A peer that joined by state sync has such a gap."""
     edit(copy, lambda records: records.__delitem__(slice(2, 5)), "peer-a")
     verdict = verify(copy)
     assert verdict.ok
@@ -207,7 +207,7 @@ def test_a_log_of_another_run_is_found(copy: Path) -> None:
     assert reports(verify(copy), "is of chain 'another'", "record 0")
 
 
-def test_no_log_at_all(copy: Path) -> None:
+def test_a_run_without_logs_fails(copy: Path) -> None:
     for name in ("peer-a", "peer-b"):
         log_of(copy, name).unlink()
     verdict = verify(copy)
@@ -220,7 +220,7 @@ def test_no_log_at_all(copy: Path) -> None:
 def verified(
     run: Any, builder: ChainBuilder, *others: ChainBuilder
 ) -> tuple[Findings, LedgerReplay]:
-    """The verdict on these chains' records alone, without payloads and models."""
+    """Verify these chains alone, without payloads or models."""
     findings = Findings()
     chain = CometChain(run.spec, findings)
     for number, each in enumerate((builder, *others)):
@@ -240,7 +240,7 @@ def blocks_of(run: Any) -> list[tuple[bytes, ...]]:
 
 
 def chain_prefix(run: Any, until: int) -> tuple[ChainBuilder, Any]:
-    """The true chain up to a height, and the application after it."""
+    """Return the valid chain up to a height, and the application after it."""
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
     builder = ChainBuilder(genesis, run.voting.values())
@@ -248,7 +248,7 @@ def chain_prefix(run: Any, until: int) -> tuple[ChainBuilder, Any]:
     return builder, application
 
 
-def test_the_true_chain_passes_this_way_too(ordered_run: Ordered) -> None:
+def test_the_unmodified_chain_passes_without_models(ordered_run: Ordered) -> None:
     findings, replay = verified(ordered_run[0], ordered_run[0].chain())
     assert findings.problems == []
     assert len(replay.rounds) == 3
@@ -264,7 +264,7 @@ def test_the_true_chain_passes_this_way_too(ordered_run: Ordered) -> None:
     ],
 )
 @pytest.mark.parametrize("height", [1, 6])
-def test_a_false_header_that_a_quorum_signed_is_found(
+def test_an_invalid_header_that_a_quorum_signed_is_found(
     ordered_run: Ordered, fields: dict[str, bytes], expected: str, height: int
 ) -> None:
     builder, _ = chain_prefix(ordered_run[0], height - 1)
@@ -274,7 +274,7 @@ def test_a_false_header_that_a_quorum_signed_is_found(
 
 
 @pytest.mark.parametrize("change", ["fewer", "power", "key", "time"])
-def test_the_genesis_is_the_run_files(ordered_run: Ordered, change: str) -> None:
+def test_the_genesis_must_match_the_run_file(ordered_run: Ordered, change: str) -> None:
     run = ordered_run[0]
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
@@ -293,10 +293,10 @@ def test_the_genesis_is_the_run_files(ordered_run: Ordered, change: str) -> None
     assert any("block 1" in p.what and "genesis" in p.what for p in findings.problems)
 
 
-def test_a_chain_of_a_outsiders_own_validators_takes_no_height_from_the_true_one(
+def test_a_chain_with_made_up_validators_does_not_displace_the_real_one(
     ordered_run: Ordered,
 ) -> None:
-    """Anybody can make one, under the run's own name, and its log may come first."""
+    """Anyone can build such a chain with the run's chain id, and its log may be read first."""
     run = ordered_run[0]
     application = create_application(run.spec)
     genesis = chain_genesis(run.spec, application.info().last_app_hash)
@@ -311,7 +311,7 @@ def test_a_chain_of_a_outsiders_own_validators_takes_no_height_from_the_true_one
     assert replay.convicted == verified(run, run.chain())[1].convicted
 
 
-def test_the_genesis_is_the_one_that_the_engine_is_given(ordered_run: Ordered) -> None:
+def test_the_verifier_derives_the_genesis_that_cometbft_is_given(ordered_run: Ordered) -> None:
     spec: RunSpec = ordered_run[0].spec
     file, mine = genesis_document(spec), chain_genesis(spec, b"")
     assert file["chain_id"] == mine.chain_id == spec.run_id.hex()[:40]
@@ -321,8 +321,8 @@ def test_the_genesis_is_the_one_that_the_engine_is_given(ordered_run: Ordered) -
     assert file["consensus_params"]["version"]["app"] == str(mine.app_version)
 
 
-def test_changes_of_validators_have_the_engines_power(ordered_run: Ordered) -> None:
-    """The application counts seats; the engine hears of ten for each."""
+def test_validator_updates_are_scaled_to_cometbft_power(ordered_run: Ordered) -> None:
+    """One unit of the application's voting power is ten in CometBFT."""
     key = SigningKey.derive(bytes(32), "joins").public
     updates = (ValidatorUpdate(key, 2), ValidatorUpdate(bytes(32), 0))
     result = with_cometbft_powers(FinalizeResult((), b"hash", updates))
@@ -342,9 +342,7 @@ def test_changes_of_validators_have_the_engines_power(ordered_run: Ordered) -> N
 
 
 def test_a_crafted_signature_does_not_make_a_valid_chain_fail(ordered_run: Ordered) -> None:
-    """One byzantine's votes pass the engine and fail OpenSSL and libsodium: everyone's log has
-    them.
-    """
+    """A Byzantine validator's signatures can pass CometBFT but fail OpenSSL and libsodium."""
     run = ordered_run[0]
     application = create_application(run.spec)
     builder = ChainBuilder(
@@ -378,7 +376,7 @@ def test_evidence_in_a_block_convicts(ordered_run: Ordered) -> None:
         ({"round": 1}, "not two contradicting votes"),
     ],
 )
-def test_false_evidence_that_a_quorum_signed_is_found(
+def test_invalid_evidence_that_a_quorum_signed_is_found(
     ordered_run: Ordered, change: dict[str, Any], expected: str
 ) -> None:
     run = ordered_run[0]
@@ -394,8 +392,8 @@ def test_false_evidence_that_a_quorum_signed_is_found(
     assert replay.convicted == set()
 
 
-def test_a_log_that_goes_on_from_another_block_is_found(ordered_run: Ordered) -> None:
-    """It has a gap where the other log ends, and neither is wrong by itself."""
+def test_a_log_that_continues_from_a_different_block_is_found(ordered_run: Ordered) -> None:
+    """It starts where the other log ends, and neither is invalid by itself."""
     run = ordered_run[0]
     one, _ = chain_prefix(run, 2)
     two, _ = chain_prefix(run, 1)
@@ -407,7 +405,7 @@ def test_a_log_that_goes_on_from_another_block_is_found(ordered_run: Ordered) ->
     assert problem.what == "block 3: in its last commit, the commit is for another block"
 
 
-def test_a_fork_names_those_who_signed_both(ordered_run: Ordered) -> None:
+def test_a_fork_convicts_the_validators_that_signed_both_blocks(ordered_run: Ordered) -> None:
     run = ordered_run[0]
     one, _ = chain_prefix(run, 4)
     two, _ = chain_prefix(run, 4)
@@ -421,7 +419,7 @@ def test_a_fork_names_those_who_signed_both(ordered_run: Ordered) -> None:
     assert problem.what.endswith(f"this convicts {', '.join(names)}")
 
 
-def test_whose_a_later_key_is_the_application_knows(ordered_run: Ordered) -> None:
+def test_a_later_key_is_named_once_the_application_knows_it(ordered_run: Ordered) -> None:
     builder, application = chain_prefix(ordered_run[0], 2)
     key = SigningKey.derive(bytes(32), "rotated").public
     at = replace(builder.records[0], validators=(*builder.validators, CometValidator(key, 10)))
@@ -434,7 +432,7 @@ def test_whose_a_later_key_is_the_application_knows(ordered_run: Ordered) -> Non
 
 
 def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ordered) -> None:
-    """What the follower finds in a block's evidence goes to the application as a transaction."""
+    """The block follower submits the evidence that it finds as a transaction."""
     run = ordered_run[0]
     builder, application = chain_prefix(run, 1)
     byzantine = next(v for v in builder.validators if v.public == run.voting["peer-d"].public)
@@ -448,7 +446,7 @@ def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ord
     assert application.validation_error(tx) is None
     framed = replace(evidence, accused="peer-b")
     false = m.sign(m.EvidenceTx(*head, framed), run.voting["peer-a"])
-    assert "does not convince" in str(application.validation_error(false))
+    assert "does not prove" in str(application.validation_error(false))
     builder.drive(application, [(tx,)])
     findings, replay = verified(run, builder)
     assert findings.problems == []
@@ -456,7 +454,7 @@ def test_a_double_vote_that_a_member_put_on_the_ledger_convicts(ordered_run: Ord
     assert replay.convicted == {"peer-d"}
 
 
-def test_a_double_vote_of_the_embedded_ledger_is_none_here(ordered_run: Ordered) -> None:
+def test_cometbft_evidence_is_invalid_in_an_embedded_run(ordered_run: Ordered) -> None:
     spec: RunSpec = ordered_run[0].spec
     member: Member = spec.members[0]
     embedded = replace(spec, ledger=replace(spec.ledger, kind="embedded"))
