@@ -1,4 +1,4 @@
-"""No bytes from a log of CometBFT's blocks stop the reader: a value, a reason or DecodeError."""
+"""Arbitrary bytes in a CometBFT block log yield a value, an error string or a DecodeError."""
 
 import msgspec
 import pytest
@@ -45,13 +45,13 @@ def made() -> tuple[ChainRecord, ...]:
 RECORDS = made()
 BYTES = [encode(record) for record in RECORDS]
 FOUND = RECORDS[1].evidence[0]
-EVIDENCE = double_vote_evidence("fuzz", PeerId("liar"), FOUND.first, FOUND.second)
-LIAR = next(key for key in KEYS if address_of(key.public) == FOUND.first.address)
+EVIDENCE = double_vote_evidence("fuzz", PeerId("attacker"), FOUND.first, FOUND.second)
+ATTACKER = next(key for key in KEYS if address_of(key.public) == FOUND.first.address)
 
 
 @st.composite
 def damaged(draw: st.DrawFn, bases: list[bytes]) -> bytes:
-    """Good bytes with a few cut out, put in or written over."""
+    """Draw valid bytes with a few deleted, inserted or overwritten."""
     data = bytearray(draw(st.sampled_from(bases)))
     for _ in range(draw(st.integers(1, 3))):
         at = draw(st.integers(0, len(data)))
@@ -61,7 +61,7 @@ def damaged(draw: st.DrawFn, bases: list[bytes]) -> bytes:
 
 @given(st.one_of(st.binary(max_size=400), damaged(BYTES)))
 @settings(max_examples=150, deadline=None)
-def test_a_record_is_read_or_refused_and_never_raises_otherwise(data: bytes) -> None:
+def test_any_bytes_decode_canonically_or_raise_decode_error(data: bytes) -> None:
     try:
         record = decode_record(data)
     except DecodeError:
@@ -70,12 +70,12 @@ def test_a_record_is_read_or_refused_and_never_raises_otherwise(data: bytes) -> 
     wrong = record_error(record, "fuzz")
     if wrong is None:
         following = [link_error(before, record) for before in RECORDS]
-        assert data in BYTES or all(following), "only the true ones follow"
+        assert data in BYTES or all(following), "only unmodified records extend the chain"
 
 
 @given(damaged(BYTES))
 @settings(max_examples=100, deadline=None)
-def test_a_fork_of_nonsense_convicts_nobody_who_did_not_sign(data: bytes) -> None:
+def test_a_corrupted_record_convicts_no_one(data: bytes) -> None:
     try:
         record = decode_record(data)
     except DecodeError:
@@ -90,12 +90,12 @@ def test_a_fork_of_nonsense_convicts_nobody_who_did_not_sign(data: bytes) -> Non
 
 @given(damaged(list(EVIDENCE.statements)), st.booleans())
 @settings(max_examples=100, deadline=None)
-def test_damaged_evidence_convicts_nobody(data: bytes, first: bool) -> None:
+def test_corrupted_evidence_convicts_no_one(data: bytes, first: bool) -> None:
     one, two = EVIDENCE.statements
     statements = (data, two) if first else (one, data)
     evidence = msgspec.structs.replace(EVIDENCE, statements=statements)
     same = evidence == EVIDENCE
-    assert is_double_vote_proof(evidence, LIAR.public, "fuzz") is same
+    assert is_double_vote_proof(evidence, ATTACKER.public, "fuzz") is same
 
 
 @given(
@@ -104,20 +104,18 @@ def test_damaged_evidence_convicts_nobody(data: bytes, first: bool) -> None:
     st.sampled_from(["double-vote", "equivocation", ""]),
 )
 @settings(max_examples=60, deadline=None)
-def test_invented_evidence_convicts_nobody(
-    statements: list[bytes], round_: int, fault: str
-) -> None:
-    evidence = Evidence(fault, "liar", round_, tuple(statements))
-    assert not is_double_vote_proof(evidence, LIAR.public, "fuzz")
+def test_random_evidence_convicts_no_one(statements: list[bytes], round_: int, fault: str) -> None:
+    evidence = Evidence(fault, "attacker", round_, tuple(statements))
+    assert not is_double_vote_proof(evidence, ATTACKER.public, "fuzz")
 
 
-def test_too_much_is_refused_before_it_is_read() -> None:
+def test_an_oversized_record_is_rejected_before_decoding() -> None:
     with pytest.raises(DecodeError, match=str(MAX_RECORD_BYTES)):
         decode_record(bytes(MAX_RECORD_BYTES + 1))
     assert len(encode(CometSignedVote("fuzz", FOUND.first))) < 300
 
 
-def test_the_controls_are_good() -> None:
+def test_the_uncorrupted_inputs_are_valid() -> None:
     assert [record_error(decode_record(data), "fuzz") for data in BYTES] == [None] * 3
-    assert is_double_vote_proof(EVIDENCE, LIAR.public, "fuzz")
+    assert is_double_vote_proof(EVIDENCE, ATTACKER.public, "fuzz")
     assert duplicate_vote_error(FOUND, RECORDS[0]) is None

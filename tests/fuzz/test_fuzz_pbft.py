@@ -1,4 +1,4 @@
-"""C25: no bytes, no number and no index from a peer stops a validator or moves it wrongly."""
+"""No bytes, numbers or indices from a peer can crash a validator or corrupt its state."""
 
 from random import Random
 
@@ -32,19 +32,19 @@ from torchbft.protocols.pbft.messages import (
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation
 from torchbft.sim.pbft.scripted import ScriptedValidators
 
-TABLE = ScriptedValidators()
-BLOCK = TABLE.block(b"tx", b"another")
+NET = ScriptedValidators()
+BLOCK = NET.block(b"tx", b"another")
 DIGEST = block_digest(BLOCK)
-PREPARED = TABLE.certificate(VoteKind.PREPARE, DIGEST)
-FINALIZED = TABLE.finalized(BLOCK)
+PREPARED = NET.certificate(VoteKind.PREPARE, DIGEST)
+FINALIZED = NET.finalized(BLOCK)
 MESSAGES = [
-    TABLE.vote("p1", VoteKind.PREPARE, DIGEST),
-    TABLE.vote("p2", VoteKind.FINALIZE, DIGEST),
-    TABLE.proposal(BLOCK),
-    TABLE.proposal(BLOCK, view=1, justification=TABLE.timeouts(0, PREPARED)),
-    TABLE.timeout("p2"),
-    TABLE.timeout("p3", 2, PREPARED),
-    TABLE.timeouts(3, PREPARED),
+    NET.vote("p1", VoteKind.PREPARE, DIGEST),
+    NET.vote("p2", VoteKind.FINALIZE, DIGEST),
+    NET.proposal(BLOCK),
+    NET.proposal(BLOCK, view=1, justification=NET.timeouts(0, PREPARED)),
+    NET.timeout("p2"),
+    NET.timeout("p3", 2, PREPARED),
+    NET.timeouts(3, PREPARED),
     HeightStatus(Height(5)),
     BlockRequest(Height(1), DIGEST),
     BlockResponse(BLOCK),
@@ -74,7 +74,7 @@ HOSTILE = [
 @pytest.mark.parametrize("decoder", DECODERS)
 @settings(max_examples=300)
 @given(data=st.binary(max_size=400))
-def test_any_bytes_give_a_value_or_the_one_error(decoder, data: bytes) -> None:
+def test_any_bytes_decode_canonically_or_raise_decode_error(decoder, data: bytes) -> None:
     try:
         value = decoder(data)
     except DecodeError:
@@ -83,7 +83,7 @@ def test_any_bytes_give_a_value_or_the_one_error(decoder, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_a_truncated_or_padded_message_is_no_message(message) -> None:
+def test_truncated_or_padded_messages_are_rejected(message) -> None:
     data = encode(message)
     assert decode_message(data) == message
     for end in range(len(data)):
@@ -94,7 +94,7 @@ def test_a_truncated_or_padded_message_is_no_message(message) -> None:
 
 
 def places(value, path=()):
-    """Paths of every integer, byte string and list in a decoded MessagePack value."""
+    """Yield the path of every integer, string and list in a decoded MessagePack value."""
     if isinstance(value, list):
         yield path
         for i, item in enumerate(value):
@@ -112,50 +112,50 @@ def changed(value, path, new):
 
 
 def variants(data: bytes):
-    """Every integer replaced by every hostile one; every string, list and byte string bent."""
+    """Yield the message with each integer set to each extreme, and each sequence mutated."""
     tree = msgspec.msgpack.decode(data)
     for path in places(tree):
         at = tree
         for index in path:
             at = at[index]
         if isinstance(at, int) and not isinstance(at, bool):
-            bent = [n for n in HOSTILE if n != at]
+            mutated = [n for n in HOSTILE if n != at]
         elif isinstance(at, bytes):
-            bent = [b"", at[:-1], at + b"\x00", bytes(len(at)), at[::-1]]
+            mutated = [b"", at[:-1], at + b"\x00", bytes(len(at)), at[::-1]]
         elif isinstance(at, str):
-            bent = ["", "p0", "p2", "P2", "x" * 33, "p2\n", at + "-"]
+            mutated = ["", "p0", "p2", "P2", "x" * 33, "p2\n", at + "-"]
         else:
-            bent = [[], at[:-1], at + at[-1:], at[::-1], at * 50, None]
-        for new in bent:
+            mutated = [[], at[:-1], at + at[-1:], at[::-1], at * 50, None]
+        for new in mutated:
             if new != at:
                 yield msgspec.msgpack.encode(changed(tree, path, new))
 
 
-def is_unmoved(table: ScriptedValidators) -> bool:
-    """Nothing was finalized that a quorum did not sign, nobody honest accused, nothing grew."""
-    for finalized in table.applied(Finalized):
-        record = decode_finalized(table.records["blocks"][finalized.height - 1])
-        if finalized_block_error(record, table.validators, table.run_id) is not None:
+def is_unharmed(net: ScriptedValidators) -> bool:
+    """Return whether all finalized blocks are valid, no one was accused, and memory is bounded."""
+    for finalized in net.applied(Finalized):
+        record = decode_finalized(net.records["blocks"][finalized.height - 1])
+        if finalized_block_error(record, net.validators, net.run_id) is not None:
             return False
-    state = table.machine._voter.state
+    state = net.machine._voter.state
     held = sum(len(votes) for votes in state.votes.values())
-    return not table.applied(PbftAccusation) and held <= 40 and len(state.bodies) <= 64
+    return not net.applied(PbftAccusation) and held <= 40 and len(state.bodies) <= 64
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
-def test_c25_every_integer_and_index_of_every_message(message) -> None:
-    table = ScriptedValidators()
-    table.give("p1", TABLE.proposal(BLOCK))
+def test_mutating_any_field_of_a_message_is_harmless(message) -> None:
+    net = ScriptedValidators()
+    net.give("p1", NET.proposal(BLOCK))
     for data in variants(encode(message)):
         for sender in ("p1", "p2"):
-            table.give_bytes(sender, data)
-            assert is_unmoved(table)
-    table.wait(1.0)
-    assert table.machine.height <= 2
+            net.give_bytes(sender, data)
+            assert is_unharmed(net)
+    net.wait(1.0)
+    assert net.machine.height <= 2
 
 
-def test_the_variants_reach_behind_the_decoder() -> None:
-    """Control: many of them are well-formed, so that the checks behind the decoder are met too."""
+def test_many_mutations_pass_the_decoder() -> None:
+    """Control: the mutations also exercise the checks that come after decoding."""
     formed = 0
     for message in MESSAGES:
         for data in variants(encode(message)):
@@ -167,29 +167,29 @@ def test_the_variants_reach_behind_the_decoder() -> None:
     assert formed > 200
 
 
-def test_random_damage_moves_nobody() -> None:
-    random, table = Random(5), ScriptedValidators()
-    table.give("p1", TABLE.proposal(BLOCK))
+def test_random_bit_flips_are_harmless() -> None:
+    random, net = Random(5), ScriptedValidators()
+    net.give("p1", NET.proposal(BLOCK))
     for _ in range(1500):
         data = bytearray(encode(random.choice(MESSAGES)))
         for _ in range(random.randint(1, 3)):
             data[random.randrange(len(data))] ^= 1 << random.randrange(8)
-        table.give_bytes(random.choice(table.others), bytes(data))
-        assert is_unmoved(table)
+        net.give_bytes(random.choice(net.others), bytes(data))
+        assert is_unharmed(net)
 
 
-def test_every_message_from_every_sender_in_any_order_is_harmless() -> None:
+def test_any_message_from_any_sender_in_any_order_is_harmless() -> None:
     random = Random(6)
     for _ in range(40):
-        table = ScriptedValidators()
+        net = ScriptedValidators()
         for _ in range(40):
-            table.give(random.choice([*table.others, "stranger"]), random.choice(MESSAGES))
-            assert is_unmoved(table)
+            net.give(random.choice([*net.others, "outsider"]), random.choice(MESSAGES))
+            assert is_unharmed(net)
 
 
-def test_records_with_hostile_numbers_are_refused_or_harmless() -> None:
+def test_mutated_log_records_are_rejected_or_canonical() -> None:
     for record in (
-        SignerRecord(TABLE.run_id, TABLE.keys["p0"].public),
+        SignerRecord(NET.run_id, NET.keys["p0"].public),
         PreparedRecord(PREPARED),
         MESSAGES[3],
         MESSAGES[5],
@@ -202,14 +202,14 @@ def test_records_with_hostile_numbers_are_refused_or_harmless() -> None:
             assert encode(decode_vote_record(data)) == data
 
 
-def test_bent_evidence_never_convicts_and_never_raises() -> None:
-    votes = [TABLE.vote("p2", VoteKind.PREPARE, d * 32) for d in (b"1", b"2")]
-    good = double_vote_evidence(TABLE.run_id, *votes)
-    public = TABLE.keys["p2"].public
+def test_mutated_evidence_convicts_no_one() -> None:
+    votes = [NET.vote("p2", VoteKind.PREPARE, d * 32) for d in (b"1", b"2")]
+    good = double_vote_evidence(NET.run_id, *votes)
+    public = NET.keys["p2"].public
     assert is_double_vote_proof(good, public)
     for index in (0, 1):
         for data in variants(good.statements[index]):
             statements = [*good.statements]
             statements[index] = data
-            bent = Evidence(good.fault, good.accused, good.round, tuple(statements))
-            assert not is_double_vote_proof(bent, public)
+            mutated = Evidence(good.fault, good.accused, good.round, tuple(statements))
+            assert not is_double_vote_proof(mutated, public)

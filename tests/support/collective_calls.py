@@ -1,5 +1,9 @@
-"""What tests of collective calls share: tensors, an independent sum, and agreement."""
+"""Helpers for tests of collective calls: inputs, a reference sum, and an agreement check."""
 
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
 import torch
 from torch import Tensor
 
@@ -15,7 +19,7 @@ def tensors(group: CollectiveCluster, seed: int = 0, d: int = D) -> dict[PeerId,
 
 
 def added(values: list[Tensor]) -> Tensor:
-    """The independent oracle: one plain addition after the other."""
+    """Add the tensors one after another, as an independent reference."""
     total = values[0].clone()
     for value in values[1:]:
         total = total + value
@@ -23,7 +27,7 @@ def added(values: list[Tensor]) -> Tensor:
 
 
 def agree(group: CollectiveCluster, call: int = 1) -> tuple[PeerId, ...]:
-    """All honest peers finished with one S and the same bits; S."""
+    """Assert that all honest members have the same accepted set and result, and return the set."""
     assert group.finished(call)
     outcomes = [group.hosts[name].decided[call] for name in group.honest]
     assert len({(o.accepted, o.failure) for o in outcomes}) == 1
@@ -32,3 +36,14 @@ def agree(group: CollectiveCluster, call: int = 1) -> tuple[PeerId, ...]:
         first = group.result(group.honest[0], call)
         assert all(torch.equal(group.result(name, call), first) for name in group.honest)
     return outcomes[0].accepted
+
+
+def slow_except(cases: Iterable[Any], *quick: Any) -> list[Any]:
+    """Return the cases as pytest parameters, all marked slow except those in ``quick``."""
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else (case,)),
+            marks=() if case in quick else pytest.mark.slow,
+        )
+        for case in cases
+    ]

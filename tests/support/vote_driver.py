@@ -1,4 +1,4 @@
-"""What tests of votes share: a host that lets workers answer in any order, without a clock."""
+"""A host for ``VotingMachine`` that delivers answers in random order, in virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torchbft.protocols.redundancy.interface import (
 from torchbft.protocols.redundancy.machine import VotingMachine
 
 SILENT = object()
-"""The answer of a worker that gives none."""
+"""Marks a worker that never answers."""
 
 TIMEOUT = 10.0
 
@@ -28,7 +28,7 @@ def names(count: int) -> tuple[PeerId, ...]:
 
 
 def differ(one: object, other: object) -> float:
-    """0 or 1, for discrete answers."""
+    """Return the discrete distance: 0 if equal, otherwise 1."""
     return float(one != other)
 
 
@@ -37,7 +37,7 @@ def number_apart(one: float, other: float) -> float:
 
 
 def decide(machine: VotingMachine, answers: Mapping[PeerId, Any], seed: int = 0) -> VoteResult:
-    """Run a vote to its end; whoever is silent is late."""
+    """Run a vote to completion, letting silent workers time out."""
     random, now = Random(seed), 0.0
     effects = machine.start(now) + machine.handle(BeginVote(random.randbytes(32)), now)
     waiting: list[PeerId] = []
@@ -51,7 +51,7 @@ def decide(machine: VotingMachine, answers: Mapping[PeerId, Any], seed: int = 0)
         if not effects and not waiting:
             now = machine.deadline() or now
             effects = machine.handle(Tick(), now)
-            assert effects, "a vote stands still"
+            assert effects, "the vote is stuck"
 
 
 def _next(
@@ -70,7 +70,7 @@ def _next(
 
 
 def vote(answers: list[Any], seed: int = 0, *, f: int = -1, k: int = -1) -> VoteResult:
-    """A vote over discrete answers, one for each worker."""
+    """Run a vote over discrete answers, one per worker."""
     workers = names(len(answers))
     machine = VotingMachine(Committee(workers, f, k), differ, timeout=TIMEOUT)
     return decide(machine, dict(zip(workers, answers, strict=True)), seed)

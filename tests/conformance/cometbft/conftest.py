@@ -1,8 +1,8 @@
-"""A chain of 28 heights that CometBFT v0.40.0 made: four validators of power 10 around its kvstore.
+"""A chain of 28 heights recorded from CometBFT v0.40.0, with four validators running its kvstore.
 
-One of them was down for a while (absent votes, later rounds), signed two prevotes at height 5 (the
-evidence stands in block 14), was slashed to 9 for it and removed at the end (in force at 25);
-another's power was set to 13 (at 20).
+All start with power 10. One was down for a while (absent votes, later rounds), signed two prevotes
+at height 5 (the evidence is in block 14), was slashed to 9 for it, and was removed as of height 25.
+Another's power became 13 at height 20.
 """
 
 import json
@@ -24,18 +24,18 @@ DATA = Path(__file__).resolve().parents[2] / "data"
 
 @pytest.fixture(scope="session")
 def recorded() -> dict[str, Any]:
-    """RPC answers by height and method, and the genesis file."""
+    """The RPC responses by height and method, and the genesis file."""
     return dict(json.loads(lzma.decompress((DATA / "kvstore_chain.json.xz").read_bytes())))
 
 
 @pytest.fixture(scope="session")
 def chain(recorded: dict[str, Any]) -> tuple[ChainRecord, ...]:
-    """The same as records; the first is of height 1."""
+    """The recorded chain as ``ChainRecord`` values, starting at height 1."""
     return tuple(
         parse_record(
-            told["block"], parse_commit(told["commit"]), parse_validators(told["validators"])
+            rpc["block"], parse_commit(rpc["commit"]), parse_validators(rpc["validators"])
         )[0]
-        for told in recorded["heights"].values()
+        for rpc in recorded["heights"].values()
     )
 
 

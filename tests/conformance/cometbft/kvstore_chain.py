@@ -1,4 +1,4 @@
-"""Where the recorded chain of ``conftest.py`` starts."""
+"""The genesis of the recorded chain in ``conftest.py``."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from torchbft.protocols.cometbft.messages import CometValidator
 
 
 def genesis_of(recorded: dict[str, Any]) -> Genesis:
-    """From the genesis file alone, but for the kvstore's own version and first hash."""
+    """Build it from the genesis file, plus the kvstore's version and initial hash."""
     file = recorded["genesis"]
     block = file["consensus_params"]["block"]
     return Genesis(

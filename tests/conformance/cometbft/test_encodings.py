@@ -1,4 +1,4 @@
-"""What is hashed and signed, against the engine's own vectors and its recorded chain."""
+"""Hashed and signed bytes, compared with CometBFT's test vectors and a recorded chain."""
 
 import hashlib
 import itertools
@@ -43,7 +43,7 @@ PLACE = bytes.fromhex("110100000000000000 190100000000000000")
         ("test_chain_id", 0, 1, b"\x2e" + PLACE + NO_TIME_BYTES + b"\x32\x0dtest_chain_id"),
     ],
 )
-def test_sign_bytes_are_those_of_the_engines_test_vectors(
+def test_sign_bytes_match_cometbft_test_vectors(
     chain_id: str, kind: Any, height: int, want: bytes
 ) -> None:
     """``types/vote_test.go``, TestVoteSignBytesTestVectors: nil votes at the zero time."""
@@ -61,11 +61,11 @@ def test_sign_bytes_are_those_of_the_engines_test_vectors(
         (2**63 - 1, "ffffffffffffffff7f"),
     ],
 )
-def test_varints_are_protobufs(number: int, hexadecimal: str) -> None:
+def test_varints_match_protobuf(number: int, hexadecimal: str) -> None:
     assert encode_varint(number).hex() == hexadecimal
 
 
-def test_zero_fields() -> None:
+def test_zero_fields_are_omitted() -> None:
     assert consensus_hash(0, 0) == hashlib.sha256(b"").digest()
     minus_one = b"\x08" + bytes.fromhex("ffffffffffffffffff01")
     assert consensus_hash(-1, 0) == hashlib.sha256(minus_one).digest()
@@ -85,23 +85,23 @@ def test_zero_fields() -> None:
         (8, "5dc9da79a70659a9ad559cb701ded9a2ab9d823aad2f4960cfe370eff4604328"),
     ],
 )
-def test_merkle_roots_are_those_of_certificate_transparency(leaves: int, root: str) -> None:
+def test_merkle_roots_match_rfc_6962_vectors(leaves: int, root: str) -> None:
     """The reference inputs of RFC 6962's implementation."""
     texts = ["", "00", "10", "2021", "3031", "40414243"]
     texts += ["5051525354555657", "606162636465666768696a6b6c6d6e6f"]
     assert merkle_root([bytes.fromhex(text) for text in texts[:leaves]]).hex() == root
 
 
-def told(recorded: dict[str, Any], height: int, method: str) -> Any:
+def response(recorded: dict[str, Any], height: int, method: str) -> Any:
     return recorded["heights"][str(height)][method]
 
 
-def test_every_hash_of_the_recorded_chain(
+def test_hashes_match_the_recorded_chain(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...]
 ) -> None:
-    """Computed from the contents, and compared with what the engine answered, not with records."""
+    """The expected values come from the raw RPC responses, not from the parsed records."""
     for record in chain:
-        block = told(recorded, record.header.height, "block")
+        block = response(recorded, record.header.height, "block")
         header = block["block"]["header"]
         computed = {
             "data_hash": data_hash(record.txs),
@@ -115,11 +115,11 @@ def test_every_hash_of_the_recorded_chain(
         assert block["block_id"]["hash"] == header_hash(record.header).hex().upper()
 
 
-def test_the_hash_of_results_and_of_parameters(
+def test_results_and_consensus_hashes_match_the_recorded_chain(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...]
 ) -> None:
     for before, record in itertools.pairwise(chain):
-        results = told(recorded, before.header.height, "block_results")["txs_results"] or []
+        results = response(recorded, before.header.height, "block_results")["txs_results"] or []
         mine = [TxResult(one["code"], "not hashed", b"") for one in results]
         assert results_hash(mine) == record.header.last_results_hash
     block = recorded["genesis"]["consensus_params"]["block"]
@@ -127,30 +127,32 @@ def test_the_hash_of_results_and_of_parameters(
     assert given == chain[0].header.consensus_hash
 
 
-def test_a_result_is_code_and_data() -> None:
+def test_results_hash_covers_code_and_data() -> None:
     leaf = b"\x08\x02\x12\x04four"
     want = hashlib.sha256(b"\x00" + leaf).digest()
     assert results_hash([TxResult(2, "log", b"four")]) == want
     assert results_hash([TxResult(2, "log", b"five")]) != want
 
 
-def test_a_vote_at_the_epoch_has_an_empty_time_and_not_none() -> None:
-    """Not nullable (gogoproto): the field is written although it is empty."""
+def test_a_zero_timestamp_is_encoded_as_an_empty_field() -> None:
+    """The field is non-nullable in gogoproto, so it is written even when empty."""
     one = CommitSig(2, b"\x07" * 20, Timestamp(0, 0), b"s")
     leaf = b"\x08\x02\x12\x14" + b"\x07" * 20 + b"\x1a\x00\x22\x01s"
     commit = Commit(1, 0, BlockId(bytes(32), 1, bytes(32)), (one,))
     assert commit_hash(commit) == hashlib.sha256(b"\x00" + leaf).digest()
 
 
-def test_the_record_holds_what_is_in_the_answers(
+def test_parsed_records_match_the_rpc_responses(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...]
 ) -> None:
-    """A spot check by eye: block 7, and that nothing was skipped anywhere."""
+    """Spot-check block 7, and check by totals that nothing was skipped."""
     record = chain[6]
     assert record.commit.round == 1
     assert [one.flag for one in record.commit.signatures] == [2, 2, 1, 2]
     assert len(chain) == len(recorded["heights"]) == 28
     assert sum(len(one.txs) for one in chain) == 27
     assert [one.header.height for one in chain if one.evidence] == [14]
-    assert json.dumps(told(recorded, 7, "block")).count(record.header.data_hash.hex().upper()) == 1
+    assert (
+        json.dumps(response(recorded, 7, "block")).count(record.header.data_hash.hex().upper()) == 1
+    )
     assert isinstance(record.header.time, Timestamp)

@@ -1,8 +1,9 @@
-"""ZIP-215 on the edge cases that the engine's own Ed25519 library is tested with.
+"""ZIP-215 verification on the edge cases with which CometBFT's Ed25519 library is tested.
 
-``ed25519_edges.json.gz`` holds [key, message, signature, valid, source]: the 196 pairs of points of
-small order of ZIP 215 (de Valence), the 12 cases of "Taming the many EdDSAs" (Chalkias, Garillot
-and Nikolaenko 2020), and 768 of C2SP's CCTV; all as the test data of curve25519-voi has them.
+``ed25519_edges.json.gz`` holds [key, message, signature, valid, source] entries, taken from the
+test data of curve25519-voi: the 196 pairs of small-order points from ZIP 215 (de Valence), the 12
+cases of "Taming the many EdDSAs" (Chalkias, Garillot and Nikolaenko 2020), and 768 cases from
+C2SP's CCTV.
 """
 
 import gzip
@@ -25,7 +26,7 @@ EDGES = [
 ]
 ORDER = 2**252 + 27742317777372353535851937790883648493
 EVERY = {"zip215": 3, "speccheck": 1, "cctv": 9}
-"""Of the sets that are built the same way over and over, a spread is enough for each run."""
+"""The sampling stride per source. The large sets are repetitive, so a sample suffices."""
 
 
 def some(source: str) -> list[tuple[bytes, bytes, bytes, bool]]:
@@ -33,7 +34,7 @@ def some(source: str) -> list[tuple[bytes, bytes, bytes, bool]]:
 
 
 @pytest.mark.parametrize("source", EVERY)
-def test_the_known_edge_cases(source: str) -> None:
+def test_published_edge_cases_give_the_expected_result(source: str) -> None:
     edges = some(source)
     assert len(edges) >= 12
     for key, message, signature, valid in edges:
@@ -41,17 +42,17 @@ def test_the_known_edge_cases(source: str) -> None:
         assert verify_zip215(key, message, signature) is valid
 
 
-def test_the_edge_cases_do_tell_rules_apart() -> None:
-    """The control: libsodium refuses most of them, and accepts none that ZIP-215 refuses."""
-    said = [(verify_bare(*edge[:3]), edge[3]) for edge in EDGES]
-    assert sum(valid and not strict for strict, valid in said) > 900
-    assert not any(strict and not valid for strict, valid in said)
+def test_the_edge_cases_distinguish_zip215_from_libsodium() -> None:
+    """Control: libsodium rejects most of them, and accepts none that ZIP-215 rejects."""
+    outcomes = [(verify_bare(*edge[:3]), edge[3]) for edge in EDGES]
+    assert sum(valid and not strict for strict, valid in outcomes) > 900
+    assert not any(strict and not valid for strict, valid in outcomes)
     assert [edge[3] for edge in EDGES if edge[4] == "speccheck"].count(False) == 3
 
 
 @pytest.mark.parametrize("source", EVERY)
-def test_an_edge_case_under_another_message_does_not_hold(source: str) -> None:
-    """Unless the key has small order: then it holds under every message that hashes well."""
+def test_edge_cases_fail_for_a_different_message(source: str) -> None:
+    """The exception is a small-order key, whose signature is valid for any message."""
     found = 0
     for key, message, signature, _ in some(source)[:24]:
         if verify_cofactored(key, b"another" + message, signature):
@@ -61,7 +62,7 @@ def test_an_edge_case_under_another_message_does_not_hold(source: str) -> None:
     assert found or source == "zip215"
 
 
-def test_signatures_of_ours_and_every_kind_of_damage_to_one() -> None:
+def test_any_flipped_bit_invalidates_a_signature() -> None:
     random = Random(1)
     key = SigningKey.derive(bytes(32), "zip215")
     message = b"\x21\x08\x02"
@@ -75,7 +76,7 @@ def test_signatures_of_ours_and_every_kind_of_damage_to_one() -> None:
         assert not verify_zip215(*parts), f"byte {at}"
 
 
-def test_s_is_below_the_order() -> None:
+def test_a_non_canonical_s_is_rejected() -> None:
     key = SigningKey.derive(bytes(32), "zip215")
     signature = key.sign_foreign(b"m")
     larger = int.from_bytes(signature[32:], "little") + ORDER
@@ -83,12 +84,12 @@ def test_s_is_below_the_order() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 63, 65])
-def test_other_lengths_never_raise(length: int) -> None:
+def test_wrong_lengths_are_rejected_without_raising(length: int) -> None:
     assert not verify_zip215(bytes(32), b"", bytes(length))
     assert not verify_cofactored(bytes(length), b"", bytes(64))
 
 
-def test_what_zip215_accepts_and_openssl_refuses() -> None:
+def test_a_crafted_signature_passes_zip215_but_not_openssl() -> None:
     key, message = SigningKey.derive(bytes(32), "crafty"), b"a vote"
     signature = crafted_signature(key, message)
     with pytest.raises(InvalidSignature):

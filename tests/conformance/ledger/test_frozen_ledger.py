@@ -1,8 +1,8 @@
-"""Wire formats of the ledger and a whole simulated history, frozen by hash.
+"""PBFT's wire formats and one simulated history, frozen by hash.
 
-A change of a message is a new version of the wire; a change of the history means that machines of
-two versions decide differently. ``python tests/conformance/ledger/test_frozen_ledger.py`` writes
-the hashes anew; running it is approving the change.
+A changed message needs a new wire version. A changed history means that two versions of the machine
+would decide differently. To approve a change, run this file as a script, which rewrites
+``frozen.json``.
 """
 
 from __future__ import annotations
@@ -32,56 +32,56 @@ from torchbft.sim.pbft.harness import PbftCluster
 from torchbft.sim.pbft.scripted import ScriptedValidators
 
 FROZEN = Path(__file__).parent / "frozen.json"
-TABLE = ScriptedValidators()
-BLOCK = TABLE.block(b"first", b"second")
+NET = ScriptedValidators()
+BLOCK = NET.block(b"first", b"second")
 DIGEST = block_digest(BLOCK)
-PREPARED = TABLE.certificate(VoteKind.PREPARE, DIGEST)
+PREPARED = NET.certificate(VoteKind.PREPARE, DIGEST)
 
 
 def wire() -> dict[str, Wire]:
-    """One value of each format; generated, so that a new field cannot be forgotten."""
-    vote = TABLE.vote("p1", VoteKind.PREPARE, DIGEST)
+    """Return one value of each format. They are generated, so a new field changes the hash."""
+    vote = NET.vote("p1", VoteKind.PREPARE, DIGEST)
     return {
         "block": BLOCK,
         "certificate": PREPARED,
-        "finalized-block": TABLE.finalized(BLOCK),
+        "finalized-block": NET.finalized(BLOCK),
         "vote": vote,
-        "signed-vote": SignedVote(TABLE.run_id, vote),
-        "proposal": TABLE.proposal(BLOCK),
-        "later-proposal": TABLE.proposal(BLOCK, view=1, justification=TABLE.timeouts(0, PREPARED)),
-        "time-out": TABLE.timeout("p2"),
-        "time-out-with-lock": TABLE.timeout("p2", 3, PREPARED),
-        "time-out-certificate": TABLE.timeouts(3),
+        "signed-vote": SignedVote(NET.run_id, vote),
+        "proposal": NET.proposal(BLOCK),
+        "later-proposal": NET.proposal(BLOCK, view=1, justification=NET.timeouts(0, PREPARED)),
+        "time-out": NET.timeout("p2"),
+        "time-out-with-lock": NET.timeout("p2", 3, PREPARED),
+        "time-out-certificate": NET.timeouts(3),
         "status": HeightStatus(Height(7)),
         "want": BlockRequest(Height(7), DIGEST),
         "body": BlockResponse(BLOCK),
-        "blocks": BlockBatch(Height(2), (encode(TABLE.finalized(BLOCK)),)),
-        "signer-state": SignerRecord(TABLE.run_id, TABLE.keys["p0"].public),
+        "blocks": BlockBatch(Height(2), (encode(NET.finalized(BLOCK)),)),
+        "signer-state": SignerRecord(NET.run_id, NET.keys["p0"].public),
         "prepared": PreparedRecord(PREPARED),
         "evidence": double_vote_evidence(
-            TABLE.run_id, vote, TABLE.vote("p1", VoteKind.PREPARE, b"x" * 32)
+            NET.run_id, vote, NET.vote("p1", VoteKind.PREPARE, b"x" * 32)
         ),
     }
 
 
 def history() -> bytes:
-    """All blocks of a run in which a leader dies and comes back."""
-    ledgers = PbftCluster(7, seed=1)
-    ledgers.cluster.start()
+    """Return all blocks of a run in which a leader crashes."""
+    pbft = PbftCluster(7, seed=1)
+    pbft.cluster.start()
     for i in range(8):
         if i == 3:
-            ledgers.cluster.crash(ledgers.machine(ledgers.names[0]).leader)
-        ledgers.submit(b"tx-%d" % i)
-        up = [name for name in ledgers.names if ledgers.cluster.is_up(name)]
-        assert ledgers.cluster.run(10.0, lambda i=i, up=up: ledgers.applied([b"tx-%d" % i], up))
-    log = ledgers.cluster.nodes[ledgers.names[0]].disk.read()
+            pbft.cluster.crash(pbft.machine(pbft.names[0]).leader)
+        pbft.submit(b"tx-%d" % i)
+        up = [name for name in pbft.names if pbft.cluster.is_up(name)]
+        assert pbft.cluster.run(10.0, lambda i=i, up=up: pbft.applied([b"tx-%d" % i], up))
+    log = pbft.cluster.nodes[pbft.names[0]].disk.read()
     return b"".join(log["blocks"])
 
 
 CASES: dict[str, Callable[[], bytes]] = {
     **{name: lambda value=value: encode(value) for name, value in wire().items()},
     "block-digest": lambda: DIGEST,
-    "validators-digest": lambda: TABLE.validators.digest,
+    "validators-digest": lambda: NET.validators.digest,
     "history": history,
 }
 
@@ -95,7 +95,7 @@ def test_every_case_is_frozen() -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_bytes_are_those_that_were_approved(name: str) -> None:
+def test_encodings_match_the_frozen_hashes(name: str) -> None:
     assert found(name) == json.loads(FROZEN.read_text())[name]
 
 

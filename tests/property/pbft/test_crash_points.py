@@ -1,5 +1,4 @@
-"""C29: a validator is killed after every single effect and restarted; it never signs twice, and
-the rest never notices more than a delay."""
+"""A validator is crashed after each single effect and restarted. It must never double-sign."""
 
 import pytest
 from hypothesis import given, settings
@@ -20,12 +19,12 @@ from torchbft.sim.pbft.harness import PbftCluster
 from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
-def script(table: ScriptedValidators):
-    """Everything that happens at one height to one validator, as functions of the table."""
-    block, other = table.block(b"tx"), table.block(b"other")
+def script(net: ScriptedValidators):
+    """Yield the inputs of one height, including a view change, as functions of the validator."""
+    block, other = net.block(b"tx"), net.block(b"other")
     digest = block_digest(block)
-    again = table.block(b"again", view=1)
-    prepared = table.certificate(VoteKind.PREPARE, digest)
+    again = net.block(b"again", view=1)
+    prepared = net.certificate(VoteKind.PREPARE, digest)
     yield lambda t: t.give_tx(b"tx")
     yield lambda t: t.give("p1", t.proposal(block))
     yield lambda t: t.give("p1", t.proposal(other))
@@ -34,7 +33,7 @@ def script(table: ScriptedValidators):
     yield lambda t: t.wait(2.5)
     yield lambda t: t.give("p2", t.timeout("p2"))
     yield lambda t: t.give("p3", t.timeout("p3", prepared=prepared))
-    timeouts = table.timeouts(0, prepared)
+    timeouts = net.timeouts(0, prepared)
     yield lambda t: t.give("p2", t.proposal(block, view=1, justification=timeouts))
     yield lambda t: t.give("p2", t.proposal(again, view=1, justification=timeouts))
     for kind in (VoteKind.PREPARE, VoteKind.FINALIZE):
@@ -51,31 +50,35 @@ def own_votes(effects, me: str) -> list[Vote]:
     return [v for v in votes if isinstance(v, Vote) and v.author == me]
 
 
-def one_life(die_at: int, die_after: int, double: bool) -> tuple[list[Vote], ScriptedValidators]:
-    """Run the script; in step ``die_at`` only the first ``die_after`` effects are carried out, then
-    the validator restarts from what was durable; ``double``: it dies in its first step again."""
-    table, sent = ScriptedValidators(), []
+def run_with_crash(
+    die_at: int, die_after: int, double: bool
+) -> tuple[list[Vote], ScriptedValidators]:
+    """Run the script and crash in step ``die_at`` after ``die_after`` effects.
+
+    The validator restarts from what it had persisted, twice if ``double`` is set.
+    """
+    net, sent = ScriptedValidators(), []
     for number, step in enumerate(script(ScriptedValidators())):
-        before = {log: list(records) for log, records in table.records.items()}
-        effects = step(table)
+        before = {log: list(records) for log, records in net.records.items()}
+        effects = step(net)
         if number != die_at:
-            sent += own_votes(effects, table.me)
+            sent += own_votes(effects, net.me)
             continue
         done = effects[:die_after]
-        sent += own_votes(done, table.me)
+        sent += own_votes(done, net.me)
         for effect in done:
             if isinstance(effect, Persist):
                 before.setdefault(effect.log, []).append(effect.record)
         for _ in range(2 if double else 1):
-            sent += own_votes(table.restart(before), table.me)
-        sent += own_votes(step(table), table.me)
-    return sent, table
+            sent += own_votes(net.restart(before), net.me)
+        sent += own_votes(step(net), net.me)
+    return sent, net
 
 
 def effects_of(step_number: int) -> int:
-    table = ScriptedValidators()
+    net = ScriptedValidators()
     for number, step in enumerate(script(ScriptedValidators())):
-        effects = step(table)
+        effects = step(net)
         if number == step_number:
             return len(effects)
     raise AssertionError
@@ -84,23 +87,21 @@ def effects_of(step_number: int) -> int:
 CRASHES = [(step, count) for step in range(STEPS) for count in range(effects_of(step) + 1)]
 
 
-def test_the_script_meets_every_kind_of_vote() -> None:
-    sent, table = one_life(-1, 0, False)
+def test_the_script_triggers_every_kind_of_vote() -> None:
+    sent, net = run_with_crash(-1, 0, False)
     assert {v.kind for v in sent} == {VoteKind.PREPARE, VoteKind.FINALIZE, VoteKind.TIME_OUT}
-    assert table.machine.height == 2
+    assert net.machine.height == 2
     assert len(CRASHES) > 30
 
 
 @pytest.mark.parametrize("double", [False, True])
 @pytest.mark.parametrize(("step", "count"), CRASHES)
-def test_c29_no_crash_point_makes_a_validator_contradict_itself(
-    step: int, count: int, double: bool
-) -> None:
-    sent, table = one_life(step, count, double)
+def test_no_crash_point_causes_conflicting_votes(step: int, count: int, double: bool) -> None:
+    sent, net = run_with_crash(step, count, double)
     assert not any(are_conflicting(a, b) for a in sent for b in sent)
     by_slot = {(v.height, *v.slot): encode(v) for v in sent}
     assert all(by_slot[(v.height, *v.slot)] == encode(v) for v in sent), "the same bytes"
-    assert table.machine.height == 2, "and it still finalizes"
+    assert net.machine.height == 2, "and it still finalizes"
 
 
 @settings(max_examples=15, deadline=None)
@@ -108,12 +109,12 @@ def test_c29_no_crash_point_makes_a_validator_contradict_itself(
     st.lists(st.tuples(st.integers(0, 3), st.floats(0, 3), st.integers(0, 8)), max_size=8),
     st.integers(0, 1000),
 )
-def test_c29_whole_swarms_survive_any_schedule_of_crashes(crashes, seed: int) -> None:
-    ledgers = PbftCluster(4, seed=seed)
-    cluster, names = ledgers.cluster, ledgers.names
+def test_a_cluster_survives_any_crash_schedule(crashes, seed: int) -> None:
+    pbft = PbftCluster(4, seed=seed)
+    cluster, names = pbft.cluster, pbft.names
     cluster.start()
     for i in range(6):
-        cluster.clock.at(i * 0.5, lambda i=i: ledgers.submit(b"%d" % i))
+        cluster.clock.at(i * 0.5, lambda i=i: pbft.submit(b"%d" % i))
     for who, at, effects in crashes:
         name = names[who]
         cluster.clock.at(at, lambda n=name, e=effects: cluster.crash_in(n, e))
@@ -122,6 +123,6 @@ def test_c29_whole_swarms_survive_any_schedule_of_crashes(crashes, seed: int) ->
     cluster.start()
     for node in cluster.nodes.values():
         node.crash_in = None
-    ledgers.submit(b"last")
-    assert cluster.run(200.0, lambda: ledgers.applied([b"last"], names))
-    assert ledgers.violations() == []
+    pbft.submit(b"last")
+    assert cluster.run(200.0, lambda: pbft.applied([b"last"], names))
+    assert pbft.violations() == []

@@ -1,4 +1,4 @@
-"""All-reduce with commitments over the real ledger, on a pretend network, with liars."""
+"""The commitment mode, over real PBFT on a simulated network, with attackers."""
 
 from itertools import product
 
@@ -7,7 +7,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from collective_calls import D, added, agree, tensors
+from collective_calls import D, added, agree, slow_except, tensors
 from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
@@ -28,46 +28,39 @@ from torchbft.sim.runtime.network import NetworkConditions
 SUM = CallSpec("all_reduce", "commitment", "sum", "float32", (D,))
 MEAN = CallSpec("all_reduce", "commitment", "mean", "float32", (D,))
 SLACK = 3.0
-"""Virtual seconds beside two deadlines: a changed leader's time-out and some blocks."""
-
-
-def expected(group: CollectiveCluster, given: dict, accepted: tuple[PeerId, ...]) -> Tensor:
-    """(P/|S|)·Σ over S, from what was really contributed."""
-    values = []
-    for name in accepted:
-        lie = getattr(group.machine(name), "contributes", lambda tensor: tensor)
-        values.append(lie(given[name]))
-    total = added(values)
-    return total if len(values) == len(group.names) else total * (len(group.names) / len(values))
+"""Virtual seconds allowed beyond two timeouts, for one view change and a few blocks."""
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 4, 7])
-def test_without_liars_everybody_gets_the_sum_of_all(members: int) -> None:
+def test_honest_members_get_the_exact_sum(members: int) -> None:
     group = CollectiveCluster(members)
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
     assert agree(group) == group.names
     assert torch.equal(group.result(group.names[0], 1), added([given[n] for n in group.names]))
-    assert group.cluster.clock.now < TIMEOUTS.timeout  # no deadline was waited for
+    assert group.cluster.clock.now < TIMEOUTS.timeout  # no timeout was needed
 
 
-@pytest.mark.parametrize("lie", attacks.VALUE_ATTACKS)
-def test_a_lie_that_was_committed_to_counts_and_is_the_same_lie_for_all(lie: type) -> None:
-    group = CollectiveCluster(4, liars={2: lie})
+@pytest.mark.parametrize("attack", attacks.VALUE_ATTACKS)
+def test_a_committed_wrong_value_counts_identically_for_everyone(attack: type) -> None:
+    group = CollectiveCluster(4, liars={2: attack})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
     assert agree(group) == group.names
     result = group.result(group.honest[0], 1)
     honest = added([given[n] for n in group.names])
-    assert not torch.equal(result, honest) or lie is attacks.Ulp  # which addition may round away
-    assert not any(desk.accused for desk in group.hosts.values())
+    assert (
+        not torch.equal(result, honest) or attack is attacks.Ulp
+    )  # the sum may round one ULP away
+    assert not any(host.accused for host in group.hosts.values())
 
 
 CASES = {
     attacks.Copier: BAD_REVEAL,
-    attacks.CommitEquivocator: (EQUIVOCATED, BAD_REVEAL),  # as the leader saw both, or one
+    # depending on whether the leader saw both commitments
+    attacks.CommitEquivocator: (EQUIVOCATED, BAD_REVEAL),
     attacks.RevealWithholder: WITHHELD,
     attacks.Deserter: WITHHELD,
     attacks.MismatchedReveal: BAD_REVEAL,
@@ -76,22 +69,22 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("lie", "seat"), list(product(CASES, [0, 3])))
-def test_a_liar_is_left_out_by_all_alike_and_within_two_deadlines(lie: type, seat: int) -> None:
-    group = CollectiveCluster(4, liars={seat: lie})
+@pytest.mark.parametrize(("attack", "rank"), list(product(CASES, [0, 3])))
+def test_a_protocol_attacker_is_excluded_within_two_timeouts(attack: type, rank: int) -> None:
+    group = CollectiveCluster(4, liars={rank: attack})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
     assert agree(group) == group.honest
-    liar = group.names[seat]
-    reason = group.hosts[group.honest[0]].decided[1].excluded[liar]
-    assert reason.startswith(CASES[lie])
+    attacker = group.names[rank]
+    reason = group.hosts[group.honest[0]].decided[1].excluded[attacker]
+    assert reason.startswith(CASES[attack])
     result = group.result(group.honest[0], 1)
     assert torch.equal(result, added([given[n] for n in group.honest]) * (4 / 3))
     assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
-def test_one_who_denies_everything_changes_nothing() -> None:
+def test_denying_all_deliveries_has_no_effect() -> None:
     group = CollectiveCluster(4, liars={1: attacks.Denier})
     group.call(1, SUM, tensors(group))
     assert group.run(1)
@@ -99,14 +92,16 @@ def test_one_who_denies_everything_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("lie", "faults"),
+    ("attack", "faults"),
     [
         (attacks.CommitEquivocator, {Fault.EQUIVOCATION, Fault.BAD_OPENING}),
         (attacks.MismatchedReveal, {Fault.BAD_OPENING}),
     ],
 )
-def test_what_convinces_others_is_left_behind(lie: type, faults: set[Fault]) -> None:
-    group = CollectiveCluster(4, liars={2: lie})
+def test_equivocation_and_bad_reveals_leave_valid_evidence(
+    attack: type, faults: set[Fault]
+) -> None:
+    group = CollectiveCluster(4, liars={2: attack})
     group.call(1, SUM, tensors(group))
     assert group.run(1)
     found = [e for name in group.honest for e in group.hosts[name].accused]
@@ -116,10 +111,15 @@ def test_what_convinces_others_is_left_behind(lie: type, faults: set[Fault]) -> 
 
 
 @pytest.mark.parametrize(
-    "pair", list(product(CASES, [attacks.RevealWithholder, attacks.CommitEquivocator]))
+    ("first", "second"),
+    slow_except(
+        product(CASES, [attacks.RevealWithholder, attacks.CommitEquivocator]),
+        (attacks.Copier, attacks.RevealWithholder),
+        (attacks.Deserter, attacks.CommitEquivocator),
+    ),
 )
-def test_two_liars_of_seven_do_not_split_the_honest(pair: tuple[type, type]) -> None:
-    group = CollectiveCluster(7, liars={0: pair[0], 4: pair[1]})
+def test_two_attackers_of_seven_cannot_split_the_honest_members(first: type, second: type) -> None:
+    group = CollectiveCluster(7, liars={0: first, 4: second})
     given = tensors(group)
     group.call(1, MEAN, given)
     assert group.run(1)
@@ -130,7 +130,7 @@ def test_two_liars_of_seven_do_not_split_the_honest(pair: tuple[type, type]) -> 
     assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
-def test_the_others_finish_when_a_peer_is_dead() -> None:
+def test_the_call_finishes_despite_a_crashed_member() -> None:
     group = CollectiveCluster(4)
     given, dead = tensors(group), group.names[1]
     group.cluster.crash(dead)
@@ -141,8 +141,8 @@ def test_the_others_finish_when_a_peer_is_dead() -> None:
     assert group.cluster.clock.now < 2 * TIMEOUTS.timeout + SLACK
 
 
-class Foreseer(attacks.CollectiveAgent):
-    """Contributes what it knows that an honest member will, and serves nothing."""
+class Predictor(attacks.CollectiveAgent):
+    """Contributes the tensor that it knows an honest member will contribute, and serves nothing."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         return torch.ones_like(tensor)
@@ -151,10 +151,10 @@ class Foreseer(attacks.CollectiveAgent):
         return False
 
 
-@pytest.mark.parametrize("seat", [0, 3])
+@pytest.mark.parametrize("rank", [0, 3])
 @pytest.mark.parametrize("mode", ["commitment", "strict"])
-def test_who_foresees_a_contribution_takes_no_place_from_its_author(mode: str, seat: int) -> None:
-    group = CollectiveCluster(4, liars={seat: Foreseer})
+def test_committing_to_a_predicted_tensor_does_not_block_its_author(mode: str, rank: int) -> None:
+    group = CollectiveCluster(4, liars={rank: Predictor})
     given = {**tensors(group), group.names[1]: torch.ones(D)}
     for call in (1, 2):
         began = group.cluster.clock.now
@@ -175,7 +175,7 @@ def test_one_honest_holder_serves_the_others() -> None:
     assert torch.equal(group.result(group.honest[2], 1), added([given[n] for n in group.names]))
 
 
-def test_who_was_absent_is_not_waited_for_again_until_it_is_back() -> None:
+def test_later_calls_do_not_wait_for_an_absent_member() -> None:
     group = CollectiveCluster(4, liars={3: attacks.SilentMember})
     took = []
     for call in (1, 2, 3):
@@ -187,7 +187,7 @@ def test_who_was_absent_is_not_waited_for_again_until_it_is_back() -> None:
     assert took[0] > TIMEOUTS.timeout > 4 * max(took[1:])
 
 
-def test_a_latecomer_gets_the_result_and_is_in_the_next_call() -> None:
+def test_a_late_member_gets_the_result_and_rejoins_later_calls() -> None:
     group = CollectiveCluster(4)
     given, late = tensors(group), group.names[2]
     group.call(1, SUM, given, delays={late: 4 * TIMEOUTS.timeout})
@@ -200,8 +200,8 @@ def test_a_latecomer_gets_the_result_and_is_in_the_next_call() -> None:
     assert agree(group, 3) == group.names
 
 
-def test_a_call_that_the_others_left_behind_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that somebody holds up while more later ones are made than are remembered."""
+def test_a_stalled_call_fails_once_it_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One member stalls call 1 while the group makes more than ``CALLS_KEPT`` later calls."""
     monkeypatch.setattr(state, "CALLS_KEPT", 4)
     group = CollectiveCluster(4)
     group.call(1, SUM, tensors(group), delays={group.names[2]: 1e6})
@@ -213,7 +213,7 @@ def test_a_call_that_the_others_left_behind_ends(monkeypatch: pytest.MonkeyPatch
     assert {group.hosts[name].decided[1].failure for name in others} == {TOO_LATE}
 
 
-def test_ranks_that_call_different_things_are_told_apart_before_anything_moves() -> None:
+def test_a_mismatched_shape_is_excluded_before_any_transfer() -> None:
     group = CollectiveCluster(4)
     given = tensors(group)
     odd = group.names[0]
@@ -230,7 +230,7 @@ def test_ranks_that_call_different_things_are_told_apart_before_anything_moves()
     assert group.payload_bytes[odd] <= 4 * D * len(group.names)
 
 
-def test_without_a_quorum_of_equal_calls_all_fail_alike() -> None:
+def test_the_call_fails_everywhere_without_a_quorum_of_matching_calls() -> None:
     group = CollectiveCluster(4)
     wide = CallSpec("all_reduce", "commitment", "sum", "float64", (D,))
     specs = dict(zip(group.names, (SUM, SUM, wide, wide), strict=True))
@@ -250,7 +250,7 @@ def test_without_a_quorum_of_equal_calls_all_fail_alike() -> None:
     ],
 )
 @pytest.mark.parametrize("seed", [1, 2])
-def test_bad_networks_cost_time_and_nothing_else(conditions: NetworkConditions, seed: int) -> None:
+def test_a_lossy_or_slow_network_only_costs_time(conditions: NetworkConditions, seed: int) -> None:
     group = CollectiveCluster(
         4, seed=seed, liars={seed: attacks.RevealWithholder}, conditions=conditions
     )
@@ -259,7 +259,7 @@ def test_bad_networks_cost_time_and_nothing_else(conditions: NetworkConditions, 
     assert len(agree(group)) >= 3
 
 
-def test_members_say_from_which_call_on_they_need_bytes() -> None:
+def test_members_report_which_calls_they_have_finished() -> None:
     group = CollectiveCluster(4, liars={2: attacks.SilentMember})
     for call in (1, 2, 3):
         group.call(call, SUM, tensors(group, call))
@@ -269,7 +269,7 @@ def test_members_say_from_which_call_on_they_need_bytes() -> None:
     assert state.released_through() == 0
 
 
-def test_who_comes_when_the_bytes_are_gone_is_told() -> None:
+def test_a_late_member_fails_if_the_tensors_are_gone() -> None:
     group = CollectiveCluster(4)
     given, late = tensors(group), group.names[2]
     others = [name for name in group.names if name != late]
@@ -281,7 +281,7 @@ def test_who_comes_when_the_bytes_are_gone_is_told() -> None:
     assert group.hosts[late].decided[1].failure == TOO_LATE
 
 
-def test_many_calls_at_once_are_kept_apart() -> None:
+def test_concurrent_calls_are_independent() -> None:
     group = CollectiveCluster(4)
     given = {call: tensors(group, call) for call in range(1, 6)}
     for call in given:
@@ -293,7 +293,7 @@ def test_many_calls_at_once_are_kept_apart() -> None:
         assert torch.equal(group.result(group.names[0], call), want)
 
 
-def test_a_broadcast_from_a_lying_root_gives_equality() -> None:
+def test_members_agree_on_a_broadcast_from_a_byzantine_root() -> None:
     spec = CallSpec("broadcast", "commitment", "gather", "float32", (D,), root="peer-01")
     group = CollectiveCluster(4, liars={1: attacks.RevealWithholder})
     given: dict = dict.fromkeys(group.names)
@@ -308,7 +308,7 @@ def test_a_broadcast_from_a_lying_root_gives_equality() -> None:
     assert agree(fine) == ("peer-01",)
 
 
-def test_a_barrier_moves_no_bytes() -> None:
+def test_a_barrier_transfers_no_tensor() -> None:
     group = CollectiveCluster(4)
     group.call(
         1, CallSpec("barrier", "commitment", "gather", "uint8", ()), dict.fromkeys(group.names)

@@ -1,4 +1,4 @@
-"""Calls with gigabytes, without the gigabytes: what depends on a tensor's size alone."""
+"""Behaviour that depends on a tensor's size, tested without allocating the tensor."""
 
 import pytest
 
@@ -18,7 +18,7 @@ KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
 GROUP = Group(bytes(32), {name: KEYS[name].public for name in NAMES})
 TIMEOUT = 5.0
 LARGE = 2**29 + 1000
-"""Elements of float32 whose bytes no signed number of 32 bits counts."""
+"""A number of float32 elements whose size in bytes overflows a signed 32-bit integer."""
 
 
 def spec(elements: int, mode: m.Mode = "commitment") -> m.CallSpec:
@@ -26,7 +26,7 @@ def spec(elements: int, mode: m.Mode = "commitment") -> m.CallSpec:
 
 
 @pytest.mark.parametrize(("elements", "more"), [(1000, 0), (25_000_000, 10), (LARGE, 214)])
-def test_a_window_is_longer_by_the_time_that_the_bytes_may_take(elements: int, more: int) -> None:
+def test_windows_are_extended_by_the_transfer_time(elements: int, more: int) -> None:
     config = CollectiveConfig(NAMES[0], TIMEOUT)
     machine = AllReduceMachine(config, KEYS[NAMES[0]], bytes(32), CollectiveApplication(GROUP))
     now, effects = 0.0, machine.handle(BeginCall(1, spec(elements), bytes(32), (True,)), 0.0)
@@ -41,7 +41,7 @@ def test_a_window_is_longer_by_the_time_that_the_bytes_may_take(elements: int, m
 
 
 @pytest.mark.parametrize("members", [1, 2, 7])
-def test_parts_of_a_large_tensor_have_all_its_bytes(members: int) -> None:
+def test_part_sizes_add_up_beyond_2_gib(members: int) -> None:
     sizes = [arithmetic.part_bytes(spec(LARGE), members, part) for part in range(members)]
     assert sum(sizes) == 4 * LARGE > 2**31
     assert max(sizes) - min(sizes) <= 4

@@ -1,4 +1,4 @@
-"""What a reducer does with its slice: rows that lie apart are one matrix to a rule."""
+"""A reducer's arithmetic on one slice."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ RULE = "arc+nnm+trimmed_mean"
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 @pytest.mark.parametrize("elements", [0, 1, 70_000])
-def test_a_slice_has_the_bits_of_one_matrix(dtype: torch.dtype, elements: int) -> None:
+def test_reducing_separate_rows_is_bitwise_equal_to_reducing_a_matrix(
+    dtype: torch.dtype, elements: int
+) -> None:
     rows_ND = torch.randn(4, elements, generator=torch.Generator().manual_seed(0)).to(dtype)
     rows, name = [row.clone() for row in rows_ND], str(dtype).removeprefix("torch.")
     spec = CallSpec("all_reduce", "robust", "mean", name, (elements,), RULE)

@@ -1,4 +1,4 @@
-"""Replicated parts: the sum of the right values bit for bit, or a report of what is in dispute."""
+"""The replicated mode returns the exact sum of the correct values, or reports disputed parts."""
 
 from random import Random
 
@@ -16,7 +16,7 @@ from torchbft.sim.collective.harness import CollectiveCluster
 
 
 class Colluder(attacks.CollectiveAgent):
-    """All of them say the same wrong thing."""
+    """Sends the same wrong value as every other colluder."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         return tensor + 1
@@ -27,8 +27,8 @@ def spec(parts: int, op: str = "sum") -> CallSpec:
     return CallSpec(*kind, logical_parts=parts)  # type: ignore[arg-type]
 
 
-def called(group: CollectiveCluster, replicas: list[int], op: str = "sum") -> list[Tensor]:
-    """Member i computes logical part ``replicas[i]``; the right value of each part."""
+def run_call(group: CollectiveCluster, replicas: list[int], op: str = "sum") -> list[Tensor]:
+    """Have member i compute logical part ``replicas[i]``, and return each part's correct value."""
     parts = max(replicas) + 1
     values = list(tensors(group, 1).values())[:parts]
     places = dict(zip(group.names, replicas, strict=True))
@@ -45,16 +45,16 @@ def disputed(group: CollectiveCluster) -> tuple[int, ...]:
 
 
 @pytest.mark.parametrize(("op", "share"), [("sum", 1), ("mean", 2)])
-def test_the_result_is_that_of_each_part_once(op: str, share: int) -> None:
+def test_each_logical_part_counts_once(op: str, share: int) -> None:
     group = CollectiveCluster(7)
-    values = called(group, [0, 0, 0, 1, 1, 1, 1], op)
+    values = run_call(group, [0, 0, 0, 1, 1, 1, 1], op)
     assert disputed(group) == ()
     for name in group.names:
         assert torch.equal(group.result(name, 1), added(values) / share)
     assert max(group.payload_bytes.values()) <= 4 * D * len(group.names) * 2
 
 
-LIES = [
+ATTACKS = [
     *attacks.VALUE_ATTACKS,
     attacks.NotANumberElement,
     Colluder,
@@ -63,37 +63,38 @@ LIES = [
 ]
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_with_2f_plus_1_replicas_the_result_is_right_whatever_f_say(lie: type) -> None:
-    group = CollectiveCluster(7, liars={1: lie, 3: lie})
-    (value,) = called(group, [0] * 7)
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_2f_plus_1_replicas_always_give_the_correct_result(attack: type) -> None:
+    group = CollectiveCluster(7, liars={1: attack, 3: attack})
+    (value,) = run_call(group, [0] * 7)
     assert disputed(group) == ()
     for name in group.honest:
         assert torch.equal(group.result(name, 1), value)
         assert set(group.hosts[name].decided[1].excluded) == {group.names[1], group.names[3]}
 
 
-def test_with_f_plus_1_replicas_a_lie_is_reported_and_the_other_part_is_right() -> None:
+def test_with_f_plus_1_replicas_a_wrong_value_disputes_only_its_part() -> None:
     group = CollectiveCluster(4, liars={3: attacks.Ulp})
-    values = called(group, [0, 0, 1, 1])
+    values = run_call(group, [0, 0, 1, 1])
     assert disputed(group) == (1,)
     assert torch.equal(group.result(group.honest[0], 1), values[0])
 
 
-def test_2f_replicas_may_leave_a_part_in_dispute() -> None:
-    """The negative control: one replica less than the promise needs."""
+def test_2f_replicas_can_leave_a_part_disputed() -> None:
+    """Negative control: one replica fewer than the guarantee requires."""
     group = CollectiveCluster(7, liars={0: Colluder, 1: Colluder})
-    called(group, [0, 0, 0, 0, 1, 1, 1])
+    run_call(group, [0, 0, 0, 0, 1, 1, 1])
     assert disputed(group) == (0,)
 
 
-def test_however_replicas_and_liars_are_spread_no_wrong_part_is_ever_added() -> None:
+@pytest.mark.slow
+def test_no_placement_of_attackers_adds_a_wrong_part() -> None:
     random, whole = Random(0), 0
     for seed in range(25):
-        seats = random.sample(range(7), random.randrange(3))
-        group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(seats, Colluder))
+        ranks = random.sample(range(7), random.randrange(3))
+        group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(ranks, Colluder))
         replicas = [0, 1, *(random.randrange(2) for _ in range(5))]
-        values = called(group, replicas)
+        values = run_call(group, replicas)
         missing = disputed(group)
         right = [value for part, value in enumerate(values) if part not in missing]
         whole += len(right) == 2
@@ -102,7 +103,7 @@ def test_however_replicas_and_liars_are_spread_no_wrong_part_is_ever_added() -> 
     assert 0 < whole < 25
 
 
-def test_too_few_members_for_the_parts_are_refused() -> None:
+def test_too_few_members_for_the_replicas_are_rejected() -> None:
     arithmetic.check_spec(spec(2), 4)
     for parts, members in ((3, 4), (0, 4), (3, 7)):
         with raises(PreconditionError, "too-few-replicas"):

@@ -1,4 +1,4 @@
-"""Robust all-reduce over slices: lying reducers, false accusers, and what it costs."""
+"""The sliced modes: cheating reducers, false accusers, withholding, and traffic."""
 
 from dataclasses import replace
 from itertools import product
@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from collective_calls import D, agree, tensors
+from collective_calls import D, agree, slow_except, tensors
 from torchbft import robust
 from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.errors import PreconditionError
@@ -25,7 +25,7 @@ from torchbft.sim.runtime.network import NetworkConditions
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
 SLACK = 3.0
-"""Virtual seconds beside deadlines: a changed leader's time-out and some blocks."""
+"""Virtual seconds allowed beyond the timeouts, for one view change and a few blocks."""
 
 
 def spec(
@@ -35,24 +35,24 @@ def spec(
     return CallSpec(mode=mode, rule=rule, checks_per_mille=checks, **kind)  # type: ignore[arg-type]
 
 
-def whole(rule: str, rows: list[Tensor], f: int) -> Tensor:
-    """The independent oracle: the rule on whole vectors in one place."""
+def oracle(rule: str, rows: list[Tensor], f: int) -> Tensor:
+    """Apply the rule to the full vectors in one process."""
     return robust.get(rule)(torch.stack(rows), f)
 
 
-def check(
+def assert_matches_oracle(
     group: CollectiveCluster, given: dict, rule: str, call: int = 1, f: int | None = None
 ) -> None:
-    """Everybody has the rule's result of everybody that counts."""
+    """Assert that all honest members count and hold the rule's result on the accepted set."""
     accepted = agree(group, call)
     assert set(group.honest) <= set(accepted)
     faults = group.group.faults.f if f is None else f
-    want = whole(rule, [given[name] for name in accepted], faults)
+    want = oracle(rule, [given[name] for name in accepted], faults)
     assert torch.allclose(group.result(group.honest[0], call), want, atol=1e-6)
 
 
 def banned(group: CollectiveCluster) -> dict[PeerId, str]:
-    """Who was banned, and why; the same at all honest members."""
+    """Return the banned members with the reasons, asserting that honest members agree."""
     found = [group.machine(name).state.banned for name in group.honest]
     assert all(one == found[0] for one in found)
     return found[0]
@@ -60,24 +60,24 @@ def banned(group: CollectiveCluster) -> dict[PeerId, str]:
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE, "krum(variant=allouah)"])
-@pytest.mark.parametrize("members", [1, 2, 3, 4, 7])
-def test_slices_joined_are_the_rule_on_whole_vectors(mode: str, rule: str, members: int) -> None:
+@pytest.mark.parametrize("members", slow_except([1, 2, 3, 4, 7], 1, 2, 4))
+def test_joined_slices_equal_the_rule_on_full_vectors(mode: str, rule: str, members: int) -> None:
     group = CollectiveCluster(members)
     given = tensors(group)
     group.call(1, spec(mode, rule), given)
     assert group.run(1)
-    check(group, given, rule)
-    assert group.cluster.clock.now < TIMEOUTS.timeout  # no deadline was waited for
+    assert_matches_oracle(group, given, rule)
+    assert group.cluster.clock.now < TIMEOUTS.timeout  # no timeout was needed
     assert not banned(group)
 
 
-def test_a_sum_is_p_times_the_rule_and_short_tensors_have_empty_slices() -> None:
+def test_a_sum_is_n_times_the_aggregate_even_with_empty_slices() -> None:
     group = CollectiveCluster(7)
     given = tensors(group, d=3)
     group.call(1, spec(op="sum", shape=(3,)), given)
     assert group.run(1)
     agree(group)
-    want = whole(BY_DISTANCE, list(given.values()), 2) * 7
+    want = oracle(BY_DISTANCE, list(given.values()), 2) * 7
     assert torch.allclose(group.result(group.names[0], 1), want, atol=1e-5)
 
 
@@ -86,46 +86,58 @@ def test_reduce_scatter_gives_each_member_its_slice() -> None:
     given = tensors(group)
     group.call(1, spec(collective="reduce_scatter"), given)
     assert group.run(1)
-    want = whole(BY_DISTANCE, list(given.values()), 1)
+    want = oracle(BY_DISTANCE, list(given.values()), 1)
     for name, slice_B in zip(group.names, arithmetic.split_parts(want, 4), strict=True):
         assert torch.allclose(group.result(name, 1), slice_B, atol=1e-6)
 
 
-LYING = (attacks.WrongSlice, attacks.ReversedSlice, attacks.NotANumberSlice, attacks.WrongGram)
+CHEATING_REDUCERS = (
+    attacks.WrongSlice,
+    attacks.ReversedSlice,
+    attacks.NotANumberSlice,
+    attacks.WrongGram,
+)
 
 
 @pytest.mark.parametrize(
-    ("mode", "lie", "seat"), list(product(["robust", "strict"], LYING, [0, 3]))
+    ("mode", "attack", "rank"),
+    slow_except(
+        product(["robust", "strict"], CHEATING_REDUCERS, [0, 3]),
+        ("robust", attacks.WrongGram, 0),
+        ("robust", attacks.NotANumberSlice, 3),
+        ("strict", attacks.WrongSlice, 3),
+    ),
 )
-def test_a_lying_reducer_is_found_and_banned(mode: str, lie: type, seat: int) -> None:
-    """With p = 1, or f+1 reducers for each slice: the result is right, and its author gone."""
-    group = CollectiveCluster(4, liars={seat: lie})
+def test_a_cheating_reducer_is_detected_and_banned(mode: str, attack: type, rank: int) -> None:
+    """With p = 1, or with f+1 reducers per slice, the result is correct despite the cheater."""
+    group = CollectiveCluster(4, liars={rank: attack})
     given = tensors(group)
     for call, counted in ((1, group.names), (2, group.honest)):
         group.call(call, spec(mode), given)
         assert group.run(call)
         assert agree(group, call) == counted
-        check(group, given, BY_DISTANCE, call, f=2 - call)
-        assert list(banned(group)) == [group.names[seat]]
-        assert banned(group)[group.names[seat]] == WRONG_SLICE
+        assert_matches_oracle(group, given, BY_DISTANCE, call, f=2 - call)
+        assert list(banned(group)) == [group.names[rank]]
+        assert banned(group)[group.names[rank]] == WRONG_SLICE
     assert group.cluster.clock.now < TIMEOUTS.timeout
 
 
-def test_without_checks_the_lie_stays_and_the_risk_says_so() -> None:
-    """The negative control of the checks."""
+def test_without_spot_checks_a_wrong_slice_survives_and_risk_is_one() -> None:
+    """Negative control for the spot checks."""
     group = CollectiveCluster(4, liars={2: attacks.ReversedSlice})
     given = tensors(group)
     group.call(1, spec(checks=0), given)
     assert group.run(1)
     agree(group)
-    want = whole(BY_DISTANCE, list(given.values()), 1)
+    want = oracle(BY_DISTANCE, list(given.values()), 1)
     wrong = ~torch.isclose(group.result(group.honest[0], 1), want, atol=1e-6)
     assert wrong.nonzero().flatten().tolist() == list(range(250, 375))
     assert group.hosts[group.honest[0]].decided[1].risk == 1.0
 
 
-def test_a_lie_is_found_with_the_probability_that_was_asked_for() -> None:
-    """p = 0.5, 40 groups: fewer than 5 would have a probability below 1e-6."""
+@pytest.mark.slow
+def test_a_wrong_slice_is_detected_with_the_requested_probability() -> None:
+    """With p = 0.5 and 40 groups, fewer than 5 detections have a probability below 1e-6."""
     found = 0
     for seed in range(40):
         group = CollectiveCluster(4, liars={seed % 4: attacks.ReversedSlice}, seed=seed)
@@ -142,20 +154,20 @@ def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
     given = tensors(group)
     group.call(1, spec(rule=rule, checks=100), given)
     assert group.run(1)
-    check(group, given, rule)
+    assert_matches_oracle(group, given, rule)
     assert list(banned(group)) == [group.names[1]]
     assert banned(group)[group.names[1]] == FALSE_ACCUSATION
 
 
-def test_who_complains_about_all_gets_no_slices_any_more() -> None:
-    """Nobody can tell who did not deliver, so nobody is banned; from then on it is not heard."""
+def test_a_member_that_complains_about_everyone_is_suspended() -> None:
+    """Non-delivery cannot be proved, so no one is banned, but its complaints stop counting."""
     group = CollectiveCluster(4, liars={1: attacks.Complainer})
     given = tensors(group)
     windows = []
     for call in (1, 2):
         group.call(call, spec(checks=100), given)
         assert group.run(call)
-        check(group, given, BY_DISTANCE, call)
+        assert_matches_oracle(group, given, BY_DISTANCE, call)
         state = group.machine(group.honest[0]).state
         windows.append(len(state.call(call).windows))
     assert not banned(group)
@@ -163,7 +175,7 @@ def test_who_complains_about_all_gets_no_slices_any_more() -> None:
     assert windows[0] > windows[1]
 
 
-class Snubber(attacks.CollectiveAgent):
+class ServesAllButOne(attacks.CollectiveAgent):
     """Serves all but one honest member."""
 
     def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
@@ -171,16 +183,17 @@ class Snubber(attacks.CollectiveAgent):
 
 
 @pytest.mark.parametrize(
-    "lie", [attacks.Idler, attacks.Hoarder, attacks.Deserter, attacks.RevealWithholder, Snubber]
+    "attack",
+    [attacks.Idler, attacks.Hoarder, attacks.Deserter, attacks.RevealWithholder, ServesAllButOne],
 )
-def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
-    group = CollectiveCluster(4, liars={2: lie})
+def test_withholding_costs_at_most_two_timeouts_and_only_once(attack: type) -> None:
+    group = CollectiveCluster(4, liars={2: attack})
     given, took = tensors(group), []
     for call in (1, 2, 3):
         began = group.cluster.clock.now
         group.call(call, spec(), given)
         assert group.run(call)
-        check(group, given, BY_DISTANCE, call)
+        assert_matches_oracle(group, given, BY_DISTANCE, call)
         took.append(group.cluster.clock.now - began)
     assert max(took) < 2 * TIMEOUTS.timeout + SLACK
     assert took[2] < TIMEOUTS.timeout
@@ -188,12 +201,12 @@ def test_who_keeps_something_back_costs_two_deadlines_once(lie: type) -> None:
 
 
 @pytest.mark.parametrize(
-    "lie",
+    "attack",
     [attacks.CommitEquivocator, attacks.MismatchedReveal, attacks.SilentMember, attacks.Copier],
 )
 @pytest.mark.parametrize("mode", ["robust", "strict"])
-def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
-    group = CollectiveCluster(4, liars={3: lie})
+def test_commitment_attackers_are_excluded(mode: str, attack: type) -> None:
+    group = CollectiveCluster(4, liars={3: attack})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1)
@@ -201,7 +214,7 @@ def test_liars_about_commitments_are_left_out(mode: str, lie: type) -> None:
 
 
 @pytest.mark.parametrize("mode", ["commitment", "robust", "strict"])
-def test_noise_instead_of_words_harms_nobody(mode: str) -> None:
+def test_garbage_items_harm_no_honest_member(mode: str) -> None:
     group = CollectiveCluster(4, liars={1: attacks.Babbler})
     rule = "" if mode == "commitment" else BY_DISTANCE
     group.call(1, spec(mode, rule), tensors(group))
@@ -210,8 +223,8 @@ def test_noise_instead_of_words_harms_nobody(mode: str) -> None:
     assert set(banned(group)) <= {group.names[1]}
 
 
-class Misplacer(attacks.CollectiveAgent):
-    """Names its slices in another order: they have other lengths than their places."""
+class LeafReverser(attacks.CollectiveAgent):
+    """Reverses its leaves, so that the parts have the wrong lengths for their positions."""
 
     def handle(self, event: Any, now: float) -> list[Any]:
         if isinstance(event, BeginCall):
@@ -221,41 +234,42 @@ class Misplacer(attacks.CollectiveAgent):
 
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
-def test_a_slice_counts_in_its_own_place_only(mode: str) -> None:
-    group = CollectiveCluster(4, liars={0: Misplacer})
+def test_reordered_leaves_exclude_their_author(mode: str) -> None:
+    group = CollectiveCluster(4, liars={0: LeafReverser})
     given = {name: tensor[:-2] for name, tensor in tensors(group).items()}
     group.call(1, spec(mode, shape=(D - 2,)), given)
     assert group.run(1)
     assert agree(group) == group.honest
 
 
-class Mumbler(attacks.CollectiveAgent):
-    """Says of its slices what no digest of theirs can be."""
+class MalformedDigest(attacks.CollectiveAgent):
+    """Claims a result digest that does not end with the index of the slice."""
 
     def reduces(self, order: ReduceSlice, found: bytes | Tensor) -> bytes | Tensor:
         return b"?" * 32 if order.kind is WindowKind.RESULT else found
 
 
-def test_who_says_nothing_of_its_slice_loses_its_place() -> None:
-    group = CollectiveCluster(4, liars={2: Mumbler})
+def test_a_malformed_result_digest_gets_its_reducer_banned() -> None:
+    group = CollectiveCluster(4, liars={2: MalformedDigest})
     given = tensors(group)
     group.call(1, spec("robust"), given)
     assert group.run(1)
     assert [*banned(group)] == [group.names[2]]
-    check(group, given, BY_DISTANCE)
+    assert_matches_oracle(group, given, BY_DISTANCE)
 
 
 class Accomplice(attacks.SelectiveRevealer):
-    """Hands its slices to the first other member only, which hands out nothing either."""
+    """Serves its parts only to the first other member, which serves nothing itself."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["robust", "strict"])
-def test_an_author_and_its_reducer_cannot_keep_a_slice_to_themselves(mode: str) -> None:
+def test_a_colluding_author_and_reducer_cannot_withhold_a_slice(mode: str) -> None:
     group = CollectiveCluster(7, liars={0: attacks.Hoarder, 4: Accomplice})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1, seconds=120.0)
-    check(group, given, BY_DISTANCE)
+    assert_matches_oracle(group, given, BY_DISTANCE)
 
 
 PAIRS = [
@@ -263,8 +277,9 @@ PAIRS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("one", "other"), PAIRS)
-def test_two_liars_of_seven_harm_no_honest_member(one: type, other: type) -> None:
+def test_two_attackers_of_seven_get_no_honest_member_banned(one: type, other: type) -> None:
     group = CollectiveCluster(7, liars={1: one, 4: other})
     given = tensors(group)
     for call in (1, 2):
@@ -278,7 +293,9 @@ def test_two_liars_of_seven_harm_no_honest_member(one: type, other: type) -> Non
 @pytest.mark.parametrize(
     "conditions", [NetworkConditions(loss=0.2), NetworkConditions(latency=0.2, jitter=0.1)]
 )
-def test_bad_networks_ban_nobody(conditions: NetworkConditions) -> None:
+def test_a_lossy_or_slow_network_gets_no_honest_member_banned(
+    conditions: NetworkConditions,
+) -> None:
     group = CollectiveCluster(4, liars={2: attacks.WrongSlice}, conditions=conditions)
     group.call(1, spec(), tensors(group))
     assert group.run(1, seconds=300.0)
@@ -286,32 +303,32 @@ def test_bad_networks_ban_nobody(conditions: NetworkConditions) -> None:
     assert set(banned(group)) <= {group.names[2]}
 
 
-@pytest.mark.parametrize("members", [4, 8, 16])
-def test_bytes_per_peer_grow_like_the_tensor_and_not_like_the_group(members: int) -> None:
-    """Sent and received: each slice goes to its reducer and back, as in any all-reduce."""
+@pytest.mark.parametrize("members", slow_except([4, 8, 16], 4, 8))
+def test_traffic_per_member_scales_with_the_tensor_and_not_the_group(members: int) -> None:
+    """Each slice travels to its reducer and back, as in an ordinary all-reduce."""
     group, d = CollectiveCluster(members), 64 * members
     group.call(1, spec(rule=BY_COORDINATE, checks=0, shape=(d,)), tensors(group, d=d))
     assert group.run(1)
     assert set(group.payload_bytes.values()) == {4 * (members - 1) * 64 * 4}
 
 
-# --- parts -----------------------------------------------------------------------------------
+# -- components
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"rule": "mean"},  # tolerates no liar
+        {"rule": "mean"},  # tolerates no attacker
         {"rule": "krum"},  # needs n >= 2f + 3, and S may have three members
-        {"rule": "centred_clipping"},  # has a history
-        {"rule": "nna"},  # has an input
+        {"rule": "centred_clipping"},  # keeps state
+        {"rule": "nna"},  # needs an extra input
         {"rule": "no such rule"},
         {"dtype": "int64"},
         {"op": "max"},
         {"collective": "all_gather"},
     ],
 )
-def test_what_the_mode_cannot_do_is_refused_at_the_call(wrong: dict) -> None:
+def test_unsupported_specs_are_rejected(wrong: dict) -> None:
     arithmetic.check_spec(spec(), 4)
     with pytest.raises(PreconditionError):
         arithmetic.check_spec(spec(**wrong), 4)
@@ -321,8 +338,8 @@ RULES = (BY_DISTANCE, "nnm+median", "geometric_median", "krum(variant=allouah)",
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_whatever_passes_for_a_gram_matrix_gives_a_plan(rule: str) -> None:
-    """A liar's matrix need not belong to any rows."""
+def test_any_accepted_gram_matrix_gives_a_finite_result(rule: str) -> None:
+    """An attacker's matrix need not be the Gram matrix of any rows."""
     generator, passed = np.random.default_rng(0), 0
     for _ in range(60):
         gram_TT = generator.normal(size=(8, 8)) * 10.0 ** generator.integers(-200, 200)
@@ -336,7 +353,7 @@ def test_whatever_passes_for_a_gram_matrix_gives_a_plan(rule: str) -> None:
     assert 10 < passed < 60
 
 
-def test_what_no_rows_have_for_a_gram_matrix_says_nothing() -> None:
+def test_impossible_gram_matrices_are_rejected() -> None:
     good = reduction.gram(spec(), [torch.ones(3), torch.zeros(3)])
     assert reduction.is_gram(good, 2)
     for place, value in ((0, -1.0), (0, float("nan")), (1, 1e9), (5, float("inf"))):
@@ -347,7 +364,7 @@ def test_what_no_rows_have_for_a_gram_matrix_says_nothing() -> None:
     assert not reduction.is_gram(good, 3)
 
 
-def test_disputes_single_out_who_is_in_many() -> None:
+def test_a_member_with_more_than_f_disputes_is_suspended() -> None:
     names = [PeerId(name) for name in "abcdefg"]
     state = GroupState(Group(bytes(32), dict.fromkeys(names, b"")))
     for other in "bc":
@@ -360,12 +377,12 @@ def test_disputes_single_out_who_is_in_many() -> None:
     assert not state.may_dispute(names[0], names[4])
     state.dispute_with_all(names[1])
     state.dispute_with_all(names[2])
-    assert len(state.suspended) == 2  # never more than f: the first one is heard again
+    assert len(state.suspended) == 2  # at most f: the first is reinstated
     assert state.may_dispute(names[0], names[4])
 
 
 class OwnInfinity(attacks.CollectiveAgent):
-    """Contributes an infinity that it alone sees, since it reduces that slice itself."""
+    """Hides an infinity in the slice that it reduces itself, where no other member sees it."""
 
     def handle(self, event: Any, now: float) -> list:
         fit = replace(event, valid=(True,) * 4) if isinstance(event, BeginCall) else event
@@ -378,8 +395,10 @@ class OwnInfinity(attacks.CollectiveAgent):
         return wrong
 
 
-def test_whoever_checks_a_slice_with_an_infinity_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No rule takes one, so only the liar makes up words for it."""
+def test_a_spot_check_exposes_an_infinity_that_only_its_reducer_saw(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Honest members never pass an infinity to a rule, so only the attacker computes that slice."""
     honest_work, seen = reduction.compute_slice, []
 
     def work(spec: CallSpec, order: ReduceSlice, rows: list[Tensor], members: int) -> Any:
@@ -399,7 +418,7 @@ def test_whoever_checks_a_slice_with_an_infinity_says_so(monkeypatch: pytest.Mon
     assert outcome.excluded[group.names[2]] == NOT_FINITE
 
 
-def test_one_value_that_is_no_number_does_not_make_empty_slices_unfit() -> None:
+def test_a_nan_does_not_invalidate_empty_slices() -> None:
     group = CollectiveCluster(4)
     given = {
         name: torch.tensor([float("nan") if n == 0 else 1.0]) for n, name in enumerate(group.names)

@@ -1,4 +1,4 @@
-"""What the ledger makes of statements, and what convinces a third party."""
+"""The state transition of a group's ledger, its evidence, and the arithmetic on parts."""
 
 from contextlib import suppress
 
@@ -41,16 +41,16 @@ def commit(
     return item(author, 0, encode(m.CallCommitment(spec, found)), call)
 
 
-def closing(author: str, window: int, authors: set[int], call: int = 1) -> bytes:
+def timeout_vote(author: str, window: int, authors: set[int], call: int = 1) -> bytes:
     statement = m.CallWindowTimeout(1, GROUP.id, call, author, window, m.to_bitmap(authors, 4))
     return m.sign(statement, KEYS[PeerId(author)])
 
 
-def opening(author: str, salt: bytes = SALT, call: int = 1) -> bytes:
+def reveal(author: str, salt: bytes = SALT, call: int = 1) -> bytes:
     return m.sign(m.CallReveal(1, GROUP.id, call, author, salt, LEAVES), KEYS[PeerId(author)])
 
 
-def test_a_window_closes_when_all_are_there_and_not_before() -> None:
+def test_a_window_closes_only_when_all_items_are_final() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit(name) for name in "abc"])
     assert state.call(1).index == 0
@@ -58,24 +58,24 @@ def test_a_window_closes_when_all_are_there_and_not_before() -> None:
     assert state.call(1).index == 1
 
 
-def test_a_closing_counts_once_what_it_lists_is_there() -> None:
+def test_a_timeout_vote_counts_once_its_listed_items_are_final() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit("a"), commit("b")])
-    apply_block(state, [closing(name, 0, {0, 1, 2}) for name in "abd"])
-    assert state.call(1).index == 0  # c is listed, and not there
+    apply_block(state, [timeout_vote(name, 0, {0, 1, 2}) for name in "abd"])
+    assert state.call(1).index == 0  # c is listed but not yet final
     apply_block(state, [commit("c")])
     assert state.call(1).index == 1
     assert state.call(1).excluded == {PeerId("d"): ABSENT}
 
 
-def test_two_closings_of_four_do_not_close() -> None:
+def test_two_timeout_votes_of_four_do_not_close_a_window() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit("a"), commit("b"), commit("c")])
-    apply_block(state, [closing(name, 0, {0, 1, 2}) for name in "ab"])
+    apply_block(state, [timeout_vote(name, 0, {0, 1, 2}) for name in "ab"])
     assert state.call(1).index == 0
 
 
-def test_f_of_four_cannot_make_a_contribution_count_nor_remove_it() -> None:
+def test_f_members_can_neither_include_nor_exclude_a_contribution() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit(name) for name in "abcd"])
     alone, all_ = bytes([0, 0, 0, 2]), bytes([2, 2, 2, 0])
@@ -84,7 +84,7 @@ def test_f_of_four_cannot_make_a_contribution_count_nor_remove_it() -> None:
     assert state.call(1).over
 
 
-def test_two_statements_for_a_slot_convict_and_leave_evidence() -> None:
+def test_two_items_in_one_slot_convict_their_author() -> None:
     state = GroupState(GROUP)
     twice = [commit("a"), commit("a", digest=bytes(32))]
     assert apply_block(state, twice) == [PeerId("a")]
@@ -96,38 +96,38 @@ def test_two_statements_for_a_slot_convict_and_leave_evidence() -> None:
     assert "convicted" in tx_error(state, item("a", 1, b""))
 
 
-REFUSED = {
+INVALID = {
     "noise": b"\x93",
     "another's signature": item("a", 0, b"", signer="b"),
-    "an opening": opening("a"),
-    "a stranger": m.sign(m.CallItem(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
+    "a reveal": reveal("a"),
+    "a non-member": m.sign(m.CallItem(1, GROUP.id, 1, "z", 0, b""), KEYS[NAMES[0]]),
     "another group": m.sign(m.CallItem(1, b"\1" * 32, 1, "a", 0, b""), KEYS[NAMES[0]]),
     "a call far ahead": item("a", 0, b"", call=CALLS_AHEAD + 1),
     "a window far ahead": item("a", 3, b""),
-    "a map of too many": m.sign(
+    "an oversized bitmap": m.sign(
         m.CallWindowTimeout(1, GROUP.id, 1, "a", 0, b"\xff"), KEYS[NAMES[0]]
     ),
     "the largest call": item("a", 0, b"", call=2**62),
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
-def test_what_has_no_place_on_the_ledger(name: str) -> None:
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_transactions_are_rejected(name: str) -> None:
     state = GroupState(GROUP)
-    assert tx_error(state, REFUSED[name]) is not None
-    apply_block(state, [REFUSED[name]])
+    assert tx_error(state, INVALID[name]) is not None
+    apply_block(state, [INVALID[name]])
     assert not state.calls
 
 
-def test_the_same_statement_or_a_third_one_is_refused() -> None:
+def test_duplicates_and_surplus_statements_are_rejected() -> None:
     state = GroupState(GROUP)
     apply_block(state, [commit("a")])
     assert tx_error(state, commit("a")) == "already on the ledger"
-    apply_block(state, [closing("b", 0, {0})])
-    assert tx_error(state, closing("b", 0, {1})) == "the slot is full"
+    apply_block(state, [timeout_vote("b", 0, {0})])
+    assert tx_error(state, timeout_vote("b", 0, {1})) == "the slot is full"
 
 
-def test_old_calls_are_forgotten() -> None:
+def test_old_calls_are_dropped() -> None:
     state = GroupState(GROUP)
     for call in range(0, 2 * CALLS_KEPT, CALLS_AHEAD):
         apply_block(state, [commit(name, call=call) for name in "ab"])
@@ -135,18 +135,18 @@ def test_old_calls_are_forgotten() -> None:
     assert tx_error(state, commit("c", call=0)) is not None
 
 
-def test_what_is_refused_fills_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_validity_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(application, "CACHE_BYTES", 1000)
-    judged = application.CollectiveApplication(GROUP)
-    assert judged.tx_error(bytes(MAX_STATEMENT_BYTES + 1)) is not None
-    assert not judged._errors
+    app = application.CollectiveApplication(GROUP)
+    assert app.tx_error(bytes(MAX_STATEMENT_BYTES + 1)) is not None
+    assert not app._errors
     for number in range(100):
-        assert judged.tx_error(bytes([number]) * 100) is not None
-        assert sum(map(len, judged._errors)) <= 1100
+        assert app.tx_error(bytes([number]) * 100) is not None
+        assert sum(map(len, app._errors)) <= 1100
 
 
-def test_liars_alone_make_no_call_old() -> None:
-    """A call far ahead would otherwise push those of the others out of what is remembered."""
+def test_attackers_alone_cannot_age_out_calls() -> None:
+    """Otherwise a call far ahead would push the honest members' calls out of the kept range."""
     state = GroupState(GROUP)
     for _ in range(4):
         ahead = max(state.calls, default=0) + CALLS_AHEAD
@@ -156,12 +156,12 @@ def test_liars_alone_make_no_call_old() -> None:
     assert len(state.calls) <= 1 + CALLS_AHEAD
 
 
-def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
-    good = evidence.bad_reveal_evidence(commit("a"), opening("a", salt=b"\1" * 32))
+def test_only_genuine_evidence_verifies() -> None:
+    good = evidence.bad_reveal_evidence(commit("a"), reveal("a", salt=b"\1" * 32))
     assert evidence.is_call_fault_proof(good, GROUP)
     forged = {
-        "a fitting opening": evidence.bad_reveal_evidence(commit("a"), opening("a")),
-        "another call": evidence.bad_reveal_evidence(commit("a"), opening("a", b"\1" * 32, call=2)),
+        "a matching reveal": evidence.bad_reveal_evidence(commit("a"), reveal("a")),
+        "another call": evidence.bad_reveal_evidence(commit("a"), reveal("a", b"\1" * 32, call=2)),
         "another author": replace(good, accused="b"),
         "another signer": replace(
             good,
@@ -173,10 +173,10 @@ def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
         "one statement": replace(good, statements=good.statements[:1]),
         "noise": replace(good, statements=(b"", b"")),
         "another fault": replace(good, fault=Fault.EQUIVOCATION),
-        "a stranger": replace(good, accused="z"),
+        "a non-member": replace(good, accused="z"),
         "the same twice": Evidence(Fault.EQUIVOCATION, "a", 1, (commit("a"), commit("a"))),
-        "two closings": Evidence(
-            Fault.EQUIVOCATION, "a", 1, (closing("a", 0, {0}), closing("a", 0, {1}))
+        "two timeout votes": Evidence(
+            Fault.EQUIVOCATION, "a", 1, (timeout_vote("a", 0, {0}), timeout_vote("a", 0, {1}))
         ),
     }
     assert [name for name, one in forged.items() if evidence.is_call_fault_proof(one, GROUP)] == []
@@ -184,7 +184,7 @@ def test_evidence_is_checked_by_whoever_knows_the_keys() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200))
-def test_the_decoder_is_total(data: bytes) -> None:
+def test_random_bytes_are_rejected_without_raising(data: bytes) -> None:
     with suppress(DecodeError):
         m.parse(data)
     assert tx_error(GroupState(GROUP), data) is not None
@@ -192,13 +192,13 @@ def test_the_decoder_is_total(data: bytes) -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_flipped_bits_are_never_admitted(data: st.DataObject) -> None:
+def test_any_flipped_bit_invalidates_a_transaction(data: st.DataObject) -> None:
     tx = bytearray(commit("a"))
     tx[data.draw(st.integers(0, len(tx) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     assert tx_error(GroupState(GROUP), bytes(tx)) is not None
 
 
-def test_a_group_is_in_order_and_bounded() -> None:
+def test_a_group_must_be_sorted_and_nonempty() -> None:
     with raises(PreconditionError, "invalid-group"):
         Group(bytes(32), {NAMES[1]: b"", NAMES[0]: b""})
     with raises(PreconditionError, "invalid-group"):
@@ -206,7 +206,7 @@ def test_a_group_is_in_order_and_bounded() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
-def test_sums_are_those_of_the_wider_precision_in_order(dtype: torch.dtype) -> None:
+def test_floats_are_added_in_order_in_at_least_float32(dtype: torch.dtype) -> None:
     rows = [
         torch.randn(70_000, generator=torch.Generator().manual_seed(i)).to(dtype) for i in range(5)
     ]
@@ -240,7 +240,7 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
         ("sum", "complex64", "unsupported-dtype"),
     ],
 )
-def test_operations_without_a_meaning_are_refused(op: str, dtype: str, code: str) -> None:
+def test_unsupported_operations_are_rejected(op: str, dtype: str, code: str) -> None:
     with raises(PreconditionError, code) as caught:
         arithmetic.check_spec(replace(SPEC, op=op, dtype=dtype), 4)
     assert dtype in caught.value.what
@@ -248,7 +248,7 @@ def test_operations_without_a_meaning_are_refused(op: str, dtype: str, code: str
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 300), st.integers(1, 33))
-def test_parts_cover_a_tensor_once(elements: int, parts: int) -> None:
+def test_parts_cover_a_tensor_exactly_once(elements: int, parts: int) -> None:
     vector = torch.arange(elements, dtype=torch.float32)
     pieces = arithmetic.split_parts(vector, parts)
     assert torch.equal(torch.cat(pieces), vector)
@@ -262,7 +262,7 @@ def test_parts_cover_a_tensor_once(elements: int, parts: int) -> None:
     )
 
 
-def test_leaves_name_call_and_part() -> None:
+def test_a_part_digest_depends_on_group_call_and_index() -> None:
     piece = torch.zeros(4)
     found = {
         arithmetic.part_digest(group, call, part, arithmetic.as_bytes(piece))
@@ -273,11 +273,11 @@ def test_leaves_name_call_and_part() -> None:
     assert len(found) == 8
 
 
-def test_a_convict_that_closings_list_keeps_no_window_open() -> None:
-    """It spoke of a later call first, and twice: what it said of this one has no place any more."""
+def test_a_convicted_member_listed_in_timeout_votes_does_not_block_a_window() -> None:
+    """It equivocated in a later call first, so its item for this call can never be finalized."""
     state = GroupState(GROUP)
     apply_block(state, [commit("a"), commit("b")])
-    apply_block(state, [closing(name, 0, {0, 1, 3}) for name in "abc"])
+    apply_block(state, [timeout_vote(name, 0, {0, 1, 3}) for name in "abc"])
     assert not state.call(1).over
     twice = [commit("d", call=2), commit("d", call=2, digest=bytes(32))]
     assert apply_block(state, twice) == [PeerId("d")]

@@ -13,7 +13,7 @@ from torchbft.sim.cometbft_chain import ChainBuilder
 
 @pytest.fixture
 def make_chain() -> Callable[..., ChainBuilder]:
-    """``make_chain(6)``: six validators of power 10 and no block yet."""
+    """Return a factory: ``make_chain(6)`` is an empty chain with six validators of power 10."""
 
     def make(members: int, power: int = 10) -> ChainBuilder:
         keys = [SigningKey.derive(bytes(32), f"chain/{i}") for i in range(members)]

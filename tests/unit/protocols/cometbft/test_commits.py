@@ -1,4 +1,4 @@
-"""Commits: whose votes count, how much power is needed, and what is refused beyond the engine."""
+"""Verification of commits, headers and validator sets on generated chains."""
 
 from collections.abc import Callable
 from random import Random
@@ -35,8 +35,8 @@ replace = msgspec.structs.replace
 MakeChain = Callable[..., ChainBuilder]
 
 
-def fault(maker: ChainBuilder) -> str | None:
-    """What is wrong with the newest record, or how it follows the one before."""
+def newest_error(maker: ChainBuilder) -> str | None:
+    """Return why the newest record is invalid or does not extend the chain, or None."""
     record = maker.records[-1]
     wrong = record_error(record, maker.genesis.chain_id)
     if wrong or len(maker.records) == 1:
@@ -63,21 +63,21 @@ def test_a_commit_needs_more_than_two_thirds(
 ) -> None:
     maker = make_chain(members)
     maker.block(absent=range(absent))
-    wrong = fault(maker)
+    wrong = newest_error(maker)
     assert (wrong is None) is good
     if not good:
         assert "quorum" in str(wrong)
 
 
-def test_votes_for_no_block_count_for_nothing(make_chain: MakeChain) -> None:
+def test_nil_votes_do_not_count_towards_the_quorum(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     maker.block(nil=[0])
-    assert fault(maker) is None, "a nil vote beside a quorum is good"
+    assert newest_error(maker) is None, "a nil vote in addition to a quorum is valid"
     maker.block(nil=[0, 1])
-    assert "power 20, but a quorum is 27" in str(fault(maker))
+    assert "power 20, but a quorum is 27" in str(newest_error(maker))
 
 
-def test_power_counts_and_not_heads(make_chain: MakeChain) -> None:
+def test_the_quorum_is_counted_in_voting_power(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     big = maker.validators[0]
     maker.expect(
@@ -87,9 +87,9 @@ def test_power_counts_and_not_heads(make_chain: MakeChain) -> None:
     )
     maker.block()
     maker.block(absent=[1, 2, 3])
-    assert "power 100" not in str(fault(maker)), "100 of 130 is more than two thirds"
+    assert "power 100" not in str(newest_error(maker)), "100 of 130 is more than two thirds"
     maker.block(absent=[0])
-    assert "power 30, but a quorum is 87" in str(fault(maker))
+    assert "power 30, but a quorum is 87" in str(newest_error(maker))
 
 
 def falsified(commit: Commit, place: int) -> Commit:
@@ -101,10 +101,10 @@ def falsified(commit: Commit, place: int) -> Commit:
 
 
 @pytest.mark.parametrize("nil", [(), (3,)])
-def test_a_false_signature_that_is_not_needed_is_refused_too(
+def test_an_invalid_surplus_signature_is_rejected(
     make_chain: MakeChain, nil: tuple[int, ...]
 ) -> None:
-    """The engine's light client stops at two thirds and skips nil votes, and would not look."""
+    """CometBFT's light client would miss it: it stops at two thirds and skips nil votes."""
     maker = make_chain(4)
     record = maker.block(nil=nil)
     false = replace(record, commit=falsified(record.commit, 3))
@@ -112,7 +112,7 @@ def test_a_false_signature_that_is_not_needed_is_refused_too(
     assert wrong == f"invalid signature from {maker.validators[3].address.hex()}"
 
 
-def test_a_nil_vote_passed_off_as_one_for_the_block(make_chain: MakeChain) -> None:
+def test_a_nil_vote_relabelled_as_a_commit_vote_is_rejected(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     record = maker.block(nil=[2])
     places = [replace(one, flag=BlockIdFlag.COMMIT) for one in record.commit.signatures]
@@ -120,8 +120,8 @@ def test_a_nil_vote_passed_off_as_one_for_the_block(make_chain: MakeChain) -> No
     assert "invalid signature" in str(record_error(lifted, "a-chain"))
 
 
-def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) -> None:
-    """A proposer that writes it signs its hash; no honest validator signs that block."""
+def test_a_last_commit_with_an_invalid_signature_is_rejected(make_chain: MakeChain) -> None:
+    """The header's hash of the last commit matches, so only ``link_error`` can detect it."""
     maker = make_chain(4)
     maker.block()
     seen = maker.records[0]
@@ -129,10 +129,10 @@ def test_a_last_commit_with_a_false_signature_is_refused(make_chain: MakeChain) 
     maker.block()
     maker.records[0] = seen
     assert [record_error(record, "a-chain") for record in maker.records] == [None, None]
-    assert str(fault(maker)).startswith("last commit: invalid signature")
+    assert str(newest_error(maker)).startswith("last commit: invalid signature")
 
 
-def test_a_last_commit_of_another_block_of_that_height(make_chain: MakeChain) -> None:
+def test_a_last_commit_for_another_block_is_rejected(make_chain: MakeChain) -> None:
     maker, other = make_chain(4), make_chain(4)
     maker.block([b"a"])
     other.block([b"b"])
@@ -140,22 +140,22 @@ def test_a_last_commit_of_another_block_of_that_height(make_chain: MakeChain) ->
     assert link_error(maker.records[0], other.records[1]) is not None
 
 
-def test_heights_follow_and_times_are_medians(make_chain: MakeChain) -> None:
+def test_heights_are_consecutive_and_times_are_medians(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     for _ in range(3):
         maker.block()
-        assert fault(maker) is None
+        assert newest_error(maker) is None
     assert "expected height 2" in str(link_error(maker.records[0], maker.records[2]))
     late = Timestamp(maker.records[2].header.time.seconds + 9, 0)
     maker.block(time=late)
-    assert "median" in str(fault(maker))
+    assert "median" in str(newest_error(maker))
     maker.records.pop()
     maker.block(time=maker.records[-1].header.time)
-    assert "not after" in str(fault(maker))
+    assert "not after" in str(newest_error(maker))
 
 
 @pytest.mark.parametrize(
-    ("fields", "says"),
+    ("fields", "expected_text"),
     [
         ({"chain_id": "b-chain"}, "'b-chain'"),
         ({"block_version": 12}, "block version 12"),
@@ -170,40 +170,40 @@ def test_heights_follow_and_times_are_medians(make_chain: MakeChain) -> None:
         ({"height": 9}, "expected height 2"),
     ],
 )
-def test_a_quorum_that_signs_nonsense_is_not_believed(
-    make_chain: MakeChain, fields: dict[str, object], says: str
+def test_an_invalid_header_is_rejected_even_if_a_quorum_signed_it(
+    make_chain: MakeChain, fields: dict[str, object], expected_text: str
 ) -> None:
     maker = make_chain(4)
     maker.block()
     maker.block(**fields)
-    assert says in str(fault(maker))
+    assert expected_text in str(newest_error(maker))
 
 
-def test_validators_that_nobody_announced(make_chain: MakeChain) -> None:
-    """A quorum of strangers signs a perfect block; only the block before tells."""
-    maker, strangers = make_chain(4), make_chain(7)
+def test_an_unannounced_validator_set_is_rejected(make_chain: MakeChain) -> None:
+    """Outsiders sign a self-consistent block, which only the previous block exposes."""
+    maker, outsiders = make_chain(4), make_chain(7)
     maker.block()
-    strangers.block()
-    strangers.records[0] = maker.records[0]
-    record = strangers.block(time=median_time(maker.records[0].commit, maker.validators))
+    outsiders.block()
+    outsiders.records[0] = maker.records[0]
+    record = outsiders.block(time=median_time(maker.records[0].commit, maker.validators))
     assert record_error(record, "a-chain") is None
     wrong = link_error(maker.records[0], record)
     assert "previous block announced" in str(wrong)
 
 
-def test_a_set_that_the_engine_would_not_keep(make_chain: MakeChain) -> None:
+def test_an_invalid_validator_set_is_rejected(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     record = maker.block()
     first, second, *rest = record.validators
-    for validators, says in (
+    for validators, expected_text in (
         ((second, first, *rest), "not sorted"),
         ((first, first, *rest), "share a key"),
         (tuple(replace(v, power=2**60) for v in record.validators), "total voting power"),
     ):
-        assert says in str(record_error(replace(record, validators=validators), "a-chain"))
+        assert expected_text in str(record_error(replace(record, validators=validators), "a-chain"))
 
 
-def test_the_order_of_validators_is_by_power_and_then_by_address() -> None:
+def test_validators_sort_by_power_then_address() -> None:
     random = Random(3)
     made = [CometValidator(random.randbytes(32), random.choice([1, 2, 3])) for _ in range(20)]
     ordered = sort_validators(made)
@@ -217,7 +217,7 @@ def test_the_order_of_validators_is_by_power_and_then_by_address() -> None:
     ("powers", "median"),
     [((10, 10, 10, 10), 1), ((10, 10, 10), 1), ((1, 1, 1), 0), ((50, 10, 10), 0), ((10,), 0)],
 )
-def test_the_median_is_weighted_and_rounds_as_the_engine_does(
+def test_the_median_time_is_weighted_and_rounded_as_in_cometbft(
     powers: tuple[int, ...], median: int
 ) -> None:
     """With power 1 each, integer rounding picks the earliest of three."""
@@ -233,7 +233,9 @@ def test_the_median_is_weighted_and_rounds_as_the_engine_does(
         median_time(replace(commit, signatures=nobody), validators)
 
 
-def test_updates_are_announced_a_block_later_and_vote_two_later(make_chain: MakeChain) -> None:
+def test_updates_are_announced_after_one_block_and_take_effect_after_two(
+    make_chain: MakeChain,
+) -> None:
     maker = make_chain(4)
     gone = maker.validators[0]
     expected = expected_at_start(maker.genesis)
@@ -242,7 +244,7 @@ def test_updates_are_announced_a_block_later_and_vote_two_later(make_chain: Make
         maker.expected = expected
         records.append(maker.block([bytes([height])]))
         assert application_error(records[-1], expected) is None
-        assert fault(maker) is None
+        assert newest_error(maker) is None
         updates = (ValidatorUpdate(gone.public, 0),) if height == 1 else ()
         result = FinalizeResult((TxResult(data=b"digest"),), b"hash%d" % height, updates)
         expected = expected_after(expected, result)
@@ -250,7 +252,7 @@ def test_updates_are_announced_a_block_later_and_vote_two_later(make_chain: Make
     assert records[1].header.next_validators_hash == records[2].header.validators_hash
 
 
-def test_the_first_block_has_no_past(make_chain: MakeChain) -> None:
+def test_the_first_block_must_match_the_genesis(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     maker.block()
     later = maker.block()

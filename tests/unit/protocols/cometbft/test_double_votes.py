@@ -1,4 +1,4 @@
-"""Double votes under CometBFT: what convicts, what does not, and that nobody can be framed."""
+"""CometBFT double votes: which pairs convict, and that honest validators cannot be framed."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ from torchbft.sim.cometbft_chain import ChainBuilder
 
 replace = msgspec.structs.replace
 MakeChain = Callable[..., ChainBuilder]
-LIAR = PeerId("liar")
+ATTACKER = PeerId("attacker")
 TIME = Timestamp(1_700_000_100, 0)
 IDS = [BlockId(bytes([k]) * 32, 1, bytes([k]) * 32) for k in range(3)]
 
@@ -51,16 +51,16 @@ def vote(maker: ChainBuilder, id_: BlockId | None = IDS[0], **change: object) ->
 def convicts(
     maker: ChainBuilder, one: CometVote, two: CometVote, chain_id: str = "a-chain"
 ) -> bool:
-    evidence = double_vote_evidence(chain_id, LIAR, one, two)
+    evidence = double_vote_evidence(chain_id, ATTACKER, one, two)
     return is_double_vote_proof(evidence, maker.validators[0].public, "a-chain")
 
 
-def test_two_blocks_in_one_slot_convict(maker: ChainBuilder) -> None:
+def test_votes_for_two_blocks_in_one_slot_convict(maker: ChainBuilder) -> None:
     for kind in SignedMsgType:
         assert convicts(maker, vote(maker, kind=kind), vote(maker, IDS[1], kind=kind))
 
 
-def test_no_block_and_a_block_in_one_slot_convict(maker: ChainBuilder) -> None:
+def test_a_nil_vote_and_a_block_vote_in_one_slot_convict(maker: ChainBuilder) -> None:
     assert convicts(maker, vote(maker), vote(maker, None))
 
 
@@ -73,41 +73,43 @@ def test_no_block_and_a_block_in_one_slot_convict(maker: ChainBuilder) -> None:
         {"id_": IDS[1], "kind": SignedMsgType.PRECOMMIT},
     ],
 )
-def test_votes_that_an_honest_validator_may_sign(
+def test_votes_that_an_honest_validator_may_sign_do_not_convict(
     maker: ChainBuilder, change: dict[str, object]
 ) -> None:
-    """The same vote again at another time, and votes of other slots (amnesia among them)."""
+    """These are the same vote with a new timestamp, and votes in other slots, including amnesia."""
     assert not convicts(maker, vote(maker), vote(maker, **change))  # type: ignore[arg-type]
 
 
-def test_nobody_is_framed(maker: ChainBuilder) -> None:
+def test_an_honest_validator_cannot_be_framed(maker: ChainBuilder) -> None:
     one, two = vote(maker), vote(maker, IDS[1])
     assert convicts(maker, one, two)
     unsigned = replace(two, signature=one.signature)
     assert not convicts(maker, one, unsigned)
     assert not convicts(maker, one, one)
     assert not convicts(maker, one, two, chain_id="b-chain")
-    evidence = double_vote_evidence("a-chain", LIAR, one, two)
+    evidence = double_vote_evidence("a-chain", ATTACKER, one, two)
     other = maker.validators[1].public
     assert not is_double_vote_proof(evidence, other, "a-chain"), "another member's key"
-    moved = [replace(said, address=maker.validators[1].address) for said in (one, two)]
-    assert not is_double_vote_proof(double_vote_evidence("a-chain", LIAR, *moved), other, "a-chain")
-    foreign = [replace(said, address=CometValidator(other, 1).address) for said in (one, two)]
-    assert not convicts(maker, *foreign), "signed, but told of another address"
+    moved = [replace(each, address=maker.validators[1].address) for each in (one, two)]
+    assert not is_double_vote_proof(
+        double_vote_evidence("a-chain", ATTACKER, *moved), other, "a-chain"
+    )
+    foreign = [replace(each, address=CometValidator(other, 1).address) for each in (one, two)]
+    assert not convicts(maker, *foreign), "validly signed, but under another address"
 
 
-def test_evidence_has_one_form(maker: ChainBuilder) -> None:
+def test_evidence_has_a_canonical_form(maker: ChainBuilder) -> None:
     one, two = vote(maker), vote(maker, IDS[1])
     padded = replace(two, index=3, extension=b"not signed", extension_signature=bytes(64))
-    evidence = double_vote_evidence("a-chain", LIAR, one, two)
-    assert evidence == double_vote_evidence("a-chain", LIAR, padded, one)
-    assert (evidence.fault, evidence.accused, evidence.round) == (Fault.DOUBLE_VOTE, LIAR, 1)
-    assert len(encode(evidence)) < MAX_ITEM_BYTES // 4, "fits an item beside its signature"
-    statements = tuple(encode(CometSignedVote("a-chain", said)) for said in (one, padded))
+    evidence = double_vote_evidence("a-chain", ATTACKER, one, two)
+    assert evidence == double_vote_evidence("a-chain", ATTACKER, padded, one)
+    assert (evidence.fault, evidence.accused, evidence.round) == (Fault.DOUBLE_VOTE, ATTACKER, 1)
+    assert len(encode(evidence)) < MAX_ITEM_BYTES // 4, "fits in a round statement"
+    statements = tuple(encode(CometSignedVote("a-chain", each)) for each in (one, padded))
     loose = replace(evidence, statements=statements)
     public = maker.validators[0].public
     assert is_double_vote_proof(evidence, public, "a-chain")
-    assert not is_double_vote_proof(loose, public, "a-chain"), "with what is not signed filled in"
+    assert not is_double_vote_proof(loose, public, "a-chain"), "unsigned fields must be blank"
 
 
 @pytest.mark.parametrize(
@@ -120,17 +122,17 @@ def test_evidence_has_one_form(maker: ChainBuilder) -> None:
         {"statements": (b"\x92", b"\xff" * 5000)},
     ],
 )
-def test_malformed_evidence_convicts_nobody(maker: ChainBuilder, change: dict[str, object]) -> None:
+def test_malformed_evidence_convicts_no_one(maker: ChainBuilder, change: dict[str, object]) -> None:
     evidence = replace(
-        double_vote_evidence("a-chain", LIAR, vote(maker), vote(maker, IDS[1])), **change
+        double_vote_evidence("a-chain", ATTACKER, vote(maker), vote(maker, IDS[1])), **change
     )
     assert not is_double_vote_proof(evidence, maker.validators[0].public, "a-chain")
 
 
-def test_evidence_is_checked_by_the_engines_rule_of_signatures(
+def test_evidence_signatures_are_verified_with_zip215(
     maker: ChainBuilder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a liar whose crafted votes the engine takes could not be convicted of them."""
+    """Otherwise crafted signatures that CometBFT accepts could not be used as evidence."""
     asked = []
     check = "torchbft.protocols.cometbft.evidence.verify_zip215"
     monkeypatch.setattr(check, lambda *signed: asked.append(signed) or True)
@@ -138,34 +140,36 @@ def test_evidence_is_checked_by_the_engines_rule_of_signatures(
     assert len(asked) == 2
 
 
-def test_evidence_in_a_block_becomes_ours(maker: ChainBuilder) -> None:
-    liar = maker.validators[2]
-    told = maker.double_vote(liar, 1)
-    record = maker.block(evidence=[told])
-    assert duplicate_vote_error(told, maker.records[0]) is None
-    (evidence,) = evidence_in(record, {liar.address: LIAR})
-    assert evidence.accused == LIAR
-    assert is_double_vote_proof(evidence, liar.public, "a-chain")
-    assert evidence_in(record, {}) == [], "a key that is no member's"
+def test_evidence_in_a_block_converts_to_valid_evidence(maker: ChainBuilder) -> None:
+    attacker = maker.validators[2]
+    duplicate = maker.double_vote(attacker, 1)
+    record = maker.block(evidence=[duplicate])
+    assert duplicate_vote_error(duplicate, maker.records[0]) is None
+    (evidence,) = evidence_in(record, {attacker.address: ATTACKER})
+    assert evidence.accused == ATTACKER
+    assert is_double_vote_proof(evidence, attacker.public, "a-chain")
+    assert evidence_in(record, {}) == [], "the key belongs to no member"
 
 
-def test_evidence_against_a_stranger_or_with_false_figures_is_wrong(maker: ChainBuilder) -> None:
-    told = maker.double_vote(maker.validators[2], 1)
-    stranger = CometValidator(SigningKey.derive(bytes(32), "stranger").public, 10).address
-    first = replace(told.first, address=stranger)
+def test_evidence_with_an_unknown_validator_or_wrong_fields_is_rejected(
+    maker: ChainBuilder,
+) -> None:
+    duplicate = maker.double_vote(maker.validators[2], 1)
+    outsider = CometValidator(SigningKey.derive(bytes(32), "outsider").public, 10).address
+    first = replace(duplicate.first, address=outsider)
     for other in (
-        replace(told, first=first),
-        replace(told, first=first, second=replace(told.second, address=stranger)),
-        replace(told, power=9),
-        replace(told, total_power=39),
-        replace(told, time=TIME),
-        replace(told, first=replace(told.first, time=TIME)),
+        replace(duplicate, first=first),
+        replace(duplicate, first=first, second=replace(duplicate.second, address=outsider)),
+        replace(duplicate, power=9),
+        replace(duplicate, total_power=39),
+        replace(duplicate, time=TIME),
+        replace(duplicate, first=replace(duplicate.first, time=TIME)),
     ):
         assert duplicate_vote_error(other, maker.records[0]) is not None
 
 
 def forked(make_chain: MakeChain, round_: int = 0) -> tuple[ChainBuilder, ChainBuilder]:
-    """Two certified blocks at height 1: places 1 and 2 sign both."""
+    """Return two chains with different blocks at height 1. Validators 1 and 2 sign both."""
     one, two = make_chain(4), make_chain(4)
     one.block([b"a"], absent=[3])
     record = two.block([b"b"], absent=[0])
@@ -175,7 +179,7 @@ def forked(make_chain: MakeChain, round_: int = 0) -> tuple[ChainBuilder, ChainB
     return one, two
 
 
-def test_a_fork_convicts_those_who_signed_both(make_chain: MakeChain) -> None:
+def test_a_fork_convicts_the_validators_that_signed_both_blocks(make_chain: MakeChain) -> None:
     one, two = forked(make_chain)
     names = {v.address: PeerId(f"peer-{i}") for i, v in enumerate(one.validators)}
     found = find_fork_evidence(one.records[0], two.records[0], names)
@@ -184,21 +188,21 @@ def test_a_fork_convicts_those_who_signed_both(make_chain: MakeChain) -> None:
         assert is_double_vote_proof(evidence, validator.public, "a-chain")
 
 
-def test_a_fork_over_two_rounds_convicts_nobody(make_chain: MakeChain) -> None:
+def test_a_fork_across_two_rounds_convicts_no_one(make_chain: MakeChain) -> None:
     one, two = forked(make_chain, round_=1)
     names = {v.address: PeerId(f"peer-{i}") for i, v in enumerate(one.validators)}
     assert find_fork_evidence(one.records[0], two.records[0], names) == []
 
 
-def test_votes_of_a_commit_are_the_votes_that_were_signed(make_chain: MakeChain) -> None:
+def test_votes_extracted_from_a_commit_keep_their_index_and_block(make_chain: MakeChain) -> None:
     maker = make_chain(4)
     record = maker.block(absent=[1], nil=[2])
     votes = votes_of(record.commit)
-    assert [said.index for said in votes] == [0, 2, 3]
-    assert [said.block_id is None for said in votes] == [False, True, False]
+    assert [each.index for each in votes] == [0, 2, 3]
+    assert [each.block_id is None for each in votes] == [False, True, False]
     assert not are_conflicting(votes[0], votes[1]), "of different validators"
-    for said in votes:
-        evidence = double_vote_evidence("a-chain", LIAR, said, replace(said, block_id=IDS[2]))
+    for each in votes:
+        evidence = double_vote_evidence("a-chain", ATTACKER, each, replace(each, block_id=IDS[2]))
         assert isinstance(evidence, Evidence)
-        assert not is_double_vote_proof(evidence, record.validators[said.index].public, "a-chain")
+        assert not is_double_vote_proof(evidence, record.validators[each.index].public, "a-chain")
     assert isinstance(maker.double_vote(record.validators[0], 1), DuplicateVote)

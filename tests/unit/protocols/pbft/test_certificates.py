@@ -1,4 +1,4 @@
-"""Validator sets, certificates and evidence, as an outsider checks them offline."""
+"""Offline checks of validator sets, certificates and evidence."""
 
 import pytest
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 @pytest.fixture
-def table() -> ScriptedValidators:
+def net() -> ScriptedValidators:
     return ScriptedValidators(7)
 
 
@@ -49,7 +49,7 @@ def validator(name: str, power: int = 1) -> Validator:
 # -- sets
 
 
-def test_a_set_is_sorted_by_name_and_its_digest_says_what_is_in_it() -> None:
+def test_a_set_is_sorted_by_name_and_its_digest_covers_power() -> None:
     one = ValidatorSet([validator("b"), validator("a", 3), validator("c")])
     two = ValidatorSet([validator("c"), validator("b"), validator("a", 3)])
     assert one.names == two.names == ("a", "b", "c")
@@ -57,10 +57,10 @@ def test_a_set_is_sorted_by_name_and_its_digest_says_what_is_in_it() -> None:
     assert one.digest != ValidatorSet([validator("a"), validator("b"), validator("c")]).digest
 
 
-def test_counts_are_sums_of_power() -> None:
+def test_fault_bounds_are_counted_in_voting_power() -> None:
     members = ValidatorSet([validator("a", 4), validator("b", 2), validator("c", 1)])
     assert (members.faults.n, members.faults.f, members.faults.quorum) == (7, 2, 5)
-    assert members.power_of(["a", "c", "stranger"]) == 5
+    assert members.power_of(["a", "c", "outsider"]) == 5
 
 
 @pytest.mark.parametrize(
@@ -72,17 +72,17 @@ def test_counts_are_sums_of_power() -> None:
         [validator(f"v{i}") for i in range(129)],
     ],
 )
-def test_a_set_that_cannot_be_is_refused(members: list[Validator]) -> None:
+def test_invalid_validator_sets_are_rejected(members: list[Validator]) -> None:
     with raises(PreconditionError, "invalid-validator-set"):
         ValidatorSet(members)
 
 
-def test_empty_set() -> None:
+def test_an_empty_validator_set_is_rejected() -> None:
     with pytest.raises(PreconditionError):
         ValidatorSet([])
 
 
-def test_updates_add_change_and_remove() -> None:
+def test_updates_add_change_and_remove_validators() -> None:
     members = ValidatorSet([validator("a"), validator("b"), validator("c")])
     updates = [
         ValidatorUpdate(key("a").public, 0),
@@ -91,18 +91,18 @@ def test_updates_add_change_and_remove() -> None:
         ValidatorUpdate(key("e").public, 1),
     ]
     after = members.updated(updates, {key("d").public: PeerId("d")})
-    stranger = PeerId("key-" + key("e").public.hex()[:28])
-    assert after.powers == {"b": 5, "c": 1, "d": 2, stranger: 1}
+    unnamed = PeerId("key-" + key("e").public.hex()[:28])
+    assert after.powers == {"b": 5, "c": 1, "d": 2, unnamed: 1}
     assert members.updated([], {}) is members
 
 
 # -- certificates
 
 
-def test_a_certificate_of_a_quorum_is_valid(table: ScriptedValidators) -> None:
-    certificate = table.certificate(VoteKind.PREPARE, b"d" * 32)
+def test_a_quorum_certificate_is_valid(net: ScriptedValidators) -> None:
+    certificate = net.certificate(VoteKind.PREPARE, b"d" * 32)
     assert certificate.signers == (1, 2, 3, 4, 5)
-    assert certificate_error(certificate, VoteKind.PREPARE, table.validators, table.run_id) is None
+    assert certificate_error(certificate, VoteKind.PREPARE, net.validators, net.run_id) is None
 
 
 def flaws(certificate):
@@ -122,57 +122,56 @@ def flaws(certificate):
     yield "quorum", replace(certificate, signers=(), signatures=())
 
 
-def test_a_certificate_with_a_flaw_is_refused_and_says_why(table: ScriptedValidators) -> None:
-    certificate = table.certificate(VoteKind.PREPARE, b"d" * 32)
+def test_each_flaw_in_a_certificate_is_reported(net: ScriptedValidators) -> None:
+    certificate = net.certificate(VoteKind.PREPARE, b"d" * 32)
     for reason, bad in flaws(certificate):
-        assert reason in certificate_error(bad, VoteKind.PREPARE, table.validators, table.run_id)
-    other_run = certificate_error(certificate, VoteKind.PREPARE, table.validators, bytes(32))
+        assert reason in certificate_error(bad, VoteKind.PREPARE, net.validators, net.run_id)
+    other_run = certificate_error(certificate, VoteKind.PREPARE, net.validators, bytes(32))
     assert "invalid signature" in other_run
 
 
-def test_power_makes_a_quorum_not_heads() -> None:
-    table = ScriptedValidators(4)
+def test_the_quorum_is_counted_in_voting_power() -> None:
+    net = ScriptedValidators(4)
     heavy = [
-        Validator(v.name, v.public, 10 if v.name == "p3" else 1)
-        for v in table.validators.validators
+        Validator(v.name, v.public, 10 if v.name == "p3" else 1) for v in net.validators.validators
     ]
     members = ValidatorSet(heavy)
-    light = table.certificate(VoteKind.PREPARE, b"d" * 32, signers=["p0", "p1", "p2"])
-    assert "quorum" in certificate_error(light, VoteKind.PREPARE, members, table.run_id)
-    alone = table.certificate(VoteKind.PREPARE, b"d" * 32, signers=["p3"])
-    assert certificate_error(alone, VoteKind.PREPARE, members, table.run_id) is None
+    light = net.certificate(VoteKind.PREPARE, b"d" * 32, signers=["p0", "p1", "p2"])
+    assert "quorum" in certificate_error(light, VoteKind.PREPARE, members, net.run_id)
+    alone = net.certificate(VoteKind.PREPARE, b"d" * 32, signers=["p3"])
+    assert certificate_error(alone, VoteKind.PREPARE, members, net.run_id) is None
 
 
-def test_time_outs_with_their_highest_certificate_are_valid(table: ScriptedValidators) -> None:
-    prepared = table.certificate(VoteKind.PREPARE, b"d" * 32, view=2)
+def test_a_timeout_certificate_must_carry_the_highest_lock(net: ScriptedValidators) -> None:
+    prepared = net.certificate(VoteKind.PREPARE, b"d" * 32, view=2)
     votes = {
-        name: table.timeout(name, 4, prepared if name == "p3" else None).vote
-        for name in table.others[:5]
+        name: net.timeout(name, 4, prepared if name == "p3" else None).vote
+        for name in net.others[:5]
     }
-    certificate = make_timeout_certificate(votes, table.validators, prepared)
+    certificate = make_timeout_certificate(votes, net.validators, prepared)
     assert certificate.highs == (0, 0, 3, 0, 0)
-    assert timeout_certificate_error(certificate, table.validators, table.run_id) is None
-    later = table.certificate(VoteKind.PREPARE, b"d" * 32, view=4)
+    assert timeout_certificate_error(certificate, net.validators, net.run_id) is None
+    later = net.certificate(VoteKind.PREPARE, b"d" * 32, view=4)
     higher = replace(certificate, prepared=later)
-    assert timeout_certificate_error(higher, table.validators, table.run_id) is None, (
+    assert timeout_certificate_error(higher, net.validators, net.run_id) is None, (
         "a higher lock is safe"
     )
-    for bad in (None, table.certificate(VoteKind.PREPARE, b"d" * 32, view=1)):
+    for bad in (None, net.certificate(VoteKind.PREPARE, b"d" * 32, view=1)):
         assert timeout_certificate_error(
-            replace(certificate, prepared=bad), table.validators, table.run_id
-        ), "the lock that a signer spoke of cannot be left out"
-    beyond = table.certificate(VoteKind.PREPARE, b"d" * 32, view=5)
+            replace(certificate, prepared=bad), net.validators, net.run_id
+        ), "a lock that a signer claims cannot be omitted"
+    beyond = net.certificate(VoteKind.PREPARE, b"d" * 32, view=5)
     assert timeout_certificate_error(
-        replace(certificate, prepared=beyond), table.validators, table.run_id
+        replace(certificate, prepared=beyond), net.validators, net.run_id
     )
 
 
 # -- finalized blocks
 
 
-def test_a_finalized_block_verifies_offline(table: ScriptedValidators) -> None:
-    finalized = table.finalized(table.block(b"1", b"2"))
-    assert finalized_block_error(finalized, table.validators, table.run_id) is None
+def test_a_finalized_block_verifies_offline(net: ScriptedValidators) -> None:
+    finalized = net.finalized(net.block(b"1", b"2"))
+    assert finalized_block_error(finalized, net.validators, net.run_id) is None
     assert decode_finalized(encode(finalized)) == finalized
 
 
@@ -189,16 +188,16 @@ def test_a_finalized_block_verifies_offline(table: ScriptedValidators) -> None:
         ("txs", (b"2", b"1")),
     ],
 )
-def test_any_changed_field_of_a_finalized_block_shows(
-    table: ScriptedValidators, field: str, value: object
+def test_changing_any_field_invalidates_a_finalized_block(
+    net: ScriptedValidators, field: str, value: object
 ) -> None:
-    finalized = table.finalized(table.block(b"1", b"2"))
+    finalized = net.finalized(net.block(b"1", b"2"))
     bad = replace(finalized, block=replace(finalized.block, **{field: value}))
-    assert finalized_block_error(bad, table.validators, table.run_id)
+    assert finalized_block_error(bad, net.validators, net.run_id)
 
 
-def test_any_flipped_bit_of_a_finalized_block_shows(table: ScriptedValidators) -> None:
-    data = bytearray(encode(table.finalized(table.block(b"1"))))
+def test_flipping_any_bit_invalidates_a_finalized_block(net: ScriptedValidators) -> None:
+    data = bytearray(encode(net.finalized(net.block(b"1"))))
     for at in range(0, len(data), 7):
         data[at] ^= 1
         try:
@@ -206,50 +205,50 @@ def test_any_flipped_bit_of_a_finalized_block_shows(table: ScriptedValidators) -
         except DecodeError:
             pass
         else:
-            assert finalized_block_error(finalized, table.validators, table.run_id)
+            assert finalized_block_error(finalized, net.validators, net.run_id)
         data[at] ^= 1
 
 
-def test_prepare_votes_finalize_nothing(table: ScriptedValidators) -> None:
-    block = table.block(b"1")
-    prepared = table.certificate(VoteKind.PREPARE, block_digest(block))
-    bad = replace(table.finalized(block), certificate=prepared)
-    assert "FINALIZE" in finalized_block_error(bad, table.validators, table.run_id)
+def test_a_prepare_certificate_does_not_finalize_a_block(net: ScriptedValidators) -> None:
+    block = net.block(b"1")
+    prepared = net.certificate(VoteKind.PREPARE, block_digest(block))
+    bad = replace(net.finalized(block), certificate=prepared)
+    assert "FINALIZE" in finalized_block_error(bad, net.validators, net.run_id)
 
 
 # -- evidence
 
 
-def evidence(table: ScriptedValidators) -> Evidence:
-    first = table.vote("p2", VoteKind.PREPARE, b"1" * 32)
-    return double_vote_evidence(table.run_id, first, table.vote("p2", VoteKind.PREPARE, b"2" * 32))
+def evidence(net: ScriptedValidators) -> Evidence:
+    first = net.vote("p2", VoteKind.PREPARE, b"1" * 32)
+    return double_vote_evidence(net.run_id, first, net.vote("p2", VoteKind.PREPARE, b"2" * 32))
 
 
-def test_two_votes_for_one_slot_convict_offline(table: ScriptedValidators) -> None:
-    found = evidence(table)
+def test_double_vote_evidence_verifies_offline(net: ScriptedValidators) -> None:
+    found = evidence(net)
     assert found.fault in BANNING_FAULTS
     assert (found.accused, found.round) == ("p2", 1)
-    public = table.keys["p2"].public
+    public = net.keys["p2"].public
     assert is_double_vote_proof(found, public)
-    assert is_double_vote_proof(found, public, table.run_id)
+    assert is_double_vote_proof(found, public, net.run_id)
     assert not is_double_vote_proof(found, public, bytes(32)), "of another run"
-    assert not is_double_vote_proof(found, table.keys["p3"].public)
+    assert not is_double_vote_proof(found, net.keys["p3"].public)
 
 
-def test_both_finders_write_the_same_evidence(table: ScriptedValidators) -> None:
-    a = table.vote("p2", VoteKind.PREPARE, b"1" * 32)
-    b = table.vote("p2", VoteKind.PREPARE, b"2" * 32)
-    assert double_vote_evidence(table.run_id, a, b) == double_vote_evidence(table.run_id, b, a)
+def test_evidence_does_not_depend_on_the_order_of_the_votes(net: ScriptedValidators) -> None:
+    a = net.vote("p2", VoteKind.PREPARE, b"1" * 32)
+    b = net.vote("p2", VoteKind.PREPARE, b"2" * 32)
+    assert double_vote_evidence(net.run_id, a, b) == double_vote_evidence(net.run_id, b, a)
 
 
-def test_evidence_that_proves_nothing_is_refused(table: ScriptedValidators) -> None:
-    found = evidence(table)
-    public = table.keys["p2"].public
+def test_invalid_evidence_is_rejected(net: ScriptedValidators) -> None:
+    found = evidence(net)
+    public = net.keys["p2"].public
     one, two = found.statements
-    same = table.vote("p2", VoteKind.PREPARE, b"1" * 32)
-    unsigned = encode(SignedVote(table.run_id, replace(same, signature=bytes(64))))
-    of_p3 = encode(SignedVote(table.run_id, table.vote("p3", VoteKind.PREPARE, b"2" * 32)))
-    other_run = encode(SignedVote(bytes(32), table.vote("p2", VoteKind.PREPARE, b"2" * 32)))
+    same = net.vote("p2", VoteKind.PREPARE, b"1" * 32)
+    unsigned = encode(SignedVote(net.run_id, replace(same, signature=bytes(64))))
+    of_p3 = encode(SignedVote(net.run_id, net.vote("p3", VoteKind.PREPARE, b"2" * 32)))
+    other_run = encode(SignedVote(bytes(32), net.vote("p2", VoteKind.PREPARE, b"2" * 32)))
     for statements in (
         (one, one),
         (one,),
@@ -266,73 +265,67 @@ def test_evidence_that_proves_nothing_is_refused(table: ScriptedValidators) -> N
     assert not is_double_vote_proof(replace(found, round=2), public)
 
 
-def test_two_certificates_of_one_view_convict_more_than_f(table: ScriptedValidators) -> None:
-    one, two = table.block(b"1"), table.block(b"2")
+def test_a_fork_in_one_view_convicts_more_than_f(net: ScriptedValidators) -> None:
+    one, two = net.block(b"1"), net.block(b"2")
     left = replace(
-        table.finalized(one),
-        certificate=table.certificate(
-            VoteKind.FINALIZE, block_digest(one), signers=table.names[:5]
-        ),
+        net.finalized(one),
+        certificate=net.certificate(VoteKind.FINALIZE, block_digest(one), signers=net.names[:5]),
     )
     right = replace(
-        table.finalized(two),
-        certificate=table.certificate(
-            VoteKind.FINALIZE, block_digest(two), signers=table.names[2:]
-        ),
+        net.finalized(two),
+        certificate=net.certificate(VoteKind.FINALIZE, block_digest(two), signers=net.names[2:]),
     )
-    found = find_fork_evidence(left, right, [], table.validators, table.run_id)
+    found = find_fork_evidence(left, right, [], net.validators, net.run_id)
     assert [e.accused for e in found] == ["p2", "p3", "p4"]
-    assert table.validators.power_of(e.accused for e in found) >= table.validators.faults.one_honest
-    assert all(is_double_vote_proof(e, table.keys[e.accused].public) for e in found)
+    assert net.validators.power_of(e.accused for e in found) >= net.validators.faults.one_honest
+    assert all(is_double_vote_proof(e, net.keys[e.accused].public) for e in found)
 
 
-def test_certificates_of_two_views_convict_with_the_time_outs_between(
-    table: ScriptedValidators,
+def test_a_fork_across_views_convicts_given_the_timeouts(
+    net: ScriptedValidators,
 ) -> None:
-    """p0..p4 finalize in view 0, then p2..p6 claim in time-outs that nothing was prepared."""
-    one, two = table.block(b"1"), table.block(b"2", view=1)
+    """p0..p4 finalize in view 0, then p2..p6 claim in their timeouts that they hold no lock."""
+    one, two = net.block(b"1"), net.block(b"2", view=1)
     left = replace(
-        table.finalized(one),
-        certificate=table.certificate(
-            VoteKind.FINALIZE, block_digest(one), signers=table.names[:5]
-        ),
+        net.finalized(one),
+        certificate=net.certificate(VoteKind.FINALIZE, block_digest(one), signers=net.names[:5]),
     )
     right = replace(
-        table.finalized(two),
-        certificate=table.certificate(
-            VoteKind.FINALIZE, block_digest(two), view=1, signers=table.names[2:]
+        net.finalized(two),
+        certificate=net.certificate(
+            VoteKind.FINALIZE, block_digest(two), view=1, signers=net.names[2:]
         ),
     )
-    assert find_fork_evidence(left, right, [], table.validators, table.run_id) == []
-    votes = {name: table.timeout(name, 0).vote for name in table.names[2:]}
-    timeouts = make_timeout_certificate(votes, table.validators, None)
-    found = find_fork_evidence(left, right, [timeouts], table.validators, table.run_id)
+    assert find_fork_evidence(left, right, [], net.validators, net.run_id) == []
+    votes = {name: net.timeout(name, 0).vote for name in net.names[2:]}
+    timeouts = make_timeout_certificate(votes, net.validators, None)
+    found = find_fork_evidence(left, right, [timeouts], net.validators, net.run_id)
     assert [e.accused for e in found] == ["p2", "p3", "p4"]
-    assert all(is_double_vote_proof(e, table.keys[e.accused].public) for e in found)
+    assert all(is_double_vote_proof(e, net.keys[e.accused].public) for e in found)
 
 
-def test_equal_blocks_with_different_signers_convict_nobody(table: ScriptedValidators) -> None:
-    block = table.block(b"1")
+def test_equal_blocks_with_different_signers_convict_no_one(net: ScriptedValidators) -> None:
+    block = net.block(b"1")
     left, right = (
-        table.finalized(block),
+        net.finalized(block),
         replace(
-            table.finalized(block),
+            net.finalized(block),
             certificate=(
-                table.certificate(VoteKind.FINALIZE, block_digest(block), signers=table.names[2:])
+                net.certificate(VoteKind.FINALIZE, block_digest(block), signers=net.names[2:])
             ),
         ),
     )
     assert left != right
-    assert find_fork_evidence(left, right, [], table.validators, table.run_id) == []
+    assert find_fork_evidence(left, right, [], net.validators, net.run_id) == []
 
 
 # -- votes
 
 
-def test_every_field_of_a_vote_is_signed(table: ScriptedValidators) -> None:
-    vote = table.vote("p2", VoteKind.PREPARE, b"1" * 32)
-    public = table.keys["p2"].public
-    assert vote_is_signed(public, table.run_id, vote)
+def test_every_field_of_a_vote_is_signed(net: ScriptedValidators) -> None:
+    vote = net.vote("p2", VoteKind.PREPARE, b"1" * 32)
+    public = net.keys["p2"].public
+    assert vote_is_signed(public, net.run_id, vote)
     assert not vote_is_signed(public, bytes(32), vote)
     for change in (
         {"kind": VoteKind.FINALIZE},
@@ -343,15 +336,15 @@ def test_every_field_of_a_vote_is_signed(table: ScriptedValidators) -> None:
         {"author": "p3"},
         {"signature": bytes(64)},
     ):
-        assert not vote_is_signed(public, table.run_id, replace(vote, **change)), change
+        assert not vote_is_signed(public, net.run_id, replace(vote, **change)), change
 
 
-def test_the_digest_of_a_block_does_not_depend_on_the_view(table: ScriptedValidators) -> None:
-    block = table.block(b"1")
-    at_0 = table.proposal(block)
-    at_7 = table.proposal(block, view=7, justification=table.timeouts(6))
+def test_the_block_digest_does_not_depend_on_the_view(net: ScriptedValidators) -> None:
+    block = net.block(b"1")
+    at_0 = net.proposal(block)
+    at_7 = net.proposal(block, view=7, justification=net.timeouts(6))
     assert at_0.vote.digest == at_7.vote.digest == block_digest(block)
     assert make_certificate(
-        {n: table.vote(n, VoteKind.PREPARE, at_0.vote.digest) for n in table.names},
-        table.validators,
+        {n: net.vote(n, VoteKind.PREPARE, at_0.vote.digest) for n in net.names},
+        net.validators,
     ).digest == block_digest(block)

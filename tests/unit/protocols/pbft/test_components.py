@@ -1,4 +1,4 @@
-"""Mempool, leaders, catching up, configuration and the other small parts."""
+"""The mempool, leader schedule, block sync, configuration, height state and outbox."""
 
 import pytest
 
@@ -38,7 +38,7 @@ from torchbft.sim.pbft.toy_app import ToyApplication
 # -- mempool
 
 
-def test_transactions_wait_in_order_each_once() -> None:
+def test_the_mempool_is_ordered_and_deduplicated() -> None:
     mempool = Mempool(ToyApplication())
     assert [mempool.add(tx, None) for tx in (b"b", b"a", b"b")] == [True, True, False]
     assert mempool.pending() == (b"b", b"a")
@@ -47,7 +47,7 @@ def test_transactions_wait_in_order_each_once() -> None:
     assert mempool.pending() == (b"a",)
 
 
-def test_what_the_application_refuses_does_not_wait() -> None:
+def test_the_mempool_drops_what_the_application_rejects() -> None:
     application = ToyApplication()
     mempool = Mempool(application)
     mempool.add(b"1", None)
@@ -59,21 +59,21 @@ def test_what_the_application_refuses_does_not_wait() -> None:
 
 
 @pytest.mark.parametrize("tx", [b"", bytes(MAX_TX_BYTES + 1)])
-def test_a_transaction_has_a_size(tx: bytes) -> None:
+def test_empty_and_oversized_transactions_are_rejected(tx: bytes) -> None:
     assert not Mempool(ToyApplication()).add(tx, None)
 
 
-def test_one_sender_has_a_share_of_the_room_only() -> None:
+def test_each_sender_has_a_mempool_quota() -> None:
     mempool = Mempool(ToyApplication())
-    liar, honest = PeerId("liar"), PeerId("honest")
-    taken = sum(mempool.add(b"%d" % i, liar) for i in range(2 * MAX_PENDING_PER_SENDER))
+    flooder, honest = PeerId("flooder"), PeerId("honest")
+    taken = sum(mempool.add(b"%d" % i, flooder) for i in range(2 * MAX_PENDING_PER_SENDER))
     assert taken == MAX_PENDING_PER_SENDER
     assert mempool.add(b"x", honest)
     mempool.remove([b"0"])
-    assert mempool.add(b"again", liar), "room comes back"
+    assert mempool.add(b"again", flooder), "removal frees the quota"
 
 
-def test_the_whole_has_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_mempool_is_bounded_in_count_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool_module, "MAX_PENDING_TXS", 3)
     mempool = Mempool(ToyApplication())
     assert [mempool.add(b"%d" % i, None) for i in range(4)] == [True, True, True, False]
@@ -84,7 +84,7 @@ def test_the_whole_has_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     assert mempool.add(bytes([2]) * 4, None)
 
 
-def test_check_tx_is_not_asked_about_what_has_no_room() -> None:
+def test_check_tx_is_skipped_for_duplicate_and_oversized_transactions() -> None:
     class Counting(ToyApplication):
         asked = 0
 
@@ -115,7 +115,7 @@ def test_leaders_rotate_over_heights_and_views() -> None:
     assert {schedule.leader(Height(1), View(v)) for v in range(4)} == set(members(4).names)
 
 
-def test_a_leader_whose_turn_passed_is_skipped_for_a_while() -> None:
+def test_a_failed_leader_is_skipped_for_a_while() -> None:
     schedule, validators = LeaderSchedule(members(4)), members(4)
     schedule.record(Height(1), PeerId("p2"), validators)  # p1 led view 0 and failed
     last = 1 + SKIPPED_HEIGHTS
@@ -130,8 +130,8 @@ def test_a_leader_whose_turn_passed_is_skipped_for_a_while() -> None:
     assert "p1" in leaders
 
 
-def spell(failures: int) -> int:
-    """Heights for which p1 is skipped after so many failures in a row."""
+def penalty(failures: int) -> int:
+    """Return for how many heights p1 is skipped after this many consecutive failures."""
     schedule, validators, height = LeaderSchedule(members(4)), members(4), 0
     begun = 0
     while failures:
@@ -148,12 +148,12 @@ def spell(failures: int) -> int:
     return height - begun
 
 
-def test_spells_double_up_to_a_bound() -> None:
-    assert [spell(n) for n in (1, 2, 3)] == [16, 32, 64]
-    assert spell(MAX_DOUBLINGS + 3) == SKIPPED_HEIGHTS * 2**MAX_DOUBLINGS
+def test_the_penalty_doubles_up_to_a_limit() -> None:
+    assert [penalty(n) for n in (1, 2, 3)] == [16, 32, 64]
+    assert penalty(MAX_DOUBLINGS + 3) == SKIPPED_HEIGHTS * 2**MAX_DOUBLINGS
 
 
-def test_at_most_f_are_skipped_the_latest_ones() -> None:
+def test_at_most_f_leaders_are_skipped() -> None:
     schedule, validators = LeaderSchedule(members(4)), members(4)
     schedule.record(Height(1), PeerId("p3"), validators)  # p1 and p2 failed, but f = 1
     led = {schedule.leader(Height(2), View(v)) for v in range(4)}
@@ -162,18 +162,18 @@ def test_at_most_f_are_skipped_the_latest_ones() -> None:
     assert len({schedule.leader(Height(3), View(v)) for v in range(4)}) == 3
 
 
-def test_skipping_follows_power() -> None:
+def test_the_limit_on_skipped_leaders_is_in_voting_power() -> None:
     heavy = ValidatorSet(
         Validator(v.name, v.public, 5 if v.name == "p1" else 1) for v in members(7).validators
     )
-    schedule = LeaderSchedule(heavy)  # power 11, f = 3: p1 alone is more
+    schedule = LeaderSchedule(heavy)  # total power 11 and f = 3, so p1 alone exceeds f
     schedule.record(Height(1), PeerId("p2"), heavy)
     assert "p1" in {schedule.leader(Height(2), View(v)) for v in range(7)}
 
 
-def test_a_schedule_is_a_function_of_the_chain() -> None:
+def test_the_schedule_depends_only_on_the_chain() -> None:
     one, two = LeaderSchedule(members(7)), LeaderSchedule(members(7))
-    for height, proposer in enumerate(["p2", "p2", "p5", "stranger", "p0", "p6"], 1):
+    for height, proposer in enumerate(["p2", "p2", "p5", "outsider", "p0", "p6"], 1):
         one.record(Height(height), PeerId(proposer), members(7))
         two.record(Height(height), PeerId(proposer), members(7))
     views = [View(v) for v in range(7)]
@@ -192,7 +192,7 @@ def test_history_serves_bounded_batches() -> None:
     assert history.batch(Height(50), Height(50)) == ()
 
 
-def test_a_batch_stays_below_its_bytes_but_holds_one_block() -> None:
+def test_a_batch_respects_the_byte_limit_but_holds_at_least_one_block() -> None:
     history = BlockHistory(())
     for height, size in ((1, BATCH_BYTES // 2), (2, BATCH_BYTES // 2), (3, 1), (4, BATCH_BYTES)):
         history.append(Height(height), bytes(size))
@@ -200,7 +200,7 @@ def test_a_batch_stays_below_its_bytes_but_holds_one_block() -> None:
     assert list(map(len, history.batch(Height(4), Height(5)))) == [BATCH_BYTES]
 
 
-def test_old_blocks_leave_memory_and_come_from_the_host() -> None:
+def test_evicted_blocks_are_read_from_the_log() -> None:
     log: list[bytes] = []
     history = BlockHistory(log)
     for height in range(1, 41):
@@ -214,20 +214,20 @@ def test_old_blocks_leave_memory_and_come_from_the_host() -> None:
 
 def test_early_messages_are_bounded_per_sender() -> None:
     early = EarlyMessages()
-    liar, honest = PeerId("liar"), PeerId("honest")
+    flooder, honest = PeerId("flooder"), PeerId("honest")
     for i in range(2 * EARLY_MESSAGES):
-        early.hold(liar, b"%d" % i)
+        early.hold(flooder, b"%d" % i)
     early.hold(honest, b"mine")
     early.hold(honest, b"mine")
     early.hold(honest, bytes(5 * 1024 * 1024))
-    assert early.senders() == [liar, honest]
+    assert early.senders() == [flooder, honest]
     released = early.release()
     assert len(released) == EARLY_MESSAGES + 1
     assert released[-1] == (honest, b"mine")
     assert early.release() == []
 
 
-def test_one_peer_is_served_at_a_bounded_rate() -> None:
+def test_responses_are_rate_limited_per_peer() -> None:
     out, at_height_2 = Outbox(), HeightState(Height(2), members(4))
     sync = BlockSync(PeerId("p0"), [b"block 1"], out)
 
@@ -240,7 +240,7 @@ def test_one_peer_is_served_at_a_bounded_rate() -> None:
     assert responses("a", 1.0) == 1
 
 
-def test_questions_have_a_rate_too() -> None:
+def test_block_requests_are_rate_limited() -> None:
     out, sent = Outbox(), []
     sync = BlockSync(PeerId("p0"), (), out)
     for now in (0.0, REQUEST_INTERVAL * 0.9, REQUEST_INTERVAL):
@@ -262,12 +262,12 @@ def test_questions_have_a_rate_too() -> None:
         {"max_block_bytes": MAX_BLOCK_BYTES + 1},
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings: dict[str, float]) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, float]) -> None:
     with raises(PreconditionError, "invalid-pbft-config"):
         PbftConfig(bytes(32), PeerId("a"), **settings)
 
 
-def test_an_application_hash_has_32_bytes() -> None:
+def test_an_application_hash_must_be_32_bytes() -> None:
     with pytest.raises(MisuseError):
         Tip(Height(0), bytes(32), b"short")
 
@@ -276,24 +276,24 @@ def state() -> HeightState:
     return HeightState(Height(1), members(4))
 
 
-def test_votes_of_a_window_of_views_are_kept() -> None:
+def test_votes_are_kept_for_a_window_of_views() -> None:
     height = state()
     height.enter(View(10), None)
     assert [v for v in range(30) if height.in_window(View(v))] == list(range(8, 19))
 
 
-def test_entering_a_view_forgets_old_votes() -> None:
-    table, height = ScriptedValidators(), state()
+def test_entering_a_view_drops_old_votes() -> None:
+    net, height = ScriptedValidators(), state()
     for view in range(6):
-        vote = table.vote(PeerId("p1"), VoteKind.PREPARE, b"d" * 32, view=view)
+        vote = net.vote(PeerId("p1"), VoteKind.PREPARE, b"d" * 32, view=view)
         height.slot(VoteKind.PREPARE, View(view))[PeerId("p1")] = vote
     height.enter(View(5), None)
     assert sorted(view for _, view in height.votes) == [3, 4, 5]
 
 
-def test_blocks_of_one_height_are_bounded_and_the_lock_stays() -> None:
-    table, height = ScriptedValidators(), state()
-    blocks = [(bytes([i]) * 32, table.block(b"%d" % i)) for i in range(2 * MAX_BODIES)]
+def test_stored_blocks_are_bounded_and_the_locked_one_is_kept() -> None:
+    net, height = ScriptedValidators(), state()
+    blocks = [(bytes([i]) * 32, net.block(b"%d" % i)) for i in range(2 * MAX_BODIES)]
     locked = blocks[0][0]
     height.signed.learn(Certificate(VoteKind.PREPARE, Height(1), View(0), locked, (), ()))
     for digest, block in blocks:
@@ -303,7 +303,7 @@ def test_blocks_of_one_height_are_bounded_and_the_lock_stays() -> None:
     assert blocks[-1][0] in height.bodies
 
 
-def test_only_what_others_may_need_is_repeated() -> None:
+def test_only_messages_that_peers_may_need_are_resent() -> None:
     height = state()
     for kind, view in (
         (VoteKind.PREPARE, 0),
@@ -319,7 +319,7 @@ def test_only_what_others_may_need_is_repeated() -> None:
     assert height.messages_to_resend() == [b"PREPARE 2", b"FINALIZE 1"]
 
 
-def test_effects_come_out_in_the_order_of_the_contract() -> None:
+def test_effects_are_ordered_persist_send_apply() -> None:
     out = Outbox()
     out.apply("applied")
     out.send(PeerId("a"), HeightStatus(Height(1)))

@@ -1,4 +1,4 @@
-"""C29: a validator that restarts signs nothing twice, forgets no lock, and finds its way back."""
+"""A restarted validator never double-signs, keeps its lock, and halts on an unusable log."""
 
 import pytest
 
@@ -22,193 +22,192 @@ from torchbft.protocols.pbft.state import Finalized
 from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
-def messages(table: ScriptedValidators) -> list[bytes]:
-    return [e.message for e in table.effects if isinstance(e, Broadcast)]
+def messages(net: ScriptedValidators) -> list[bytes]:
+    return [e.message for e in net.effects if isinstance(e, Broadcast)]
 
 
-def test_c29_a_restarted_leader_sends_its_proposal_again_and_no_other() -> None:
-    table = ScriptedValidators(me=1)
-    table.give_tx(b"1")
-    before = messages(table)
-    table.restart()
-    assert messages(table) == before
-    table.give_tx(b"2")
-    assert table.sent(Proposal) == []
+def test_a_restarted_leader_resends_its_proposal_and_signs_no_other() -> None:
+    net = ScriptedValidators(me=1)
+    net.give_tx(b"1")
+    before = messages(net)
+    net.restart()
+    assert messages(net) == before
+    net.give_tx(b"2")
+    assert net.sent(Proposal) == []
 
 
-def test_c29_a_restarted_validator_prepares_no_second_block() -> None:
-    table = ScriptedValidators()
-    table.give("p1", table.proposal(table.block(b"1")))
-    before = messages(table)
-    table.restart()
-    assert messages(table) == before
-    table.give("p1", table.proposal(table.block(b"2")))
-    assert table.voted(VoteKind.PREPARE) == []
+def test_a_restarted_validator_prepares_no_second_block() -> None:
+    net = ScriptedValidators()
+    net.give("p1", net.proposal(net.block(b"1")))
+    before = messages(net)
+    net.restart()
+    assert messages(net) == before
+    net.give("p1", net.proposal(net.block(b"2")))
+    assert net.voted(VoteKind.PREPARE) == []
 
 
-def test_c29_the_lock_survives() -> None:
-    table = ScriptedValidators()
-    block = table.block(b"1")
-    table.give("p1", table.proposal(block))
+def test_the_lock_survives_a_restart() -> None:
+    net = ScriptedValidators()
+    block = net.block(b"1")
+    net.give("p1", net.proposal(block))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
-    assert len(table.voted(VoteKind.FINALIZE)) == 1
-    table.restart()
-    table.wait(2.1)
-    [vote] = table.voted(VoteKind.TIME_OUT)
+        net.give(name, net.vote(name, VoteKind.PREPARE, block_digest(block)))
+    assert len(net.voted(VoteKind.FINALIZE)) == 1
+    net.restart()
+    net.wait(2.1)
+    [vote] = net.voted(VoteKind.TIME_OUT)
     assert vote.high == 1
 
 
-def test_c29_a_time_out_survives() -> None:
-    table = ScriptedValidators()
-    table.give_tx(b"1")
-    table.wait(2.1)
-    [timeout] = table.sent(Timeout)
-    table.restart()
-    assert table.sent(Timeout) == [timeout]
-    table.give("p1", table.proposal(table.block(b"1")))
-    assert table.voted(VoteKind.PREPARE) == []
+def test_a_timeout_survives_a_restart() -> None:
+    net = ScriptedValidators()
+    net.give_tx(b"1")
+    net.wait(2.1)
+    [timeout] = net.sent(Timeout)
+    net.restart()
+    assert net.sent(Timeout) == [timeout]
+    net.give("p1", net.proposal(net.block(b"1")))
+    assert net.voted(VoteKind.PREPARE) == []
 
 
-def test_the_view_survives_with_its_proposal() -> None:
-    table = ScriptedValidators()
-    block = table.block(b"1", view=1)
-    table.give(table.leader(1), table.proposal(block, view=1, justification=table.timeouts(0)))
-    table.restart()
-    assert table.machine.view == 1
+def test_the_view_survives_a_restart() -> None:
+    net = ScriptedValidators()
+    block = net.block(b"1", view=1)
+    net.give(net.leader(1), net.proposal(block, view=1, justification=net.timeouts(0)))
+    net.restart()
+    assert net.machine.view == 1
 
 
-def test_what_led_to_a_view_survives_a_time_out_of_it() -> None:
-    """A liar may have shown it to us alone. We sign nothing in the view before any more, and the
-    others could never leave that."""
-    table = ScriptedValidators()
-    table.give("p1", table.timeouts(0))
-    table.wait(10.0)
-    assert {vote.view for vote in table.voted(VoteKind.TIME_OUT)} == {1}
-    table.restart()
-    assert table.machine.view == 1
-    table.wait(10.0)
-    assert table.timeouts(0) in table.sent(TimeoutCertificate)
+def test_the_timeout_certificate_survives_a_restart_after_timing_out() -> None:
+    """An attacker may have sent it to us alone, and the others cannot change views without us."""
+    net = ScriptedValidators()
+    net.give("p1", net.timeouts(0))
+    net.wait(10.0)
+    assert {vote.view for vote in net.voted(VoteKind.TIME_OUT)} == {1}
+    net.restart()
+    assert net.machine.view == 1
+    net.wait(10.0)
+    assert net.timeouts(0) in net.sent(TimeoutCertificate)
 
 
-def test_a_block_that_was_prepared_can_be_handed_out_after_a_restart() -> None:
-    table = ScriptedValidators()
-    block = table.block(b"1")
-    table.give("p1", table.proposal(block))
-    table.restart()
+def test_a_prepared_block_survives_a_restart() -> None:
+    net = ScriptedValidators()
+    block = net.block(b"1")
+    net.give("p1", net.proposal(block))
+    net.restart()
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
+        net.give(name, net.vote(name, VoteKind.PREPARE, block_digest(block)))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, VoteKind.FINALIZE, block_digest(block)))
-    assert [f.block for f in table.applied(Finalized)] == [block]
+        net.give(name, net.vote(name, VoteKind.FINALIZE, block_digest(block)))
+    assert [f.block for f in net.applied(Finalized)] == [block]
 
 
 def with_blocks(count: int) -> ScriptedValidators:
-    table = ScriptedValidators()
+    net = ScriptedValidators()
     for i in range(count):
-        block = table.finalized(table.block(b"%d" % i))
-        table.give("p1", BlockBatch(table.machine.height, (encode(block),)))
-    assert table.machine.height == count + 1
-    return table
+        block = net.finalized(net.block(b"%d" % i))
+        net.give("p1", BlockBatch(net.machine.height, (encode(block),)))
+    assert net.machine.height == count + 1
+    return net
 
 
-def test_finalized_blocks_are_executed_again() -> None:
-    table = with_blocks(5)
-    tip, state = table.machine.tip, table.application.info()
-    table.restart()
-    assert table.machine.tip == tip
-    assert table.application.info() == state
-    assert table.applied(Finalized) == [], "they were reported before"
+def test_finalized_blocks_are_replayed() -> None:
+    net = with_blocks(5)
+    tip, state = net.machine.tip, net.application.info()
+    net.restart()
+    assert net.machine.tip == tip
+    assert net.application.info() == state
+    assert net.applied(Finalized) == [], "they were reported before"
 
 
-def test_votes_beyond_the_blocks_count_when_their_height_comes() -> None:
-    """The blocks were lost, the votes were not: nothing of the later height is signed again."""
-    table = with_blocks(2)
-    block = table.block(b"late")
-    table.give(table.leader(), table.proposal(block))
-    [vote] = table.voted(VoteKind.PREPARE)
-    blocks = table.records["blocks"]
-    table.restart({"votes": table.records["votes"], "blocks": []})
-    assert table.machine.height == 1
-    table.give("p1", BlockBatch(table.machine.height, tuple(blocks)))
-    assert table.machine.height == 3
-    table.give(table.leader(), table.proposal(table.block(b"another")))
-    assert table.voted(VoteKind.PREPARE) == []
-    table.wait(1.0)
-    assert vote in table.sent(Vote)
+def test_votes_beyond_the_block_log_are_restored_at_their_height() -> None:
+    """The block log was lost but the vote log was not, so the later height is not signed again."""
+    net = with_blocks(2)
+    block = net.block(b"late")
+    net.give(net.leader(), net.proposal(block))
+    [vote] = net.voted(VoteKind.PREPARE)
+    blocks = net.records["blocks"]
+    net.restart({"votes": net.records["votes"], "blocks": []})
+    assert net.machine.height == 1
+    net.give("p1", BlockBatch(net.machine.height, tuple(blocks)))
+    assert net.machine.height == 3
+    net.give(net.leader(), net.proposal(net.block(b"another")))
+    assert net.voted(VoteKind.PREPARE) == []
+    net.wait(1.0)
+    assert vote in net.sent(Vote)
 
 
-def test_lost_signing_state_halts() -> None:
-    table = with_blocks(2)
+def test_a_missing_vote_log_halts() -> None:
+    net = with_blocks(2)
     with raises(HaltError, "vote-log-missing") as caught:
-        table.restart({"blocks": table.records["blocks"]})
+        net.restart({"blocks": net.records["blocks"]})
     assert caught.value.hint
 
 
 @pytest.mark.parametrize("fields", [(bytes(32), None), (None, bytes(32))])
-def test_signing_state_of_another_key_or_run_halts(fields) -> None:
-    table = ScriptedValidators()
+def test_a_vote_log_of_another_key_or_run_halts(fields) -> None:
+    net = ScriptedValidators()
     run_id, public = fields
-    own = (run_id or table.run_id, public or table.keys["p0"].public)
+    own = (run_id or net.run_id, public or net.keys["p0"].public)
     with raises(HaltError, "vote-log-mismatch"):
-        table.restart({"votes": [encode(SignerRecord(*own))]})
+        net.restart({"votes": [encode(SignerRecord(*own))]})
 
 
-def test_a_log_that_begins_elsewhere_halts() -> None:
-    table = ScriptedValidators()
-    table.give("p1", table.proposal(table.block(b"1")))
+def test_a_vote_log_without_its_start_halts() -> None:
+    net = ScriptedValidators()
+    net.give("p1", net.proposal(net.block(b"1")))
     with raises(HaltError, "vote-log-missing"):
-        table.restart({"votes": table.records["votes"][1:]})
+        net.restart({"votes": net.records["votes"][1:]})
     with raises(HaltError, "vote-log-missing"):
-        table.restart({"votes": table.records["votes"][:1] * 2})
+        net.restart({"votes": net.records["votes"][:1] * 2})
 
 
-def test_an_unreadable_record_is_named() -> None:
-    table = ScriptedValidators()
+def test_an_unreadable_record_is_reported_with_its_log() -> None:
+    net = ScriptedValidators()
     with raises(StorageError, "unreadable-record") as caught:
-        table.restart({"votes": [*table.records["votes"], b"\x00"]})
+        net.restart({"votes": [*net.records["votes"], b"\x00"]})
     assert caught.value.where == "votes"
     assert "record 1" in caught.value.what
-    table = ScriptedValidators()
+    net = ScriptedValidators()
     with raises(StorageError, "unreadable-record") as caught:
-        table.restart({"votes": table.records["votes"], "blocks": [b"\x00"]})
+        net.restart({"votes": net.records["votes"], "blocks": [b"\x00"]})
     assert caught.value.where == "blocks"
 
 
-def test_blocks_that_do_not_chain_halt() -> None:
-    table = with_blocks(3)
-    first, second, third = table.records["blocks"]
+def test_a_broken_block_log_halts() -> None:
+    net = with_blocks(3)
+    first, second, third = net.records["blocks"]
     for blocks in ([first, third], [second], [first, first]):
         with raises(HaltError, "broken-block-chain"):
-            table.restart({"votes": table.records["votes"], "blocks": blocks})
+            net.restart({"votes": net.records["votes"], "blocks": blocks})
 
 
-def test_an_application_with_a_past_is_our_own_mistake() -> None:
-    table = with_blocks(1)
-    application = table.application
-    arguments = (table.config, table.keys["p0"], table.validators, application, lambda p: True)
+def test_the_application_must_start_at_genesis() -> None:
+    net = with_blocks(1)
+    application = net.application
+    arguments = (net.config, net.keys["p0"], net.validators, application, lambda p: True)
     with pytest.raises(MisuseError, match="height 1"):
-        type(table.machine)(*arguments, {})
+        type(net.machine)(*arguments, {})
 
 
-def test_signing_state_older_than_the_ledger_halts() -> None:
-    """The votes come from a backup: a certificate shows a vote that they do not hold."""
-    table = ScriptedValidators()
-    backup = {log: list(records) for log, records in table.records.items()}
-    block = table.block(b"1")
-    table.give("p1", table.proposal(block))
+def test_a_stale_vote_log_halts() -> None:
+    """The vote log is restored from a backup, and a certificate shows a vote that it lacks."""
+    net = ScriptedValidators()
+    backup = {log: list(records) for log, records in net.records.items()}
+    block = net.block(b"1")
+    net.give("p1", net.proposal(block))
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, VoteKind.PREPARE, block_digest(block)))
-    [mine] = table.voted(VoteKind.FINALIZE)
+        net.give(name, net.vote(name, VoteKind.PREPARE, block_digest(block)))
+    [mine] = net.voted(VoteKind.FINALIZE)
     for name in ("p1", "p2"):
-        table.give(name, table.vote(name, VoteKind.FINALIZE, block_digest(block)))
-    [finalized] = table.records["blocks"]
+        net.give(name, net.vote(name, VoteKind.FINALIZE, block_digest(block)))
+    [finalized] = net.records["blocks"]
     assert mine.signature in decode_finalized(finalized).certificate.signatures
-    whole = table.records
-    table.restart(backup)
+    whole = net.records
+    net.restart(backup)
     with raises(HaltError, "vote-log-stale") as caught:
-        table.give("p1", BlockBatch(Height(2), (finalized,)))
+        net.give("p1", BlockBatch(Height(2), (finalized,)))
     assert "height 1" in caught.value.what
-    table.restart({"votes": whole["votes"]})
-    table.give("p1", BlockBatch(Height(2), (finalized,)))
-    assert table.machine.height == 2, "with the whole log all is well"
+    net.restart({"votes": whole["votes"]})
+    net.give("p1", BlockBatch(Height(2), (finalized,)))
+    assert net.machine.height == 2, "the complete log does not halt"

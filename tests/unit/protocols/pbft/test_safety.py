@@ -1,4 +1,4 @@
-"""The safety rules one by one, and the claim at the head of ``safety.py`` by exhaustion."""
+"""Each voting rule of ``safety.py``, and an exhaustive check that together they never conflict."""
 
 from itertools import permutations
 
@@ -62,7 +62,7 @@ def test_rule_1_each_kind_is_signed_once_per_view() -> None:
     assert may_prepare(state, View(1), A, timeouts(0))
 
 
-def test_after_a_time_out_nothing_is_signed_in_that_view_or_before() -> None:
+def test_nothing_is_signed_in_or_before_a_view_after_timing_out() -> None:
     state = signed(vote(VoteKind.TIME_OUT, 3, NO_DIGEST))
     for view in range(4):
         assert not may_propose(state, View(view))
@@ -86,13 +86,15 @@ def test_after_a_time_out_nothing_is_signed_in_that_view_or_before() -> None:
         (2, B, timeouts(1, certificate(0, A)), "differs"),
     ],
 )
-def test_rule_2_what_justifies_a_proposal(view, digest, justification, reason) -> None:
+def test_rule_2_a_proposal_needs_a_matching_justification(
+    view, digest, justification, reason
+) -> None:
     found = justification_error(View(view), digest, justification)
     assert found is None if reason is None else reason in found
     assert may_prepare(VotingRecord(), View(view), digest, justification) == (reason is None)
 
 
-def test_what_must_be_proposed_again() -> None:
+def test_only_a_locked_block_must_be_proposed_again() -> None:
     assert required_digest(None) is None
     assert required_digest(timeouts(3)) is None
     assert required_digest(timeouts(3, certificate(1, B))) == B
@@ -103,14 +105,14 @@ def test_rule_3_a_finalize_vote_needs_a_prepare_certificate() -> None:
     assert not may_finalize(VotingRecord(), certificate(0, kind=VoteKind.FINALIZE))
 
 
-def test_rule_4_a_time_out_speaks_of_the_highest_certificate() -> None:
+def test_rule_4_a_timeout_carries_the_highest_certificate() -> None:
     state = VotingRecord()
     assert state.high_mark == 0
     for view in (1, 4, 2):
         state.learn(certificate(view))
     assert state.high.view == 4
     assert state.high_mark == 5
-    assert not may_time_out(state, View(3)), "a view before the certificate's was left long ago"
+    assert not may_time_out(state, View(3)), "no timeout in a view below the lock"
     assert may_time_out(state, View(4))
 
 
@@ -133,22 +135,21 @@ def test_rule_4_a_time_out_speaks_of_the_highest_certificate() -> None:
         (vote(VoteKind.FINALIZE, 1, A), vote(VoteKind.TIME_OUT, 0, NO_DIGEST, 0), False),
     ],
 )
-def test_what_contradicts(first: Vote, second: Vote, expected: bool) -> None:
+def test_which_pairs_of_votes_conflict(first: Vote, second: Vote, expected: bool) -> None:
     assert are_conflicting(first, second) is expected
     assert are_conflicting(second, first) is expected
 
 
-def test_no_order_of_events_makes_an_honest_validator_contradict_itself() -> None:
-    """Every order of two views' proposals, certificates and time-outs, with a restart anywhere:
-    whatever the rules allow is signed, and no two of the signed votes contradict each other."""
+def test_no_order_of_events_makes_an_honest_validator_sign_conflicting_votes() -> None:
+    """Try every order of two views' proposals, certificates and timeouts."""
     events = [
         ("proposal", 0, A),
         ("proposal", 0, B),
         ("certificate", 0, A),
-        ("time-out", 0, NO_DIGEST),
+        ("timeout", 0, NO_DIGEST),
         ("proposal", 1, A),
         ("certificate", 1, A),
-        ("time-out", 1, NO_DIGEST),
+        ("timeout", 1, NO_DIGEST),
     ]
     for order in permutations(events):
         state, votes = VotingRecord(), []

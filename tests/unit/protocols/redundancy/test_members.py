@@ -1,4 +1,4 @@
-"""Votes over a group's ledger, where members copy, equivocate, keep back and collude."""
+"""Votes among group members that copy, equivocate, withhold and collude."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from checks import raises
+from collective_calls import slow_except
 from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Send
@@ -40,7 +41,7 @@ REQUEST = sha256("test/request")
 
 
 class Colluder(attacks.CollectiveAgent):
-    """All of them answer the same wrong thing."""
+    """Gives the same wrong answer as every other colluder."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         ballot = Ballot(tensor.numpy().tobytes()[:SUBJECT_BYTES], ROOM)
@@ -51,26 +52,25 @@ class Colluder(attacks.CollectiveAgent):
 
 
 class Garbage(attacks.CollectiveAgent):
-    """Bytes that are no answer."""
+    """Sends a row that does not decode."""
 
     def contributes(self, tensor: Tensor) -> Tensor:
         return torch.full_like(tensor, 255) if len(tensor) == ROOM else tensor
 
 
-class Keeper(attacks.RevealWithholder):
-    """Keeps its opening back even from who asks for it. An answer that others gave as well needs no
-    bytes of its own."""
+class TotalWithholder(attacks.RevealWithholder):
+    """Withholds its reveal even on request, as another member's equal row would deliver it."""
 
     def on_effect(self, effect: Effect) -> list[Effect]:
-        told = attacks.statement_of(effect.message) if isinstance(effect, Send) else None
-        own = isinstance(told, CallReveal) and told.author == self.me and told.call > 1
+        sent = attacks.statement_of(effect.message) if isinstance(effect, Send) else None
+        own = isinstance(sent, CallReveal) and sent.author == self.me and sent.call > 1
         return [] if own else super().on_effect(effect)
 
 
-def gathered(
+def run_gather(
     group: CollectiveCluster, number: int, wanted: dict[PeerId, Gather]
 ) -> dict[PeerId, GatherResult]:
-    """Let all members make one call; what each honest one got."""
+    """Run one gather and return each honest member's outcome."""
     first = wanted[group.honest[0]]
     assert all((g.authors, g.size) == (first.authors, first.size) for g in wanted.values())
     spec = CallSpec(
@@ -84,17 +84,17 @@ def gathered(
     assert group.run(number)
     found = {}
     for name in group.honest:
-        desk = group.hosts[name]
-        decided = desk.decided[number]
+        host = group.hosts[name]
+        decided = host.decided[number]
         assert not decided.failure
         got = {
-            a: desk.tensors[number, leaf].numpy().tobytes() for a, (leaf,) in decided.leaves.items()
+            a: host.tensors[number, leaf].numpy().tobytes() for a, (leaf,) in decided.leaves.items()
         }
         found[name] = GatherResult(got, decided.excluded, decided.reveals)
     return found
 
 
-def voted(
+def run_vote(
     group: CollectiveCluster,
     answer: Callable[[PeerId], Any],
     *,
@@ -102,7 +102,7 @@ def voted(
     exact: bool = True,
     requests: dict[PeerId, bytes] | None = None,
 ) -> dict[PeerId, VoteResult]:
-    """A vote of all members; the decision of each honest one. A liar follows the first of them."""
+    """Run a vote and return each honest member's result. Attackers see the first one's gathers."""
     f = group.group.faults.f
 
     def member(name: PeerId) -> VoteSteps:
@@ -117,7 +117,7 @@ def voted(
     wanted = {name: next(each) for name, each in members.items()}
     decided: dict[PeerId, VoteResult] = {}
     for number in range(1, 9):
-        found = gathered(group, number, wanted)
+        found = run_gather(group, number, wanted)
         for name, each in members.items():
             try:
                 wanted[name] = each.send(found.get(name, found[group.honest[0]]))
@@ -143,10 +143,10 @@ def right(name: PeerId) -> str:
     return "right"
 
 
-def patient(lie: type[attacks.CollectiveAgent]) -> type[attacks.CollectiveAgent]:
-    """The same, but honest in the first call, whose failures are drawn last."""
+def after_the_draw(attack: type[attacks.CollectiveAgent]) -> type[attacks.CollectiveAgent]:
+    """Return the attack delayed until after the first call, so that its member can be drawn."""
 
-    class Patient(lie):  # type: ignore[misc, valid-type]
+    class Delayed(attack):  # type: ignore[misc, valid-type]
         def on_effect(self, effect: Effect) -> list[Effect]:
             statement = self.own_statement(effect)
             honest = statement is not None and statement.call == 1
@@ -155,57 +155,61 @@ def patient(lie: type[attacks.CollectiveAgent]) -> type[attacks.CollectiveAgent]
         def serves(self, asker: PeerId, fetch: FetchPart) -> bool:
             return fetch.call == 1 or super().serves(asker, fetch)
 
-    return Patient
+    return Delayed
 
 
 PROTOCOL = (
     attacks.Copier,
     attacks.CommitEquivocator,
-    Keeper,
+    TotalWithholder,
     attacks.MismatchedReveal,
     attacks.SilentMember,
 )
 
 
-@pytest.mark.parametrize("lie", [Colluder, Garbage, *map(patient, PROTOCOL)])
-def test_two_liars_of_seven_change_no_answer(lie: type) -> None:
-    """Whoever of them was drawn is known afterwards, and nobody else is."""
+@pytest.mark.parametrize(
+    "attack", slow_except([Colluder, Garbage, *map(after_the_draw, PROTOCOL)], Colluder)
+)
+def test_two_attackers_of_seven_cannot_change_the_answer(attack: type) -> None:
+    """Exactly those attackers that were drawn are reported."""
     met = 0
     for seed in range(6):
-        group = CollectiveCluster(7, seed=seed, liars={1: lie, 4: lie})
-        decided = agreed(voted(group, right))
+        group = CollectiveCluster(7, seed=seed, liars={1: attack, 4: attack})
+        decided = agreed(run_vote(group, right))
         assert decided.answer == "right"
         assert decided.risk == 0.0
-        lying = {group.names[1], group.names[4]} & {*decided.asked}
-        assert {*decided.outliers, *decided.failed} == lying
-        met += len(lying)
+        drawn_attackers = {group.names[1], group.names[4]} & {*decided.asked}
+        assert {*decided.outliers, *decided.failed} == drawn_attackers
+        met += len(drawn_attackers)
     assert met > 0
 
 
-@pytest.mark.parametrize("lie", [*PROTOCOL, attacks.Deserter, attacks.SelectiveRevealer])
-def test_who_breaks_the_protocol_of_the_draw_is_drawn_last(lie: type) -> None:
-    group = CollectiveCluster(7, liars={1: lie, 4: lie})
-    decided = agreed(voted(group, right))
+@pytest.mark.parametrize(
+    "attack", slow_except([*PROTOCOL, attacks.Deserter, attacks.SelectiveRevealer], attacks.Copier)
+)
+def test_members_that_disrupt_the_draw_are_asked_last(attack: type) -> None:
+    group = CollectiveCluster(7, liars={1: attack, 4: attack})
+    decided = agreed(run_vote(group, right))
     assert decided.answer == "right"
     assert {*decided.outliers, *decided.failed} <= {group.names[1], group.names[4]}
-    if lie is not attacks.SelectiveRevealer:  # who serves one member may be served by it
+    if attack is not attacks.SelectiveRevealer:  # the one member that it serves may relay its part
         assert len(decided.asked) == 3
         assert not {group.names[1], group.names[4]} & {*decided.asked}
 
 
-def test_f_plus_1_answer_while_nobody_lies() -> None:
+def test_only_f_plus_1_workers_run_when_all_are_honest() -> None:
     group, computed = CollectiveCluster(7), []
 
     def answer(name: PeerId) -> str:
         computed.append(name)
         return "right"
 
-    decided = agreed(voted(group, answer))
+    decided = agreed(run_vote(group, answer))
     assert len(decided.asked) == 3
     assert {*computed} == {*decided.asked}
 
 
-def test_whose_worker_breaks_down_is_replaced_and_never_held_to_it() -> None:
+def test_a_failing_worker_is_replaced_and_never_convicted() -> None:
     broken = 0
     for seed in range(8):
         group = CollectiveCluster(4, seed=seed, liars={1: Colluder})
@@ -215,50 +219,51 @@ def test_whose_worker_breaks_down_is_replaced_and_never_held_to_it() -> None:
                 raise UserCodeError("out of memory")
             return "right"
 
-        decided = agreed(voted(group, answer))
+        decided = agreed(run_vote(group, answer))
         assert decided.answer == "right"
         assert {*decided.outliers} <= {group.names[1]}
         for name, why in decided.failed.items():
             assert (name, why) == (group.names[0], WORKER_FAILED)
-            row, opening = decided.signed[name]
+            row, reveal = decided.signed[name]
             truth, _ = decided.signed[decided.agreeing[0]]
             others = [decided.signed[peer][1] for peer in decided.agreeing]
-            accusation = Evidence(Fault.OUTVOTED, name, 2, (row, opening, truth, *others))
+            accusation = Evidence(Fault.OUTVOTED, name, 2, (row, reveal, truth, *others))
             assert not vote_evidence.is_outlier_proof(accusation, group.group)
             broken += 1
     assert broken
 
 
-def test_colluders_get_through_a_small_committee_only_with_a_risk_that_is_told() -> None:
+@pytest.mark.slow
+def test_colluders_win_a_small_committee_only_with_a_reported_risk() -> None:
     for seed in range(15):
         group = CollectiveCluster(7, seed=seed, liars={0: Colluder, 1: Colluder})
-        decided = agreed(voted(group, right, k=3))
+        decided = agreed(run_vote(group, right, k=3))
         assert decided.risk == (pytest.approx(1 / 21) if len(decided.asked) == 2 else 0.0)
         assert decided.answer == "right" or decided.risk
 
 
-def test_kept_back_secrets_are_counted_in_the_risk() -> None:
+def test_withheld_secrets_increase_the_risk() -> None:
     group = CollectiveCluster(7, liars={0: attacks.RevealWithholder})
-    decided = agreed(voted(group, right, k=3))
+    decided = agreed(run_vote(group, right, k=3))
     assert decided.risk == pytest.approx(1 - (1 - 1 / 15) ** 2)  # 2 of the 6 in the draw
 
 
-def test_who_was_asked_something_else_is_told_so() -> None:
+def test_a_member_with_a_different_request_gets_a_failure() -> None:
     group = CollectiveCluster(4)
     other = group.names[3]
-    decisions = voted(group, right, requests={other: sha256("test/other")})
+    decisions = run_vote(group, right, requests={other: sha256("test/other")})
     assert decisions.pop(other).failure == OTHER_REQUEST
     assert agreed(decisions).answer == "right"
 
 
-def test_an_answer_larger_than_its_room_is_refused() -> None:
+def test_an_oversized_answer_is_rejected() -> None:
     with raises(PreconditionError, "answer-too-large") as caught:
         Ballot(bytes(SUBJECT_BYTES), ROOM).encode("x" * ROOM)
     assert "215" in caught.value.what
 
 
-def test_a_row_has_one_way_to_be_written() -> None:
-    """Otherwise a liar could agree, and leave the others without equal rows to show."""
+def test_rows_have_a_canonical_encoding() -> None:
+    """Otherwise an attacker could agree with a different row, leaving too few for evidence."""
     ballot, worker = Ballot(bytes(SUBJECT_BYTES), ROOM), PeerId("worker")
     row = ballot.encode("yes")
 
@@ -273,26 +278,26 @@ def test_a_row_has_one_way_to_be_written() -> None:
         assert isinstance(heard(other), WorkerFailed)
 
 
-def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
-    """Evidence is checked with the group's keys alone; changed, it proves nothing."""
+def test_evidence_against_an_outlier_verifies_offline() -> None:
+    """It needs only the group's keys, and any modification invalidates it."""
     for seed in range(9):
         group = CollectiveCluster(7, seed=seed, liars={1: Colluder, 4: Colluder})
-        decided = voted(group, right)[group.honest[0]]
+        decided = run_vote(group, right)[group.honest[0]]
         found = vote_evidence.find_outlier_evidence(decided, group.group)
         assert {*found} == {*decided.outliers}
         for accused, shown in found.items():
             assert vote_evidence.is_outlier_proof(shown, group.group)
-            row, opening, truth, *others = shown.statements
+            row, reveal, truth, *others = shown.statements
             honest = decided.agreeing[0]
             assert {accused, honest} <= {*group.names}
             changed = [
                 (honest, shown.statements),
-                (accused, (truth, opening, truth, *others)),
-                (accused, (row, opening, truth, others[0], others[0], others[0])),
+                (accused, (truth, reveal, truth, *others)),
+                (accused, (row, reveal, truth, others[0], others[0], others[0])),
                 (accused, (row, others[0], truth, *others)),
-                (accused, (INEXACT + row[1:], opening, INEXACT + truth[1:], *others)),
-                (accused, (row, opening, truth, opening, *others[1:])),
-                (accused, (row, opening[:-1], truth, *others)),
+                (accused, (INEXACT + row[1:], reveal, INEXACT + truth[1:], *others)),
+                (accused, (row, reveal, truth, reveal, *others[1:])),
+                (accused, (row, reveal[:-1], truth, *others)),
                 (accused, shown.statements[:-1]),
                 (accused, ()),
             ]
@@ -306,11 +311,11 @@ def test_an_outlier_is_convicted_before_who_was_not_there() -> None:
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_nobody_is_held_to_equal_bits_without_having_promised_them(exact: bool) -> None:
+def test_only_exact_votes_produce_evidence(exact: bool) -> None:
     outliers, convicted = set(), set()
     for seed in range(8):
         group = CollectiveCluster(4, seed=seed)
-        decided = voted(group, one_differs, exact=exact)[group.names[0]]
+        decided = run_vote(group, one_differs, exact=exact)[group.names[0]]
         outliers |= {*decided.outliers}
         convicted |= {*vote_evidence.find_outlier_evidence(decided, group.group)}
     assert outliers == {"peer-00"}

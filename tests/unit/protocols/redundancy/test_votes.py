@@ -1,4 +1,4 @@
-"""Votes among workers that lie: what 2f+1 promise, 2f cannot, and small committees risk."""
+"""Votes among Byzantine workers: what 2f+1 guarantee, why 2f do not, and small-committee risk."""
 
 import math
 from itertools import combinations
@@ -29,11 +29,13 @@ RIGHT, WRONG = "right", "wrong"
 @settings(max_examples=400, deadline=None)
 @given(st.data())
 def test_2f_plus_1_workers_are_always_right(data: st.DataObject) -> None:
-    """The proposition: k = 2f+1, at most f Byzantine, deterministic execution."""
+    """Assumes k = 2f+1, at most f Byzantine workers, and deterministic execution."""
     f = data.draw(st.integers(0, 5))
     spare = data.draw(st.integers(0, 4))
-    lies = data.draw(st.lists(st.sampled_from([WRONG, "other", RIGHT, SILENT]), max_size=f))
-    answers = [*lies, *[RIGHT] * (2 * f + 1 + spare - len(lies))]
+    wrong_answers = data.draw(
+        st.lists(st.sampled_from([WRONG, "other", RIGHT, SILENT]), max_size=f)
+    )
+    answers = [*wrong_answers, *[RIGHT] * (2 * f + 1 + spare - len(wrong_answers))]
     order = data.draw(st.permutations(range(len(answers))))
     shuffled = [answers[i] for i in order]
     decided = vote(shuffled, data.draw(st.integers(0, 2**32)), f=f)
@@ -47,8 +49,7 @@ def test_2f_plus_1_workers_are_always_right(data: st.DataObject) -> None:
 
 @pytest.mark.parametrize("f", [1, 2, 3])
 def test_2f_workers_can_be_wrong(f: int) -> None:
-    """The negative control. f liars who agree look like the f honest ones, so whoever is content
-    with f equal answers is sometimes wrong, and whoever wants f+1 gets none."""
+    """Negative control: accepting f equal answers is sometimes wrong, and f+1 never agree."""
     answers = [RIGHT] * f + [WRONG] * f
     content = [vote(answers, seed, f=f - 1).answer for seed in range(40)]
     assert {RIGHT, WRONG} == {*content}
@@ -59,7 +60,7 @@ def test_2f_workers_can_be_wrong(f: int) -> None:
 
 
 @pytest.mark.parametrize("n", [1, 3, 5, 7, 13])
-def test_honest_workers_cost_f_plus_1_of_2f_plus_1(n: int) -> None:
+def test_only_f_plus_1_workers_are_asked_when_all_are_honest(n: int) -> None:
     f = (n - 1) // 2
     for seed in range(20):
         decided = vote([RIGHT] * n, seed)
@@ -67,7 +68,7 @@ def test_honest_workers_cost_f_plus_1_of_2f_plus_1(n: int) -> None:
         assert decided.outliers == ()
 
 
-def test_a_lie_makes_others_answer_and_is_flagged() -> None:
+def test_a_wrong_answer_escalates_the_vote_and_is_an_outlier() -> None:
     asked = set()
     for seed in range(30):
         decided = vote([WRONG, *[RIGHT] * 4], seed)
@@ -95,8 +96,8 @@ def test_an_answer_that_cannot_be_compared_is_an_outlier(error: type[Exception])
     assert met
 
 
-def test_a_small_committee_is_wrong_as_often_as_it_says() -> None:
-    """7 workers, 2 liars, k = 3, two asked first: 1 in 21."""
+def test_a_small_committee_is_wrong_as_often_as_its_risk_states() -> None:
+    """With 2 attackers among 7 workers and k = 3, both are asked first in 1 of 21 draws."""
     answers = [WRONG, WRONG, *[RIGHT] * 5]
     found = [vote(answers, seed, f=2, k=3) for seed in range(4000)]
     wrong = sum(decided.answer == WRONG for decided in found) / len(found)
@@ -110,7 +111,9 @@ def test_a_small_committee_is_wrong_as_often_as_it_says() -> None:
 @pytest.mark.parametrize(
     ("n", "f", "agreeing", "asked"), [(7, 2, 2, 2), (7, 2, 2, 3), (9, 4, 3, 4), (5, 2, 1, 1)]
 )
-def test_risk_is_counted_over_all_draws(n: int, f: int, agreeing: int, asked: int) -> None:
+def test_the_risk_matches_an_enumeration_of_all_draws(
+    n: int, f: int, agreeing: int, asked: int
+) -> None:
     draws = [*combinations(range(n), asked)]
     bad = sum(sum(worker < f for worker in drawn) >= agreeing for drawn in draws)
     committee = Committee(names(n), f)
@@ -118,7 +121,7 @@ def test_risk_is_counted_over_all_draws(n: int, f: int, agreeing: int, asked: in
     assert committee.risk(f + 1, asked) == 0.0
 
 
-def test_the_draw_follows_the_beacon_and_nothing_else() -> None:
+def test_the_draw_is_uniform_and_determined_by_the_beacon() -> None:
     committee = Committee(names(7))
     random = Random(0)
     firsts = [committee.draw(random.randbytes(32))[0] for _ in range(2100)]
@@ -127,7 +130,7 @@ def test_the_draw_follows_the_beacon_and_nothing_else() -> None:
     assert {*committee.draw(bytes(32), last=names(3))[4:]} == {*names(3)}
 
 
-def test_who_is_silent_is_replaced_after_the_time_out() -> None:
+def test_a_silent_worker_is_replaced_after_the_timeout() -> None:
     machine = VotingMachine(Committee(names(5)), number_apart, timeout=TIMEOUT)
     (first,) = machine.handle(BeginVote(bytes(32)), 0.0)
     assert isinstance(first, AskWorkers)
@@ -146,30 +149,32 @@ def test_who_is_silent_is_replaced_after_the_time_out() -> None:
     assert machine.deadline() is None
 
 
-def test_answers_that_nobody_asked_for_and_second_ones_do_not_count() -> None:
+def test_unsolicited_and_repeated_answers_are_ignored() -> None:
     machine = VotingMachine(Committee(names(5)), number_apart)
     (ask,) = machine.handle(BeginVote(bytes(32)), 0.0)
     assert isinstance(ask, AskWorkers)
-    stranger = next(name for name in names(5) if name not in ask.workers)
-    liar = ask.workers[0]
-    for worker in (stranger, PeerId("nobody"), liar, liar, liar):
+    unasked = next(name for name in names(5) if name not in ask.workers)
+    attacker = ask.workers[0]
+    for worker in (unasked, PeerId("nobody"), attacker, attacker, attacker):
         assert machine.handle(WorkerAnswered(worker, 9), 0.0) == []
-    machine.handle(WorkerAnswered(liar, 1), 0.0)  # it thinks again
-    said = [machine.handle(WorkerAnswered(worker, 1), 0.0) for worker in ask.workers[1:]]
-    assert all(isinstance(effect, AskWorkers) for effects in said for effect in effects)
+    machine.handle(WorkerAnswered(attacker, 1), 0.0)  # tries to change its answer
+    outputs = [machine.handle(WorkerAnswered(worker, 1), 0.0) for worker in ask.workers[1:]]
+    assert all(isinstance(effect, AskWorkers) for effects in outputs for effect in effects)
     with pytest.raises(MisuseError):
         machine.handle(BeginVote(bytes(32)), 0.0)
 
 
 @settings(max_examples=200, deadline=None)
 @given(st.data())
-def test_in_between_answers_end_near_an_honest_one(data: st.DataObject) -> None:
-    """Honest answers within ε of each other, liars anywhere: also at the edge of the ball."""
+def test_the_result_is_within_epsilon_of_an_honest_answer(data: st.DataObject) -> None:
+    """Honest answers are within ε of each other. Attackers may be anywhere, even at the edge."""
     f, epsilon = data.draw(st.integers(1, 4)), 1.0
     honest = data.draw(st.lists(st.floats(0, epsilon), min_size=f + 1, max_size=f + 4))
-    lies = data.draw(st.lists(st.floats(-3, 4), max_size=f))
-    spare = [0.5] * max(0, 2 * f + 1 - len(honest) - len(lies))
-    answers = dict(zip(names(len(honest + lies + spare)), honest + spare + lies, strict=True))
+    wrong_answers = data.draw(st.lists(st.floats(-3, 4), max_size=f))
+    spare = [0.5] * max(0, 2 * f + 1 - len(honest) - len(wrong_answers))
+    answers = dict(
+        zip(names(len(honest + wrong_answers + spare)), honest + spare + wrong_answers, strict=True)
+    )
     machine = VotingMachine(Committee(tuple(answers), f), number_apart, epsilon)
     decided = decide(machine, answers, data.draw(st.integers(0, 99)))
     assert min(abs(decided.answer - it) for it in honest + spare) <= epsilon
@@ -177,7 +182,7 @@ def test_in_between_answers_end_near_an_honest_one(data: st.DataObject) -> None:
     assert not {*truthful} & {*decided.outliers}
 
 
-def test_without_a_ball_a_median_is_between_the_honest_ones() -> None:
+def test_without_agreement_the_median_lies_among_the_honest_answers() -> None:
     answers = dict(zip(names(5), [1.0, 2.0, 3.0, 1e9, -1e9], strict=True))
 
     def median(values: list[float]) -> float:
@@ -200,6 +205,6 @@ def test_without_a_ball_a_median_is_between_the_honest_ones() -> None:
         (5, -2, -1, "too-few-workers"),
     ],
 )
-def test_committees_that_promise_nothing_are_refused(n: int, f: int, k: int, code: str) -> None:
+def test_invalid_committees_are_rejected(n: int, f: int, k: int, code: str) -> None:
     with raises(PreconditionError, code):
         Committee(names(n), f, k)

@@ -1,5 +1,4 @@
-"""The seeded swarm: safety and liveness over seeds, the same trace for the same seed, and mutants
-that it must catch."""
+"""The PBFT fuzzer: safety and liveness across seeds, determinism, and mutants it must catch."""
 
 import contextlib
 import subprocess
@@ -31,14 +30,15 @@ def test_a_seed_is_safe_and_then_live(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("peers", "byzantine"), [(1, 0), (2, 0), (4, 1), (10, 3)])
-def test_swarms_of_other_sizes(peers: int, byzantine: int) -> None:
+def test_clusters_of_other_sizes_are_safe_and_live(peers: int, byzantine: int) -> None:
     result = run(3, peers, byzantine)
     assert result.safety_violations == []
     assert result.liveness_failures == []
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
-    """Also under another hash seed: no order of a set may reach the trace."""
+    """The subprocess uses another hash seed, so set order must not affect the trace."""
     code = "from torchbft.sim.pbft.fuzz import run; print(run(11).trace_hash)"
     environment = {"PYTHONHASHSEED": "1", "PYTHONPATH": ":".join(sys.path)}
     command = [sys.executable, "-c", code]
@@ -46,7 +46,7 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     assert done.stdout.strip() == run(11).trace_hash != run(12).trace_hash
 
 
-def test_more_liars_than_can_be_tolerated_are_refused() -> None:
+def test_more_than_f_attackers_are_rejected() -> None:
     with raises(PreconditionError, "too-many-byzantine") as caught:
         run(0, 7, 3)
     assert "got 3" in caught.value.what
@@ -74,14 +74,14 @@ class TooSmall(FaultModel):
 def violations(seeds, **options) -> str:
     found = []
     for seed in seeds:
-        with contextlib.suppress(HaltError):  # a validator that notices by itself
+        with contextlib.suppress(HaltError):  # a validator may detect the mutation itself
             found += run(seed, **options).safety_violations
     return " ".join(found)
 
 
 def test_a_weakened_quorum_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fuzz._FuzzRun, "liveness_phase", lambda self: [])
-    found = violations((17, 23), faults=TooSmall(7))  # one swarm in six forks
+    found = violations((17, 23), faults=TooSmall(7))  # about one seed in six forks
     assert "another block" in found
     assert "bad certificate" in found
 
@@ -94,7 +94,7 @@ def forgetting_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(safety.VotingRecord, "learn", lambda self, certificate: None)
 
 
-def voting_after_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def voting_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         safety, "_is_open", lambda signed, kind, view: (kind, view) not in signed.votes
     )
@@ -111,7 +111,7 @@ def sending_before_persisting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Outbox, "drain", wrong)
 
 
-def a_disk_that_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+def skipping_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Disk, "sync", lambda self: None)
 
 
@@ -131,16 +131,16 @@ def losing_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (forgetting_votes, "signed twice", 3),
         (sending_before_persisting, "signed twice", 3),
-        (a_disk_that_lies, "signed twice", 5),
+        (skipping_fsync, "signed twice", 5),
         (forgetting_locks, "hid its certificate", 0),
         (losing_certificates, "hid its certificate", 17),
-        (voting_after_a_time_out, "hid its certificate", 0),
+        (voting_after_a_timeout, "hid its certificate", 0),
     ],
 )
 def test_a_mutant_is_reported_within_forty_seeds(
     monkeypatch: pytest.MonkeyPatch, mutate, symptom: str, first: int
 ) -> None:
-    """``first``: where to begin, so that the usual case is quick."""
+    """``first`` is a seed known to expose the mutant, so that the search is usually short."""
     mutate(monkeypatch)
     harsh = PbftFuzzParameters(
         NetworkConditions(loss=0.2, jitter=0.05), ("silent", "lock-hider"), 16, 4, 40, 0.005, 0.5
