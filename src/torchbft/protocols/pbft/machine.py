@@ -118,6 +118,7 @@ class PbftMachine:
         self._mempool = Mempool(application)
         self._builder = BlockBuilder(config, self._mempool, application, gate)
         self._voter = Voter(self._chain, self._signer, self._pacemaker, self._out, self._advance)
+        self._height_is_new = True  # messages buffered for this height have yet to be processed
         self._begin_height()
         self._replay(blocks)
 
@@ -294,7 +295,7 @@ class PbftMachine:
     def _begin_height(self) -> None:
         self._voter.state = self._chain.new_height()
         restore(self._voter.state, self._recorded, self._config.me)
-        self._height_is_new: bool = True
+        self._height_is_new = True
         self._builder.reset()
         self._restart_timers()
         if len(self._mempool):
