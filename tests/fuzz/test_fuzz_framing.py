@@ -1,4 +1,4 @@
-"""Any bytes, cut anywhere, on any kind of connection: values or one error, and bounded memory."""
+"""Arbitrary bytes, split anywhere, yield frames or one error and use bounded memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from torchbft.net import messages
 from torchbft.net.aead import SessionKeys, TrafficKey
-from torchbft.net.framing import HEAD, FrameDecoder, frame
+from torchbft.net.framing import HEADER, FrameDecoder, frame
 from torchbft.net.messages import (
     DATA,
     DONE,
@@ -28,9 +28,9 @@ from torchbft.net.messages import (
     Start,
     Want,
 )
-from torchbft.net.metering import Meter, Quota
-from torchbft.net.payloads.buffer_pool import Buffers
-from torchbft.net.payloads.connection import AHEAD_BYTES, Body, PayloadLink, Receiving
+from torchbft.net.metering import Meter, PeerQuota
+from torchbft.net.payloads.buffer_pool import BufferPool
+from torchbft.net.payloads.connection import READ_AHEAD_BYTES, FrameBody, PayloadLink, SegmentSink
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
@@ -47,22 +47,22 @@ def pieces(data: bytes, cuts: list[int]) -> list[bytes]:
 
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=400), st.lists(st.integers(0, 10**6), max_size=8))
-def test_any_stream_gives_frames_or_one_error(data: bytes, cuts: list[int]) -> None:
+def test_any_stream_yields_frames_or_one_error(data: bytes, cuts: list[int]) -> None:
     decoder, frames = FrameDecoder(LIMITS), []
     try:
         for piece in pieces(data, cuts):
             frames += decoder.feed(piece)
-            assert decoder.unfinished() <= HEAD.size + max(LIMITS.values())
+            assert len(decoder._pending) <= HEADER.size + max(LIMITS.values())
     except DecodeError:
         return
     assert (
         b"".join(frame(kind, body) for kind, body in frames)
-        == data[: len(data) - decoder.unfinished()]
+        == data[: len(data) - len(decoder._pending)]
     )
 
 
 class Transport(asyncio.Transport):
-    """Keeps what is written; answers as a socket would."""
+    """Records what is written."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__({"socket": sock})
@@ -88,55 +88,45 @@ class Transport(asyncio.Transport):
         pass
 
 
-class Sink(Receiving):
+class Sink(SegmentSink):
     def __init__(self, length: int) -> None:
-        self.length, self.reached, self.got = length, 0, b""
+        self.length, self.offset, self.data = length, 0, b""
 
-    def segment(self, link: PayloadLink, body: Body, release: Callable[[], None]) -> None:
-        self.reached += body.size
-        self.got += body.copy()
+    def add_segment(self, link: PayloadLink, body: FrameBody, release: Callable[[], None]) -> None:
+        self.offset += body.size
+        self.data += body.to_bytes()
         release()
 
 
 class Owner:
-    """Takes every offer of up to a kilobyte; counts what it is told."""
+    """A fake link pool that accepts transfers of up to 1 KiB and records what it receives."""
 
     def __init__(self) -> None:
-        self.meter, self.buffers = Meter(), Buffers()
+        self.meter, self.buffers = Meter(), BufferPool()
         self.limits = {**messages.frame_limits(4096), DATA: 1024}
-        self.told: list[object] = []
+        self.quotas: dict[PeerId, PeerQuota] = {}
+        self.messages: list[object] = []
         self.faults: list[tuple[Fault, str]] = []
         self.sink: Sink | None = None
-        self._quota = Quota()
 
-    def quota(self, peer: PeerId) -> Quota:
-        return self._quota
+    def add(self, link: PayloadLink) -> None: ...
+    def remove(self, link: PayloadLink) -> None: ...
 
-    def made(self, link: PayloadLink) -> None: ...
-    def lost(self, link: PayloadLink) -> None: ...
+    def on_message(self, link: PayloadLink, message: object) -> None:
+        self.messages.append(message)
+        if isinstance(message, Start) and message.offset <= message.length <= 1024:
+            link.sink = self.sink = Sink(message.length)
+            self.sink.offset = message.offset
 
-    def _note(self, link: PayloadLink, message: object) -> None:
-        self.told.append(message)
-
-    offered = wanted = done = refused = _note
-
-    def started(self, link: PayloadLink, start: Start) -> Receiving | None:
-        self.told.append(start)
-        if start.length > 1024 or start.offset > start.length:
-            return None
-        self.sink = Sink(start.length)
-        self.sink.reached = start.offset
-        return self.sink
-
-    def misbehaved(self, link: PayloadLink, fault: Fault, reason: str) -> None:
+    def penalize(self, link: PayloadLink, fault: Fault, reason: str) -> None:
         self.faults.append((fault, reason))
         link.abort(reason)
 
 
 def deliver(data: bytes, cuts: list[int], keys: SessionKeys | None = None) -> Owner:
-    """Feed a data connection as a transport would."""
+    """Feed bytes to a payload connection the way a transport would."""
 
-    async def story() -> Owner:
+    async def scenario() -> Owner:
         owner = Owner()
         link = PayloadLink(owner, PeerId("peer"), keys)
         near, far = socket.socketpair()
@@ -144,10 +134,10 @@ def deliver(data: bytes, cuts: list[int], keys: SessionKeys | None = None) -> Ow
         for piece in pieces(data, cuts):
             view = memoryview(piece)
             while view.nbytes and not link.reason:
-                room = link.get_buffer(-1)
-                assert 0 < len(room) <= max(AHEAD_BYTES, *owner.limits.values())
-                taken = min(len(room), view.nbytes)
-                room[:taken] = view[:taken]
+                buffer = link.get_buffer(-1)
+                assert 0 < len(buffer) <= max(READ_AHEAD_BYTES, *owner.limits.values())
+                taken = min(len(buffer), view.nbytes)
+                buffer[:taken] = view[:taken]
                 link.buffer_updated(taken)
                 view = view[taken:]
         link.connection_lost(None)
@@ -155,7 +145,7 @@ def deliver(data: bytes, cuts: list[int], keys: SessionKeys | None = None) -> Ow
         far.close()
         return owner
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
 MESSAGES = st.one_of(
@@ -174,7 +164,7 @@ MESSAGES = st.one_of(
     st.builds(lambda data: frame(DATA, data), st.binary(min_size=1, max_size=1024)),
     st.just(frame(DONE, encode(Done(ROOT)))),
     st.builds(lambda why: frame(REFUSE, encode(Refuse(ROOT, why))), st.text(max_size=40)),
-    st.builds(HEAD.pack, st.integers(0, 255), st.integers(0, 2**32 - 1)),
+    st.builds(HEADER.pack, st.integers(0, 255), st.integers(0, 2**32 - 1)),
     st.builds(frame, st.integers(0, 8), st.binary(max_size=80)),
     st.binary(max_size=40),
 )
@@ -182,29 +172,31 @@ MESSAGES = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(MESSAGES, max_size=8), st.lists(st.integers(0, 10**6), max_size=8))
-def test_a_data_connection_survives_any_frames(parts: list[bytes], cuts: list[int]) -> None:
-    """Messages reach the owner whole and typed, or the connection ends with one named fault."""
+def test_a_payload_connection_survives_any_frames(parts: list[bytes], cuts: list[int]) -> None:
+    """Messages arrive whole and typed, or the connection ends with one fault."""
     owner = deliver(b"".join(parts), cuts)
     assert len(owner.faults) <= 1
-    assert all(isinstance(message, msgspec.Struct) for message in owner.told)
+    assert all(isinstance(message, msgspec.Struct) for message in owner.messages)
     if owner.sink is not None:
-        assert owner.sink.reached <= owner.sink.length
+        assert owner.sink.offset <= owner.sink.length
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.binary(min_size=1, max_size=1024), st.lists(st.integers(0, 10**6), max_size=12))
-def test_a_payload_arrives_the_same_however_the_stream_is_cut(data: bytes, cuts: list[int]) -> None:
+def test_a_payload_does_not_depend_on_how_the_stream_is_split(data: bytes, cuts: list[int]) -> None:
     start = frame(START, encode(Start(ROOT, len(data), 0, b"")))
     owner = deliver(start + frame(DATA, data) + frame(DONE, encode(Done(ROOT))), cuts)
     assert owner.faults == []
     assert owner.sink is not None
-    assert owner.sink.got == data
-    assert owner.told[-1] == Done(ROOT)
+    assert owner.sink.data == data
+    assert owner.messages[-1] == Done(ROOT)
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.binary(min_size=64, max_size=400), st.lists(st.integers(0, 10**6), max_size=8))
-def test_bytes_that_nobody_sealed_say_nothing_and_name_nobody(data: bytes, cuts: list[int]) -> None:
+def test_unauthenticated_bytes_deliver_nothing_and_blame_no_peer(
+    data: bytes, cuts: list[int]
+) -> None:
     owner = deliver(data, cuts, SessionKeys(TrafficKey(bytes(32)), TrafficKey(bytes(32))))
-    assert owner.told == []
+    assert owner.messages == []
     assert owner.faults == []

@@ -1,1 +1,6 @@
-"""Sockets between members: one authenticated port, control messages and payloads apart."""
+"""Authenticated networking between peers.
+
+Each peer listens on one port (``endpoint``). On top of it, ``control`` carries small protocol
+messages, ``payloads`` transfers updates and checkpoints from disk to disk, and ``tensor_plane``
+transfers tensors of collective calls from memory to memory.
+"""

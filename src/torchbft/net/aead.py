@@ -1,16 +1,18 @@
-"""Encrypted data connections: TLS proves who is there and carries the keys, AES-256-GCM the bytes.
+"""Encrypted payload connections: TLS for authentication and keys, AES-256-GCM for the data.
 
-    mutual TLS 1.3 (``certificates.py``)
-    each side -> other     32 random bytes as TLS data: the key of what this side sends from now on
-    then, without TLS      frames: the head sealed | each 64 KiB of the body sealed
+::
 
-What is sealed goes under its number on the connection, so what was changed, moved, left out or
-repeated on the way does not open. TLS protects its own records like that (RFC 8446, sections 5.2
-and 5.3); ours are larger, cost a quarter of the processor time, and are opened on the thread that
-checks digests (docs/decisions/payload-encryption.md).
+    mutual TLS 1.3 handshake (``tls.py``)
+    each side -> other    32 random bytes as TLS data: the key for everything this side sends next
+    then, outside TLS     frames: one record for the header, and one per 64 KiB of the body
 
-Keys are drawn for one connection and forgotten with it: who steals an identity key later reads
-nothing of what was recorded. An end that is cut off needs no proof: the payload's length is known.
+A record's nonce is its sequence number, so a record that is modified, reordered, dropped or
+replayed fails to decrypt. TLS protects its own records the same way (RFC 8446, sections 5.2 and
+5.3). These records are larger, need a quarter of the CPU time, and can be decrypted on the thread
+that verifies digests. See docs/decisions/0010-payload-encryption.md.
+
+Keys are ephemeral, so a later theft of an identity key does not expose recorded traffic. Truncation
+needs no protection, because the receiver knows the payload's length.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import NamedTuple, TypeVar
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from torchbft.net.challenge import exactly
+from torchbft.net.framing import recv_exactly
 from torchbft.net.messages import chunk_count
 from torchbft.primitives.digests import CHUNK_BYTES, Buffer, blake3_digest
 from torchbft.primitives.errors import DecodeError
@@ -36,41 +38,46 @@ KEY_BYTES, NONCE_BYTES, TAG_BYTES = 32, 12, 16
 ENCRYPTED_CHUNK_BYTES = CHUNK_BYTES + TAG_BYTES
 
 CHUNKS_PER_KEY = 2**20
-"""64 GiB, then both sides derive the next key. RFC 8446, section 5.5, allows AES-GCM six times as
-many bytes under one."""
+"""Both sides derive a new key after 64 GiB. RFC 8446, section 5.5, allows six times as much for
+AES-GCM.
+"""
 
-_RECORD_HEAD = 5
-"""Of a TLS record: type, version, and as the last two bytes the length of what follows."""
+_TLS_HEADER_BYTES = 5
+"""A TLS record header: type (1), version (2) and length (2)."""
 
 T = TypeVar("T")
 
 
 class TamperedError(Exception):
-    """Bytes that are not what the other end sealed: somebody on the way, and so nobody's fault."""
+    """A record failed to decrypt. Anyone on the path can cause this, so the peer is not blamed."""
 
 
-def sealed_size(size: int) -> int:
-    """Bytes on the wire for so many plain ones."""
+def encrypted_size(size: int) -> int:
+    """Return the size on the wire of ``size`` plaintext bytes."""
     return size + chunk_count(size) * TAG_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class RecordCipher:
-    """A key, and the number of the next chunk under it. May be used on any thread."""
+    """A key and the sequence number of the first record in a reserved range. Thread-safe."""
 
     cipher: AESGCM
-    number: int
+    sequence: int
 
     def encrypt(self, index: int, chunk: Buffer) -> bytes:
-        """Seal the chunk that comes so many after the first."""
+        """Encrypt the chunk at position ``index`` of the range."""
         return self.cipher.encrypt(self._nonce(index), chunk, None)
 
     def encrypt_into(self, index: int, chunk: Buffer, into: memoryview) -> None:
-        """The same; ``into`` has room for the tag."""
+        """Like ``encrypt``, but write to ``into``, which must also have space for the tag."""
         self.cipher.encrypt_into(self._nonce(index), chunk, None, into)
 
     def decrypt(self, wire: memoryview, into: memoryview, first: int = 0) -> memoryview:
-        """The plain bytes of whole chunks, from this one on. Raises TamperedError."""
+        """Decrypt whole records from position ``first`` on. Return the filled part of ``into``.
+
+        Raises:
+            TamperedError: A record failed authentication.
+        """
         size = 0
         for index, at in enumerate(range(0, len(wire), ENCRYPTED_CHUNK_BYTES), first):
             chunk = wire[at : at + ENCRYPTED_CHUNK_BYTES]
@@ -83,76 +90,83 @@ class RecordCipher:
         return into[:size]
 
     def _nonce(self, index: int) -> bytes:
-        return (self.number + index).to_bytes(NONCE_BYTES, "big")
+        return (self.sequence + index).to_bytes(NONCE_BYTES, "big")
 
 
 class TrafficKey:
-    """What one side sends: its key, and how many chunks went under it."""
+    """The key and record counter for one direction of a connection.
+
+    Example:
+        >>> sender, receiver = TrafficKey(bytes(32)), TrafficKey(bytes(32))
+        >>> (record,) = sender.encrypt(b"update")
+        >>> bytes(receiver.reserve(6).decrypt(memoryview(record), memoryview(bytearray(6))))
+        b'update'
+    """
 
     def __init__(self, key: bytes) -> None:
         self._key, self._cipher, self._used = key, AESGCM(key), 0
 
     def reserve(self, size: int) -> RecordCipher:
-        """For the next so many plain bytes. Both ends must ask in the order of the wire."""
+        """Reserve nonces for ``size`` plaintext bytes. Both ends must call it in wire order."""
         if self._used >= CHUNKS_PER_KEY:
             self._key, self._used = blake3_digest("payload/next-key", self._key), 0
             self._cipher = AESGCM(self._key)
-        seal = RecordCipher(self._cipher, self._used)
+        cipher = RecordCipher(self._cipher, self._used)
         self._used += chunk_count(size)
-        return seal
+        return cipher
 
     def encrypt(self, data: Buffer) -> list[bytes]:
-        """All of some bytes, sealed chunk by chunk."""
-        plain, seal = memoryview(data), self.reserve(len(data))
+        """Encrypt ``data`` as one record per chunk."""
+        plain, cipher = memoryview(data), self.reserve(len(data))
         starts = range(0, len(plain), CHUNK_BYTES)
-        return [seal.encrypt(i, plain[at : at + CHUNK_BYTES]) for i, at in enumerate(starts)]
+        return [cipher.encrypt(i, plain[at : at + CHUNK_BYTES]) for i, at in enumerate(starts)]
 
 
 class SessionKeys(NamedTuple):
-    """Both directions of a connection, as one end sees them."""
+    """The keys for both directions of a connection, from one side's point of view."""
 
     sending: TrafficKey
     receiving: TrafficKey
 
 
-class Handshake:
-    """TLS on a socket for as long as it takes to exchange keys; reads no byte beyond its records.
+class KeyExchange:
+    """Runs TLS on a socket just long enough to exchange keys, never reading past a TLS record.
 
-    Raises ssl.SSLError, OSError, and DecodeError for what is no TLS.
+    The methods raise ``ssl.SSLError``, OSError or DecodeError.
     """
 
-    def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, listens: bool) -> None:
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._sock = sock
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        name = None if listens else "torchbft"
-        self.tls = context.wrap_bio(self._incoming, self._outgoing, listens, name)
+        name = None if server_side else "torchbft"
+        self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side, name)
 
-    async def prove(self) -> None:
-        """Each end proves to hold the key of a member; which one, the caller looks up."""
+    async def authenticate(self) -> None:
+        """Complete the TLS handshake. The caller then identifies the peer from ``tls``."""
         await self._drive(self.tls.do_handshake)
 
-    async def exchange(self) -> SessionKeys:
-        """Tell the other end our key, and learn its own."""
+    async def exchange_keys(self) -> SessionKeys:
+        """Send our traffic key and receive the peer's."""
         key = secrets.token_bytes(KEY_BYTES)
         await self._drive(lambda: self.tls.write(key))
         received = await self._drive(lambda: self.tls.read(KEY_BYTES))
         if len(received) != KEY_BYTES:
-            raise DecodeError("it sent no key")
+            raise DecodeError("the peer sent no traffic key", code="handshake-failed")
         return SessionKeys(TrafficKey(key), TrafficKey(received))
 
     async def _drive(self, call: Callable[[], T]) -> T:
-        """Carry records to and fro until TLS has what this call needs."""
+        """Exchange TLS records with the socket until ``call`` succeeds."""
         while True:
             try:
                 result = call()
             except ssl.SSLWantReadError:
                 await self._flush()
-                head = await exactly(self._sock, _RECORD_HEAD)
-                body = await exactly(self._sock, int.from_bytes(head[3:], "big"))
-                self._incoming.write(head + body)
+                header = await recv_exactly(self._sock, _TLS_HEADER_BYTES)
+                body = await recv_exactly(self._sock, int.from_bytes(header[3:], "big"))
+                self._incoming.write(header + body)
             except ssl.SSLError:
                 with contextlib.suppress(OSError):
-                    await self._flush()  # the alert: so that the other end can say what was wrong
+                    await self._flush()  # send the alert, so the peer can report the cause
                 raise
             else:
                 await self._flush()

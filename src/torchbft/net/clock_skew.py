@@ -1,11 +1,13 @@
-"""How far this machine's clock is off, by what other members say of theirs.
+"""Estimates this machine's clock skew from signed readings of the other members' clocks.
 
-    asker    -> introduction (``introduction.py``) | nonce (32)
-    listener -> its time, ns since 1970 (8) | signature over (run_id, listener, nonce, time) (64)
+::
 
-The signature keeps somebody on the path from setting a clock. Agreement of the embedded ledger
-needs no clock; CometBFT takes the time of its blocks from the votes, and a validator whose clock
-lags by a minute panics.
+    client -> preamble (``preamble.py``) | nonce (32)
+    server -> its time in ns since 1970 (8) | signature of (run_id, server, nonce, time) (64)
+
+The signature prevents an on-path attacker from forging a reading. The embedded PBFT engine needs no
+clock. CometBFT derives block times from votes, and a validator panics if its clock lags by a
+minute.
 """
 
 from __future__ import annotations
@@ -18,82 +20,93 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from torchbft.net.challenge import exactly
-from torchbft.net.preamble import introduction
+from torchbft.net.framing import recv_exactly
+from torchbft.net.preamble import encode_preamble
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SIGNATURE_BYTES, SigningKey, verify
 from torchbft.primitives.wire import encode
 
 SERVICE = 4
-"""In an introduction."""
+"""The service number in the preamble."""
 NONCE_BYTES, TIME_BYTES = 32, 8
 DOMAIN = "clock/answer"
 TOLERANCE = 10.0
-"""Seconds. Clocks that are set by the network differ by a tenth of one; the engine's own bound
-is 60."""
-ASK_SECONDS = 3.0
-"""For one member: a connection and a question round the globe take under one."""
+"""Seconds of skew that are tolerated. NTP keeps clocks within about 0.1 s, and CometBFT's own limit
+is 60 s.
+"""
+TIMEOUT_SECONDS = 3.0
+"""Timeout per member. Connecting and querying across the globe takes under a second."""
 
 
-class Asked(Protocol):
-    """A member, as the run file or the ledger has it; ``identity`` in hex."""
+class ClockSource(Protocol):
+    """A member, as described by the run file or the ledger."""
 
     @property
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """The member's name."""
+
     @property
-    def host(self) -> str: ...
+    def host(self) -> str:
+        """The host of its node."""
+
     @property
-    def port(self) -> int: ...
+    def port(self) -> int:
+        """The port of its node."""
+
     @property
-    def identity(self) -> str: ...
+    def identity(self) -> str:
+        """Its public identity key, in hex."""
+
     @property
-    def power(self) -> int: ...
+    def power(self) -> int:
+        """Its voting power."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClockReading:
-    """One member's clock: ``offset`` seconds ahead of ours, right to half the ``round_trip``."""
+    """A member's clock is ``offset`` seconds ahead of ours, to within half the ``round_trip``."""
 
-    member: Asked
+    member: ClockSource
     offset: float
     round_trip: float
 
 
-def _body(run_id: bytes, listener: str, nonce: bytes, now: bytes) -> bytes:
+def _signed_bytes(run_id: bytes, listener: str, nonce: bytes, now: bytes) -> bytes:
     return encode((run_id, listener, nonce, now))
 
 
-async def answer(sock: socket.socket, me: PeerId, key: SigningKey, run_id: bytes) -> None:
-    """Tell an asker our time, and close. Raises DecodeError, OSError."""
+async def send_time(sock: socket.socket, me: PeerId, key: SigningKey, run_id: bytes) -> None:
+    """Reply to a clock query and close the socket. Raises DecodeError, OSError."""
     loop = asyncio.get_running_loop()
-    nonce = await exactly(sock, NONCE_BYTES)
+    nonce = await recv_exactly(sock, NONCE_BYTES)
     now = time.time_ns().to_bytes(TIME_BYTES, "big")
-    signature = key.sign(DOMAIN, _body(run_id, me, nonce, now))
+    signature = key.sign(DOMAIN, _signed_bytes(run_id, me, nonce, now))
     await loop.sock_sendall(sock, now + signature)
     sock.close()
 
 
-async def ask(member: Asked, run_id: bytes, key: SigningKey) -> ClockReading | None:
-    """A member's clock; None if it does not answer, or not with its own signature.
+async def read_clock(member: ClockSource, run_id: bytes, key: SigningKey) -> ClockReading | None:
+    """Query one member's clock. ``key`` is our identity key.
 
-    key: the asker's identity.
+    Returns:
+        The reading, or None if the member does not reply with a valid signature.
     """
     public = bytes.fromhex(member.identity)
     nonce = secrets.token_bytes(NONCE_BYTES)
     try:
-        async with asyncio.timeout(ASK_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             reader, writer = await asyncio.open_connection(member.host, member.port)
             try:
                 before = time.time_ns()
-                writer.write(introduction(key, public, SERVICE) + nonce)
-                told = await reader.readexactly(TIME_BYTES + SIGNATURE_BYTES)
+                writer.write(encode_preamble(key, public, SERVICE) + nonce)
+                reply = await reader.readexactly(TIME_BYTES + SIGNATURE_BYTES)
                 after = time.time_ns()
             finally:
                 writer.close()
-    except (OSError, EOFError, TimeoutError, UnicodeError):  # the last: no host has such a name
+    except (OSError, EOFError, TimeoutError, UnicodeError):  # UnicodeError: malformed host name
         return None
-    now, signature = told[:TIME_BYTES], told[TIME_BYTES:]
-    body = _body(run_id, member.name, nonce, now)
+    now, signature = reply[:TIME_BYTES], reply[TIME_BYTES:]
+    body = _signed_bytes(run_id, member.name, nonce, now)
     if not verify(public, DOMAIN, body, signature):
         return None
     offset = int.from_bytes(now, "big") - (before + after) // 2
@@ -101,32 +114,37 @@ async def ask(member: Asked, run_id: bytes, key: SigningKey) -> ClockReading | N
 
 
 async def read_clocks(
-    others: Iterable[Asked], run_id: bytes, key: SigningKey
+    others: Iterable[ClockSource], run_id: bytes, key: SigningKey
 ) -> list[ClockReading]:
-    """The clocks of those that answer. key: of our identity."""
-    found = await asyncio.gather(*(ask(member, run_id, key) for member in others))
-    return [reading for reading in found if reading is not None]
+    """Query the members concurrently and return the valid readings. ``key`` is our identity key."""
+    readings = await asyncio.gather(*(read_clock(member, run_id, key) for member in others))
+    return [reading for reading in readings if reading is not None]
 
 
-def estimate_skew(found: Sequence[ClockReading], f: int) -> float | None:
-    """Seconds that our clock is ahead of the others' (negative: behind), if they say that it is
-    off; None if not.
+def estimate_skew(readings: Sequence[ClockReading], f: int) -> float | None:
+    """Return how many seconds our clock is ahead (negative: behind), or None if it is not skewed.
 
-    Said by more than f, in power, and by more than say that it is right: f liars set no clock.
+    A skew is reported only if the members that see it have more than ``f`` voting power, and more
+    than the members that agree with our clock. Byzantine peers alone cannot trigger it.
     """
 
-    def power(some: Sequence[ClockReading]) -> int:
-        return sum(reading.member.power for reading in some)
+    def power(group: Sequence[ClockReading]) -> int:
+        return sum(reading.member.power for reading in group)
 
-    ahead = [r for r in found if -r.offset - r.round_trip / 2 > TOLERANCE]
-    behind = [r for r in found if r.offset - r.round_trip / 2 > TOLERANCE]
-    right = power(found) - power(ahead) - power(behind)
-    for said in (ahead, behind):
-        if power(said) > max(f, right):
-            return -min((r.offset for r in said), key=abs)
+    ahead = [r for r in readings if -r.offset - r.round_trip / 2 > TOLERANCE]
+    behind = [r for r in readings if r.offset - r.round_trip / 2 > TOLERANCE]
+    agreeing = power(readings) - power(ahead) - power(behind)
+    for side in (ahead, behind):
+        if power(side) > max(f, agreeing):
+            return -min((r.offset for r in side), key=abs)
     return None
 
 
 def describe_skew(seconds: float) -> str:
-    """``61 s behind``, for a line that says what is wrong."""
+    """Format a skew to follow "this machine's clock is".
+
+    Example:
+        >>> describe_skew(-61.2)
+        "61 s behind the other members'"
+    """
     return f"{abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} the other members'"

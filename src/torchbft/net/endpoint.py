@@ -1,82 +1,73 @@
-"""The one port of a peer: accepts and dials connections, and hands on only authenticated ones.
+"""A peer's single port: accepts and dials connections, and authenticates them.
 
-A dialer introduces itself (``introduction.py``); then comes TLS, for payloads only until keys are
-exchanged (``sealing.py``), the challenge in clear (``challenge.py``), or a question for the time
-(``clock.py``). A service sees a connection only once
-its peer has proved to be a member. Strangers hold one of a bounded number of places for a bounded
-time, until they are known to be strangers; members' handshakes have places of their own.
+The dialer sends a preamble (``preamble.py``) that selects one of four services:
+
+- ``CONTROL``: mutual TLS for the whole connection.
+- ``PAYLOADS``: mutual TLS to exchange keys, then AES-GCM records (``aead.py``).
+- ``PAYLOADS_CLEAR``: a signed challenge, then plaintext (``challenge.py``).
+- A signed clock reading (``clock_skew.py``).
+
+A service sees a connection only after the remote peer has proved that it is a member. Until then
+the connection is subject to the limits in ``admission.py`` and to a timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
+import logging
 import socket
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import cast
+from functools import partial
+from typing import Any, cast
 
-from torchbft.net import challenge
-from torchbft.net import clock_skew as clock
-from torchbft.net.aead import Handshake
-from torchbft.net.metering import Allowance, Meter, set_congestion_control
+from torchbft.net import challenge, clock_skew
+from torchbft.net.admission import HandshakeLimiter
+from torchbft.net.aead import KeyExchange
+from torchbft.net.framing import recv_exactly
+from torchbft.net.metering import Meter, set_congestion_control
 from torchbft.net.ports import format_address, listening_sockets
-from torchbft.net.preamble import (
-    INTRODUCTION_BYTES,
-    Introductions,
-    introduction,
-)
+from torchbft.net.preamble import PREAMBLE_BYTES, PreambleReader, encode_preamble
+from torchbft.net.tasks import TaskSet
 from torchbft.net.tls import client_context, raw_public, server_context
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 
+logger = logging.getLogger(__name__)
+
 CONTROL = "torchbft-control/1"
 PAYLOADS = "torchbft-payloads/2"
 PAYLOADS_CLEAR = "torchbft-payloads-clear/1"
+_SERVICE_NUMBERS = {CONTROL: 1, PAYLOADS: 2, PAYLOADS_CLEAR: 3}
+"""As sent in the preamble. ``clock_skew.SERVICE`` is 4."""
 
 CONNECT_SECONDS = 5.0
-"""For one address to answer: longer than a lost SYN and its first two repeats."""
+"""Timeout per address. It covers a lost SYN and its first two retransmissions."""
 
 HANDSHAKE_SECONDS = 5.0
-"""For TLS or the challenge: four round trips of 500 ms and a busy machine."""
+"""Timeout for TLS or the challenge. It covers four round trips of 500 ms on a busy machine."""
 
-MAX_PENDING = 128
-"""Connections accepted and not yet introduced; beyond it the oldest gives way. An introduction is
-under way when a member's connection is accepted, so its place there is needed for a moment only."""
-
-PENDING_PER_MEMBER = 8
-"""Handshakes in one member's name, each service's dial before and after a restart, twice over;
-beyond it the oldest gives way."""
-
-HANDSHAKES_RATE, HANDSHAKES_BURST = 1.0, 64.0
-"""Handshakes in one member's name per second, and at once, on all services together: each costs a
-millisecond of ours. Honest connections last; a restart makes a few."""
-
-HOMES_PER_MEMBER = 4
-"""Addresses from which a member last proved itself. Each has an allowance of its own, so that who
-repeats a member's introduction from elsewhere does not keep it out."""
-
-DEFER_SECONDS = 5
-"""The system keeps connections that send nothing from us for so long, where it can."""
+DEFER_ACCEPT_SECONDS = 5
+"""How long the kernel holds back connections that have sent nothing (``TCP_DEFER_ACCEPT``)."""
 
 ACCEPTS_PER_WAKE = 32
-"""Connections accepted before other work of the loop gets its turn."""
+"""Connections accepted before yielding to the event loop."""
 
-NO_DESCRIPTOR_SECONDS = 1.0
-"""Pause in accepting when the process is out of file descriptors."""
+ACCEPT_RETRY_SECONDS = 1.0
+"""Pause in accepting when the process is out of file descriptors or memory."""
 
-_SERVICES = {CONTROL: 1, PAYLOADS: 2, PAYLOADS_CLEAR: 3}
-"""``clock.SERVICE`` is 4."""
-Factory = Callable[..., "asyncio.BaseProtocol | None"]
-"""Called with the peer, and for ``PAYLOADS`` with the connection's ``Keys``."""
+ProtocolFactory = Callable[..., "asyncio.BaseProtocol | None"]
+"""Creates the protocol of an authenticated connection, or returns None to reject it. Called with
+the peer and, for ``PAYLOADS``, the ``SessionKeys``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contact:
-    """Where a member listens, and its 32-byte identity key. An empty host: it only dials out."""
+    """A member's address and 32-byte identity key. A member with an empty host only dials out."""
 
     host: str
     port: int
@@ -84,39 +75,54 @@ class Contact:
 
 
 class UnreachableError(TorchbftError):
-    """A member could not be reached, or did not prove who it is; ``what`` says which."""
+    """A member could not be reached, or failed to authenticate."""
+
+    code = "unreachable"
 
 
-class _Lobby(asyncio.Protocol):
-    """Stands in until the TLS handshake is done, then gives its place to the service's protocol."""
+class _TlsPlaceholder(asyncio.Protocol):
+    """Holds a connection during the TLS handshake, then hands it to the protocol it selects."""
 
-    def __init__(self, admit: Callable[[asyncio.Transport], asyncio.BaseProtocol | None]) -> None:
-        self._admit = admit
-        self.protocol: asyncio.BaseProtocol | None = None
-        self._stream: asyncio.Transport | None = None
+    def __init__(self, select: Callable[[asyncio.Transport], asyncio.BaseProtocol | None]) -> None:
+        self._select = select
+        self._protocol: asyncio.BaseProtocol | None = None
+        self._transport: asyncio.Transport | None = None
 
-    def abort(self) -> None:
-        """Let go of the socket at once: whoever waited for the handshake closes it, and the next
-        one may get its number."""
-        if self._stream is not None:
-            self._stream.abort()
+    async def handshake(self, connect: Callable[..., Any]) -> asyncio.BaseProtocol | None:
+        """Run the handshake through ``connect``, and return the selected protocol."""
+        try:
+            await connect(lambda: self, ssl_handshake_timeout=HANDSHAKE_SECONDS)
+        except BaseException:
+            # The caller closes the socket next, and its descriptor number may be reused at once.
+            if self._transport is not None:
+                self._transport.abort()
+            raise
+        return self._protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._stream = stream = cast(asyncio.Transport, transport)
-        self.protocol = self._admit(stream)
-        if self.protocol is None:
-            stream.abort()
+        """Switch to the selected protocol, or abort if there is none."""
+        self._transport = cast(asyncio.Transport, transport)
+        self._protocol = self._select(self._transport)
+        if self._protocol is None:
+            self._transport.abort()
         else:
-            stream.set_protocol(self.protocol)
-            self.protocol.connection_made(stream)
+            transport.set_protocol(self._protocol)
+            self._protocol.connection_made(transport)
 
 
 class Endpoint:
-    """Listens and dials for all services of one peer. Must be used inside a running event loop.
+    """Listens and dials on behalf of all services of one peer. Use it inside an event loop.
 
-    congestion: ``TCP_CONGESTION`` for every socket, None for the system's choice; ConfigError when
-    the kernel does not have it. ``strangers`` counts refused connections; ``last_stranger`` says
-    where the last one came from and why it was refused.
+    Rejected connections are logged at DEBUG level.
+
+    Args:
+        me: This peer's name.
+        key: This peer's identity key.
+        roster: All members, including this peer.
+        run_id: Binds plaintext handshakes and clock readings to one run.
+        meter: Receives the traffic counts of all services.
+        congestion: TCP congestion control algorithm, or None for the system default. ``listen``
+            and ``dial`` raise ConfigError if the kernel lacks it.
     """
 
     def __init__(
@@ -131,254 +137,203 @@ class Endpoint:
     ) -> None:
         self.me, self.run_id, self.meter = me, run_id, meter
         self._key, self._congestion = key, congestion
-        self._services: dict[str, Factory] = {}
+        self._services: dict[str, ProtocolFactory] = {}
         self._sockets: list[socket.socket] = []
-        self._pending: dict[asyncio.Task[None], None] = {}
-        self._places: dict[bytes, dict[asyncio.Task[None], None]] = {}
-        self._handshakes: dict[bytes, Allowance] = {}
-        self._homes: dict[bytes, dict[str, Allowance]] = {}
-        self._admitting: set[asyncio.Task[None]] = set()
-        self._contexts: dict[str, ssl.SSLContext] = {}
-        self.strangers, self.last_stranger = 0, ""
+        self._limiter, self._handshakes = HandshakeLimiter(), TaskSet()
+        self._contexts: dict[str | None, ssl.SSLContext] = {}
         self.update_roster(roster)
 
     def update_roster(self, roster: Mapping[PeerId, Contact]) -> None:
-        """Use another roster from now on; open connections are the services' to close."""
-        publics = {contact.public: name for name, contact in roster.items()}
+        """Replace the roster. The services are responsible for closing existing connections."""
+        names = {contact.public: name for name, contact in roster.items()}
         if self.me not in roster or roster[self.me].public != self._key.public:
-            raise MisuseError(f"{self.me} is not in the roster with the key it holds")
-        if len(publics) < len(roster):
-            raise MisuseError("two members of the roster have one key")
+            raise MisuseError(f"the roster must list {self.me} with its key", code="not-a-member")
+        if len(names) < len(roster):
+            raise MisuseError("two members of the roster share a key", code="duplicate-key")
         self.roster = dict(roster)
-        self._by_public = publics
-        self._introductions = Introductions(self._key.public, frozenset(publics))
+        self._names, self._publics = names, {name: public for public, name in names.items()}
+        self._preambles = PreambleReader(self._key.public, frozenset(names))
         self._contexts.clear()
 
-    def _publics(self) -> dict[PeerId, bytes]:
-        return {name: contact.public for name, contact in self.roster.items()}
-
-    def serve(self, service: str, factory: Factory) -> None:
-        """Hand accepted connections for a service to its factory; None refuses one."""
+    def serve(self, service: str, factory: ProtocolFactory) -> None:
+        """Register the factory for inbound connections to a service."""
         self._services[service] = factory
         self._contexts.clear()
 
-    # Listening
+    async def close(self) -> None:
+        """Stop listening and drop connections that are not yet authenticated."""
+        for sock in self._sockets:
+            asyncio.get_running_loop().remove_reader(sock.fileno())
+            sock.close()
+        self._sockets.clear()
+        await self._handshakes.cancel()
 
-    async def listen(self, host: str = "", port: int = 0) -> int:
-        """Accept connections; returns the port. May be called for several addresses.
+    def _tls_context(self, service: str | None = None) -> ssl.SSLContext:
+        """Return the cached context for dialing ``service``, or for listening if it is None."""
+        if service not in self._contexts:
+            served = [name for name in self._services if name != PAYLOADS_CLEAR]
+            self._contexts[service] = (
+                server_context(self.me, self._key, self._publics, served)
+                if service is None
+                else client_context(self.me, self._key, self._publics, service)
+            )
+        return self._contexts[service]
 
-        Raises ConfigError that names the address, and the process that holds a busy port.
-        """
-        sockets = await listening_sockets(host, port)
-        for sock in sockets:
-            self._check_congestion(sock)
-            _defer_accept(sock)
-            self._watch(sock)
-        self._sockets += sockets
-        return int(sockets[0].getsockname()[1])
-
-    def _check_congestion(self, sock: socket.socket) -> None:
+    def _set_congestion(self, sock: socket.socket) -> None:
         if self._congestion is not None and not set_congestion_control(sock, self._congestion):
             raise ConfigError(
-                f"this kernel has no congestion control {self._congestion!r}",
+                f"TCP congestion control {self._congestion!r} is not available in this kernel",
+                code="unknown-congestion-control",
                 hint="see /proc/sys/net/ipv4/tcp_available_congestion_control",
             )
 
-    def _watch(self, sock: socket.socket) -> None:
-        if sock.fileno() >= 0:
-            asyncio.get_running_loop().add_reader(sock.fileno(), self._accept, sock)
+    # Inbound connections
 
-    def _accept(self, listening: socket.socket) -> None:
+    async def listen(self, host: str = "", port: int = 0) -> int:
+        """Accept connections on an address and return the port. May be called several times.
+
+        Raises:
+            ConfigError: The address is unusable. The message names the process holding a busy port.
+        """
+        sockets = await listening_sockets(host, port)
+        for sock in sockets:
+            self._set_congestion(sock)
+            if hasattr(socket, "TCP_DEFER_ACCEPT"):
+                with suppress(OSError):
+                    sock.setsockopt(
+                        socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_SECONDS
+                    )
+            self._start_accepting(sock)
+        self._sockets += sockets
+        return int(sockets[0].getsockname()[1])
+
+    def _start_accepting(self, listener: socket.socket) -> None:
+        if listener.fileno() >= 0:
+            asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener)
+
+    def _accept(self, listener: socket.socket) -> None:
         for _ in range(ACCEPTS_PER_WAKE):
             try:
-                sock, address = listening.accept()
+                sock, address = listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._out_of_descriptors(listening, error)
+                if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                    raise
+                loop = asyncio.get_running_loop()
+                loop.remove_reader(listener.fileno())
+                loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listener)
                 return
             sock.setblocking(False)
-            where = format_address(address[0], address[1])
-            task = asyncio.get_running_loop().create_task(self._admit(sock, where))
-            _take_place(self._pending, task, MAX_PENDING)
-            self._admitting.add(task)
-            task.add_done_callback(self._left)
+            self._limiter.add(self._handshakes.spawn(self._admit(sock, address[0])))
 
-    def _left(self, task: asyncio.Task[None]) -> None:
-        self._admitting.discard(task)
-        for places in (self._pending, *self._places.values()):
-            places.pop(task, None)
-
-    def _out_of_descriptors(self, listening: socket.socket, error: OSError) -> None:
-        loop = asyncio.get_running_loop()
-        if error.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-            raise error
-        loop.remove_reader(listening.fileno())
-        loop.call_later(NO_DESCRIPTOR_SECONDS, self._watch, listening)
-
-    async def _admit(self, sock: socket.socket, where: str) -> None:
-        """Authenticate one accepted connection and hand it on, or close it."""
+    async def _admit(self, sock: socket.socket, host: str) -> None:
+        """Authenticate an accepted connection and pass it to its service, or close it."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                data = await challenge.exactly(sock, INTRODUCTION_BYTES)
-                public, service = self._introductions.read(data)
-                self._seat(public, sock.getpeername()[0])
-                if service == _SERVICES[PAYLOADS_CLEAR]:
-                    await self._admit_clear(sock)
-                elif service == _SERVICES[PAYLOADS]:
-                    await self._admit_sealed(sock)
-                elif service == clock.SERVICE:
-                    await clock.answer(sock, self.me, self._key, self.run_id)
+                public, service = self._preambles.read(await recv_exactly(sock, PREAMBLE_BYTES))
+                self._limiter.claim(public, host)
+                if service == _SERVICE_NUMBERS[PAYLOADS_CLEAR]:
+                    await self._admit_plaintext(sock, host)
+                elif service == _SERVICE_NUMBERS[PAYLOADS]:
+                    await self._admit_encrypted(sock, host)
+                elif service == clock_skew.SERVICE:
+                    await clock_skew.send_time(sock, self.me, self._key, self.run_id)
                 else:
-                    await self._admit_tls(sock, where)
+                    accept = asyncio.get_running_loop().connect_accepted_socket
+                    placeholder = _TlsPlaceholder(partial(self._select_service, host))
+                    await placeholder.handshake(partial(accept, sock=sock, ssl=self._tls_context()))
         except asyncio.CancelledError:
             sock.close()
             raise
-        except (OSError, DecodeError, TimeoutError) as error:
+        except (OSError, DecodeError) as error:
             sock.close()
-            self._refuse(where, _cause(error))
+            _log_rejection(host, error)
 
-    def _seat(self, public: bytes, host: str) -> None:
-        """Give this connection a place for its handshake among those of the member it names."""
-        task = cast("asyncio.Task[None]", asyncio.current_task())
-        self._pending.pop(task, None)
-        fresh = Allowance(HANDSHAKES_RATE, HANDSHAKES_BURST)
-        shared, own = self._handshakes.setdefault(public, fresh), self._homes.get(public, {})
-        now = asyncio.get_running_loop().time()
-        if not any(each.permits(1.0, now) for each in (own.get(host, shared), shared)):
-            raise DecodeError("it connects again and again")
-        _take_place(self._places.setdefault(public, {}), task, PENDING_PER_MEMBER)
+    def _identify(self, tls: ssl.SSLObject, host: str) -> PeerId:
+        """Return the member that completed an inbound TLS handshake. Raises DecodeError."""
+        public = raw_public(tls.getpeercert(True)) or b""
+        if public not in self._names:
+            raise DecodeError("the peer's key is not in the roster", code="not-a-member")
+        if public == self._key.public:
+            raise DecodeError("the peer uses our own key", code="own-key")
+        self._limiter.trust(public, host)
+        return self._names[public]
 
-    def _proved(self, peer: PeerId, host: str) -> None:
-        """A member came from this address. What it may cost there is saved up from now on."""
-        homes = self._homes.setdefault(self.roster[peer].public, {})
-        if host not in homes:
-            homes[host] = Allowance(HANDSHAKES_RATE, HANDSHAKES_BURST)
-            homes[host].spend(HANDSHAKES_BURST, asyncio.get_running_loop().time())
-        if len(homes) > HOMES_PER_MEMBER:
-            del homes[next(iter(homes))]
-
-    def _server_context(self) -> ssl.SSLContext:
-        context = self._contexts.get("")
-        if context is None:
-            services = [name for name in self._services if name != PAYLOADS_CLEAR]
-            context = server_context(self.me, self._key, self._publics(), services)
-            self._contexts[""] = context
-        return context
-
-    def _client_context(self, service: str) -> ssl.SSLContext:
-        context = self._contexts.get(service)
-        if context is None:
-            context = client_context(self.me, self._key, self._publics(), service)
-            self._contexts[service] = context
-        return context
-
-    async def _admit_tls(self, sock: socket.socket, where: str) -> None:
-        context = self._server_context()
-        lobby = _Lobby(lambda transport: self._admitted(transport, where))
-        with contextlib.ExitStack() as failed:
-            failed.callback(lobby.abort)
-            await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: lobby, sock, ssl=context, ssl_handshake_timeout=HANDSHAKE_SECONDS
-            )
-            failed.pop_all()
-
-    def _admitted(self, transport: asyncio.Transport, where: str) -> asyncio.BaseProtocol | None:
+    def _select_service(
+        self, host: str, transport: asyncio.Transport
+    ) -> asyncio.BaseProtocol | None:
         tls = transport.get_extra_info("ssl_object")
-        factory = self._services.get(tls.selected_alpn_protocol() or "")
         try:
-            peer = self._member(tls)
+            peer = self._identify(tls, host)
         except DecodeError as error:
-            self._refuse(where, error.what)
+            _log_rejection(host, error)
             return None
-        self._proved(peer, (transport.get_extra_info("peername") or [""])[0])
+        factory = self._services.get(tls.selected_alpn_protocol() or "")
         return None if factory is None else factory(peer)
 
-    def _member(self, tls: ssl.SSLObject) -> PeerId:
-        """Who dialled. Raises DecodeError."""
-        peer = self._by_public.get(raw_public(tls.getpeercert(True)) or b"")
-        if peer is None or peer == self.me:
-            raise DecodeError("its key is our own" if peer else "its key is not in the roster")
-        return peer
-
-    async def _admit_sealed(self, sock: socket.socket) -> None:
-        handshake = Handshake(sock, self._server_context(), listens=True)
-        await handshake.prove()
-        peer = self._member(handshake.tls)
-        self._proved(peer, sock.getpeername()[0])
+    async def _admit_encrypted(self, sock: socket.socket, host: str) -> None:
+        exchange = KeyExchange(sock, self._tls_context(), server_side=True)
+        await exchange.authenticate()
+        peer = self._identify(exchange.tls, host)
         factory = self._services.get(PAYLOADS)
-        if factory is None or handshake.tls.selected_alpn_protocol() != PAYLOADS:
-            raise DecodeError("it wants encrypted payloads, which are not served here")
-        await self._adopt(sock, factory(peer, await handshake.exchange()))
+        if factory is None or exchange.tls.selected_alpn_protocol() != PAYLOADS:
+            raise DecodeError("encrypted payloads are not served here", code="service-unavailable")
+        await _attach(sock, factory(peer, await exchange.exchange_keys()))
 
-    async def _admit_clear(self, sock: socket.socket) -> None:
+    async def _admit_plaintext(self, sock: socket.socket, host: str) -> None:
         factory = self._services.get(PAYLOADS_CLEAR)
         if factory is None:
-            raise DecodeError("it wants payloads in clear, which are not served here")
-        peer = await challenge.check_as_listener(
-            sock, self.me, self._key, self.run_id, self._publics()
-        )
-        self._proved(peer, sock.getpeername()[0])
-        await self._adopt(sock, factory(peer))
+            raise DecodeError("plaintext payloads are not served here", code="service-unavailable")
+        publics = self._publics
+        peer = await challenge.check_as_listener(sock, self.me, self._key, self.run_id, publics)
+        self._limiter.trust(publics[peer], host)
+        await _attach(sock, factory(peer))
 
-    async def _adopt(self, sock: socket.socket, protocol: asyncio.BaseProtocol | None) -> None:
-        if protocol is None:
-            sock.close()
-        else:
-            accepted = protocol
-            await asyncio.get_running_loop().create_connection(lambda: accepted, sock=sock)
+    # Outbound connections
 
-    def _refuse(self, where: str, reason: str) -> None:
-        self.strangers += 1
-        self.last_stranger = f"{where}: {reason}"
+    async def dial(
+        self, peer: PeerId, service: str, factory: ProtocolFactory
+    ) -> asyncio.BaseProtocol:
+        """Connect to a member, authenticate both sides and return the factory's protocol.
 
-    # Dialling
-
-    async def dial(self, peer: PeerId, service: str, factory: Factory) -> asyncio.BaseProtocol:
-        """Connect to a member, prove both identities, and return the factory's protocol connected.
-
-        Raises UnreachableError with one line that says what was wrong, and where.
+        Raises:
+            UnreachableError: With one line that gives the address and the cause.
         """
         contact = self.roster.get(peer)
         if contact is None or not contact.host:
-            raise UnreachableError(f"{peer} has no address: it must dial us")
-        where = format_address(contact.host, contact.port)
+            raise UnreachableError(f"{peer} has no address and must dial us", code="no-address")
         sock: socket.socket | None = None
         try:
             sock = await self._connect(contact)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                hello = introduction(self._key, contact.public, _SERVICES[service])
-                await asyncio.get_running_loop().sock_sendall(sock, hello)
-                if service == PAYLOADS_CLEAR:
-                    return await self._dial_clear(sock, peer, contact.public, factory)
-                if service == PAYLOADS:
-                    return await self._dial_sealed(sock, peer, factory)
-                return await self._dial_tls(sock, peer, service, factory)
-        except (OSError, DecodeError, TimeoutError, UnicodeError, OverflowError) as error:
-            _close(sock)
-            cause = _cause(error)
+                return await self._authenticate(sock, peer, contact.public, service, factory)
+        except BaseException as error:
+            if sock is not None:
+                sock.close()
+            if not isinstance(error, OSError | DecodeError | UnicodeError | OverflowError):
+                raise
+            cause = _describe(error)
             if sock is not None and isinstance(error, ConnectionError | ssl.SSLEOFError):
-                cause = f"it hung up on us: is it {peer}, and is our key in its roster?"
-            raise UnreachableError(cause, where=f"{peer} at {where}") from error
-        except BaseException:
-            _close(sock)
-            raise
+                cause = f"handshake rejected: is this {peer}, and is our key in its roster?"
+            where = f"{peer} at {format_address(contact.host, contact.port)}"
+            raise UnreachableError(cause, where=where) from error
 
     async def _connect(self, contact: Contact) -> socket.socket:
-        """A connected socket at the first of the host's addresses that answers."""
+        """Return a socket connected to the first of the host's addresses that responds."""
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(contact.host, contact.port, type=socket.SOCK_STREAM)
-        failure: OSError = OSError("its host name has no address")
-        for family, _, _, _, address in found:
+        addresses = await loop.getaddrinfo(contact.host, contact.port, type=socket.SOCK_STREAM)
+        failure = OSError("the host name has no address")
+        for family, _, _, _, address in addresses:
             sock = socket.socket(family, socket.SOCK_STREAM)
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             try:
-                self._check_congestion(sock)
+                self._set_congestion(sock)
                 async with asyncio.timeout(CONNECT_SECONDS):
                     await loop.sock_connect(sock, address)
                 return sock
-            except OSError as error:  # TimeoutError is one
+            except OSError as error:  # includes TimeoutError
                 sock.close()
                 failure = error
             except BaseException:
@@ -386,113 +341,75 @@ class Endpoint:
                 raise
         raise failure
 
-    async def _dial_tls(
-        self, sock: socket.socket, peer: PeerId, service: str, factory: Factory
+    async def _authenticate(
+        self,
+        sock: socket.socket,
+        peer: PeerId,
+        public: bytes,
+        service: str,
+        factory: ProtocolFactory,
     ) -> asyncio.BaseProtocol:
-        lobby = _Lobby(lambda transport: self._dialled(transport, peer, service, factory))
-        with contextlib.ExitStack() as failed:
-            failed.callback(lobby.abort)
-            await asyncio.get_running_loop().create_connection(
-                lambda: lobby,
-                sock=sock,
-                ssl=self._client_context(service),
-                server_hostname="torchbft",
-                ssl_handshake_timeout=HANDSHAKE_SECONDS,
+        """Send the preamble and run the service's handshake as the dialer."""
+
+        def is_expected(tls: ssl.SSLObject) -> bool:
+            # Consult the current roster: the member may have left during the handshake.
+            name = self._names.get(raw_public(tls.getpeercert(True)) or b"")
+            return name == peer and tls.selected_alpn_protocol() == service
+
+        def select(transport: asyncio.Transport) -> asyncio.BaseProtocol | None:
+            return factory(peer) if is_expected(transport.get_extra_info("ssl_object")) else None
+
+        loop = asyncio.get_running_loop()
+        await loop.sock_sendall(sock, encode_preamble(self._key, public, _SERVICE_NUMBERS[service]))
+        protocol = None
+        if service == PAYLOADS_CLEAR:
+            await challenge.prove_as_dialer(sock, self.me, self._key, self.run_id, peer, public)
+            protocol = await _attach(sock, factory(peer))
+        elif service == PAYLOADS:
+            exchange = KeyExchange(sock, self._tls_context(service), server_side=False)
+            await exchange.authenticate()
+            if is_expected(exchange.tls):
+                protocol = await _attach(sock, factory(peer, await exchange.exchange_keys()))
+        else:
+            context = self._tls_context(service)
+            connect = partial(loop.create_connection, sock=sock, ssl=context)
+            protocol = await _TlsPlaceholder(select).handshake(
+                partial(connect, server_hostname="torchbft")
             )
-            failed.pop_all()
-        if lobby.protocol is None:
-            raise _another(peer)
-        return lobby.protocol
-
-    def _dialled(
-        self, transport: asyncio.Transport, peer: PeerId, service: str, factory: Factory
-    ) -> asyncio.BaseProtocol | None:
-        return (
-            factory(peer)
-            if self._is(transport.get_extra_info("ssl_object"), peer, service)
-            else None
-        )
-
-    def _is(self, tls: ssl.SSLObject, peer: PeerId, service: str) -> bool:
-        member = self.roster.get(peer)  # it may have left meanwhile
-        proved = member is not None and raw_public(tls.getpeercert(True)) == member.public
-        return proved and tls.selected_alpn_protocol() == service
-
-    async def _dial_sealed(
-        self, sock: socket.socket, peer: PeerId, factory: Factory
-    ) -> asyncio.BaseProtocol:
-        handshake = Handshake(sock, self._client_context(PAYLOADS), listens=False)
-        await handshake.prove()
-        if not self._is(handshake.tls, peer, PAYLOADS):
-            raise _another(peer)
-        return await self._wanted(sock, factory(peer, await handshake.exchange()))
-
-    async def _dial_clear(
-        self, sock: socket.socket, peer: PeerId, public: bytes, factory: Factory
-    ) -> asyncio.BaseProtocol:
-        await challenge.prove_as_dialer(sock, self.me, self._key, self.run_id, peer, public)
-        return await self._wanted(sock, factory(peer))
-
-    async def _wanted(
-        self, sock: socket.socket, protocol: asyncio.BaseProtocol | None
-    ) -> asyncio.BaseProtocol:
         if protocol is None:
-            raise DecodeError("the connection is no longer wanted")
-        await self._adopt(sock, protocol)
+            raise DecodeError(f"the peer is not {peer}, runs another version, or was just dropped")
         return protocol
 
-    async def close(self) -> None:
-        """Stop listening and drop connections that are not authenticated yet."""
-        loop = asyncio.get_running_loop()
-        for sock in self._sockets:
-            loop.remove_reader(sock.fileno())
-            sock.close()
-        self._sockets.clear()
-        admitting = list(self._admitting)
-        for task in admitting:
-            task.cancel()
-        await asyncio.gather(*admitting, return_exceptions=True)
 
-
-def _another(peer: PeerId) -> DecodeError:
-    return DecodeError(f"it proved to be another peer than {peer}, or serves another version")
-
-
-def _close(sock: socket.socket | None) -> None:
-    if sock is not None:
+async def _attach(
+    sock: socket.socket, protocol: asyncio.BaseProtocol | None
+) -> asyncio.BaseProtocol | None:
+    """Connect an authenticated socket to its protocol, or close it if there is none."""
+    if protocol is None:
         sock.close()
+    else:
+        await asyncio.get_running_loop().create_connection(lambda: protocol, sock=sock)
+    return protocol
 
 
-def _take_place(
-    places: dict[asyncio.Task[None], None], task: asyncio.Task[None], most: int
-) -> None:
-    if len(places) >= most:
-        oldest = next(iter(places))
-        del places[oldest]
-        oldest.cancel()
-    places[task] = None
+def _log_rejection(host: str, error: Exception) -> None:
+    logger.debug("rejected a connection from %s: %s", host, _describe(error))
 
 
-def _defer_accept(listening: socket.socket) -> None:
-    if hasattr(socket, "TCP_DEFER_ACCEPT"):
-        with contextlib.suppress(OSError):
-            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_SECONDS)
-
-
-def _cause(error: Exception) -> str:
-    """One line, in the user's words, for what went wrong at the other end."""
+def _describe(error: BaseException) -> str:
+    """Explain a connection failure in one line for the user."""
     if isinstance(error, ConnectionRefusedError):
-        return "nothing listens there"
+        return "connection refused"
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "its key is not in the roster"
+        return "the peer's key is not in the roster"
     if isinstance(error, ssl.SSLError):
         return f"TLS failed ({(error.reason or 'closed').lower().replace('_', ' ')})"
-    if isinstance(error, socket.gaierror | UnicodeError):  # of a name that no host can have
-        return "its host name does not resolve"
+    if isinstance(error, socket.gaierror | UnicodeError):  # UnicodeError: a malformed host name
+        return "the host name does not resolve"
     if isinstance(error, ConnectionError):
-        return "it closed the connection"
+        return "the peer closed the connection"
     if isinstance(error, TorchbftError):
         return error.what
     return getattr(error, "strerror", None) or str(error)

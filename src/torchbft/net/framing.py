@@ -1,63 +1,87 @@
-"""Frames on an authenticated connection: kind u8 | length u32 | body, each kind with its limit.
+"""Length-prefixed frames: ``kind u8 | length u32 | body``, with a size limit per kind.
 
-The decoder is total: any bytes give frames or one DecodeError, and its memory is bounded by the
-greatest limit plus one read, whatever length a frame claims.
+Any input yields frames or a ``DecodeError``. The decoder's memory is bounded by the largest limit
+plus one read, whatever length a header claims.
 """
 
 from __future__ import annotations
 
+import asyncio
+import socket
 import struct
 from collections.abc import Mapping
 
 from torchbft.primitives.errors import DecodeError
 
-HEAD = struct.Struct(">BI")
-READ_BYTES = 64 * 1024
-"""One read from a control connection: many votes at once, little memory for each of 64 peers."""
+HEADER = struct.Struct(">BI")
 
 
 class OversizedError(DecodeError):
-    """A frame that claims more bytes than its kind may have."""
+    """A frame header claims more bytes than its kind allows."""
+
+    code = "frame-too-large"
 
 
 def frame(kind: int, body: bytes | bytearray = b"") -> bytes:
-    """One frame's bytes."""
-    return HEAD.pack(kind, len(body)) + body
+    """Encode one frame."""
+    return HEADER.pack(kind, len(body)) + body
 
 
-def check_head(kind: int, length: int, limits: Mapping[int, int]) -> None:
-    """Raise DecodeError for an unknown kind and OversizedError for a length beyond its limit."""
+def check_header(kind: int, length: int, limits: Mapping[int, int]) -> None:
+    """Validate a frame header against the size limit of each kind.
+
+    Raises:
+        DecodeError: The kind is unknown.
+        OversizedError: The length exceeds the limit.
+    """
     limit = limits.get(kind)
     if limit is None:
-        raise DecodeError(f"a frame of unknown kind {kind}")
+        raise DecodeError(f"unknown frame kind {kind}", code="unknown-frame-kind")
     if length > limit:
-        raise OversizedError(f"a frame of {length} bytes where at most {limit} are allowed")
+        raise OversizedError(f"frame of {length} bytes exceeds the limit of {limit}")
 
 
 class FrameDecoder:
-    """Turns a byte stream, cut anywhere, into frames. Not usable after an error."""
+    r"""Splits a byte stream into frames. Unusable after it has raised.
+
+    Example:
+        >>> decoder = FrameDecoder({7: 100})
+        >>> decoder.feed(b"\x07\x00\x00\x00\x02h"), decoder.feed(b"i")
+        ([], [(7, b'hi')])
+    """
 
     def __init__(self, limits: Mapping[int, int]) -> None:
         self._limits = limits
         self._pending = bytearray()
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[tuple[int, bytes]]:
-        """The frames that these bytes complete, as (kind, body). Raises DecodeError."""
+        """Return the ``(kind, body)`` frames that ``data`` completes. Raises DecodeError."""
         pending = self._pending
         pending += data
         frames: list[tuple[int, bytes]] = []
         start = 0
-        while len(pending) - start >= HEAD.size:
-            kind, length = HEAD.unpack_from(pending, start)
-            check_head(kind, length, self._limits)
-            end = start + HEAD.size + length
+        while len(pending) - start >= HEADER.size:
+            kind, length = HEADER.unpack_from(pending, start)
+            check_header(kind, length, self._limits)
+            end = start + HEADER.size + length
             if end > len(pending):
                 break
-            frames.append((kind, bytes(pending[start + HEAD.size : end])))
+            frames.append((kind, bytes(pending[start + HEADER.size : end])))
             start = end
         del pending[:start]
         return frames
 
-    def unfinished(self) -> int:
-        """Bytes of a frame that has not arrived whole."""
-        return len(self._pending)
+
+async def recv_exactly(sock: socket.socket, count: int) -> bytes:
+    """Read exactly ``count`` handshake bytes, leaving the rest for the protocol that follows.
+
+    Raises:
+        DecodeError: The connection closed first.
+    """
+    data = b""
+    while len(data) < count:
+        piece = await asyncio.get_running_loop().sock_recv(sock, count - len(data))
+        if not piece:
+            raise DecodeError("connection closed during the handshake", code="handshake-failed")
+        data += piece
+    return data

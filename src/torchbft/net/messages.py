@@ -1,11 +1,13 @@
-"""What is said on a data connection, and how large each frame may be.
+"""Messages on a payload connection, and their size limits.
 
-OFFER   pusher   -> receiver   I hold this payload of mine; small ones follow at once
-WANT    receiver -> holder     send it, from this offset
-START   holder   -> receiver   root, length, offset and all chunk digests; then DATA to the end
-DATA    holder   -> receiver   the next segment, whole chunks
-DONE    receiver -> pusher     stored durably
-REFUSE  either   -> either     not held, not wanted, or no longer; with the reason
+::
+
+    OFFER   pusher   -> receiver   announces a payload; a small one follows immediately
+    WANT    receiver -> holder     requests a payload from an offset
+    START   holder   -> receiver   root, length, offset and all chunk digests; DATA frames follow
+    DATA    holder   -> receiver   the next segment, made of whole chunks
+    DONE    receiver -> pusher     the payload is stored durably
+    REFUSE  either   -> either     declines or cancels a transfer, with a reason for display
 """
 
 from __future__ import annotations
@@ -20,26 +22,33 @@ from torchbft.primitives.wire import Bytes32, Count, Wire
 OFFER, WANT, START, DATA, DONE, REFUSE = 1, 2, 3, 4, 5, 6
 
 SEGMENT_BYTES = 32 * CHUNK_BYTES
-"""2 MiB: large enough that Python's work per segment vanishes, small enough for a core's cache."""
+"""2 MiB: large enough to amortize Python's overhead, and small enough for a core's cache."""
 
 EAGER_BYTES = 16 * CHUNK_BYTES
-"""Payloads up to this follow their offer without a round trip; the waste, if unwanted, is small."""
+"""Payloads up to this size follow their offer without a round trip. Little is lost if unwanted."""
 
 SMALL_BYTES = 512
+"""Size limit of a message without chunk digests or data."""
 
 
 class Offer(Wire, frozen=True):
+    """Announces the sender's own payload for a round."""
+
     root: Bytes32
     length: Count
     round: Count
 
 
 class Want(Wire, frozen=True):
+    """Requests a payload from ``offset``, which is a multiple of the chunk size."""
+
     root: Bytes32
     offset: Count
 
 
 class Start(Wire, frozen=True):
+    """Starts a transfer at ``offset``. ``chunks`` holds the digests of the whole payload."""
+
     root: Bytes32
     length: Count
     offset: Count
@@ -47,21 +56,39 @@ class Start(Wire, frozen=True):
 
 
 class Done(Wire, frozen=True):
+    """Confirms that an offered payload is stored durably."""
+
     root: Bytes32
 
 
 class Refuse(Wire, frozen=True):
+    """Declines an offer or a request, or cancels a transfer."""
+
     root: Bytes32
     reason: Annotated[str, msgspec.Meta(max_length=200)]
 
 
+MESSAGE_TYPES: dict[int, type[Wire]] = {
+    OFFER: Offer,
+    WANT: Want,
+    START: Start,
+    DONE: Done,
+    REFUSE: Refuse,
+}
+FRAME_KINDS = {type_: kind for kind, type_ in MESSAGE_TYPES.items()}
+
+
 def chunk_count(length: int) -> int:
-    """Number of 64 KiB chunks of a payload."""
+    """Return the number of 64 KiB chunks in ``length`` bytes."""
     return -(-length // CHUNK_BYTES)
 
 
+def max_start_bytes(length: int) -> int:
+    """Return the size limit of the ``Start`` message for a payload of ``length`` bytes."""
+    return SMALL_BYTES + chunk_count(length) * DIGEST_BYTES
+
+
 def frame_limits(max_payload: int) -> dict[int, int]:
-    """Greatest body of each kind, for payloads of at most ``max_payload`` bytes."""
-    small = dict.fromkeys((OFFER, WANT, DONE, REFUSE), SMALL_BYTES)
-    digests = chunk_count(max_payload) * DIGEST_BYTES
-    return {**small, START: SMALL_BYTES + digests, DATA: SEGMENT_BYTES}
+    """Return the size limit of each frame kind, for payloads of up to ``max_payload`` bytes."""
+    small = dict.fromkeys(MESSAGE_TYPES, SMALL_BYTES)
+    return {**small, START: max_start_bytes(max_payload), DATA: SEGMENT_BYTES}

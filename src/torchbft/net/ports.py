@@ -1,4 +1,4 @@
-"""Addresses: parsing, listening sockets for IPv4, IPv6 and names, and who holds a busy port."""
+"""Addresses and ports: parsing, listening on IPv4 and IPv6, and finding free or busy ports."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import os
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
@@ -16,47 +17,53 @@ from pathlib import Path
 from torchbft.primitives.errors import ConfigError
 
 BACKLOG = 256
-"""Connections the kernel queues while the loop is busy: 64 members that return at once, twice."""
+"""The kernel's accept queue. It holds twice the connections of 64 members reconnecting at once."""
 
-EVERYWHERE = ("", "*")
+WILDCARD_HOSTS = ("", "*")
 PORT_TRIES = 8
-"""Attempts to find one free port number on several addresses at once."""
+"""Attempts to find one port number that is free on all of a host's addresses."""
 
 FIRST_FREE_PORT = 10_000
-"""Where free ports are looked for: above those of well-known services."""
+"""Where the search for free ports starts, above those of well-known services."""
 PORTS_PER_PROCESS = 256
-"""A process's own: two for each of 64 members, and as many until one comes again."""
-OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
-DEFAULT_OUTGOING = 32_768
-"""First port that Linux gives to outgoing connections, unless ``OUTGOING`` says otherwise."""
+"""Size of a process's block of ports: two for each of 64 members, and as many again before one is
+reused.
+"""
+EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+DEFAULT_FIRST_EPHEMERAL = 32_768
+"""Linux's default for the first ephemeral port."""
 
 _ADDRESS = re.compile(r"(?:\[(?P<v6>[^\]]*)\]|(?P<host>[^:\[\]]*)):(?P<port>\d{1,5})")
 _LISTEN_STATE = "0A"
 
-EVERYWHERE_V4, EVERYWHERE_V6 = "0.0.0.0", "::"
-
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Host and port of ``host:port``, ``127.0.0.1:7700``, ``[::1]:7700``, ``[fe80::1%eth0]:7700``.
+    """Split ``host:port``. An empty host or ``*`` means all IPv4 and IPv6 interfaces.
 
-    An empty host or ``*`` means every interface, IPv4 and IPv6. Raises ConfigError.
+    Raises:
+        ConfigError: The text is not an address.
+
+    Example:
+        >>> parse_address("[fe80::1%eth0]:7700")
+        ('fe80::1%eth0', 7700)
     """
     match = _ADDRESS.fullmatch(text)
     if match is None or int(match["port"]) > 65535:
         raise ConfigError(
-            f"{text[:80]!r} is not an address",
-            hint="write host:port; an IPv6 address goes in brackets: [::1]:7700",
+            f"expected an address as host:port, got {text[:80]!r}",
+            code="bad-address",
+            hint="put an IPv6 address in brackets, as in [::1]:7700",
         )
     return match["v6"] if match["v6"] is not None else match["host"], int(match["port"])
 
 
 def format_address(host: str, port: int) -> str:
-    """The inverse of ``parse_address``."""
+    """Format ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is reached from this machine alone, as far as its text says."""
+    """Whether ``host`` is ``localhost`` or a loopback address. Names are not resolved."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -64,55 +71,60 @@ def is_loopback(host: str) -> bool:
 
 
 def bind_host(host: str) -> str:
-    """Where to listen for a member with this host: all interfaces, unless it is loopback only."""
+    """Return the address that a member with this host should bind: loopback, or all interfaces."""
     if is_loopback(host):
         return "127.0.0.1" if host == "localhost" else host
-    return EVERYWHERE_V6 if ":" in host else EVERYWHERE_V4
+    return "::" if ":" in host else "0.0.0.0"
 
 
 async def listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """Bound, listening sockets for every address of a host, all with one port number.
+    """Listen on every address of a host, with the same port on all.
 
-    port 0 lets the system choose. ``::`` listens on IPv4 too where the system can. Raises
-    ConfigError that names the process holding a busy port, where it can be found.
+    Port 0 lets the system choose. ``::`` also accepts IPv4 where the system supports it.
+
+    Raises:
+        ConfigError: The address is unusable. The message names the process holding a busy port, if
+            it can be found.
     """
     addresses = await _resolve(host, port)
-    for attempt in range(PORT_TRIES):
+    for _ in range(PORT_TRIES):
         try:
             return _bind_all(addresses, port)
         except OSError as error:
-            chosen_by_us = port == 0 and error.errno == errno.EADDRINUSE
-            if not chosen_by_us or attempt == PORT_TRIES - 1:
-                raise _cannot_listen(error, host, port) from error
-    raise AssertionError("unreachable")
+            failure = error
+            if port != 0 or error.errno != errno.EADDRINUSE:
+                break
+    raise _listen_error(failure, host, port) from failure
 
 
 def check_port(host: str, port: int) -> None:
-    """Raise what ``listening_sockets`` would, now; the port is free again at once."""
+    """Check that the address can be listened on, and release it again. Raises ConfigError."""
     for sock in asyncio.run(listening_sockets(host, port)):
         sock.close()
 
 
 def free_ports(count: int) -> list[int]:
-    """TCP ports for ``count`` listeners to come, all different, ``PORTS_PER_PROCESS`` - 1 at most.
+    """Return ``count`` distinct free TCP ports, at most ``PORTS_PER_PROCESS - 1``.
 
-    They stay free while a listener is away, such as a peer that restarts: no other process that
-    asks here gets them, and the system gives them to no outgoing connection. Raises OSError if
-    there are too few.
+    The ports stay available while a listener restarts: other processes that call this function get
+    different ones, and they are outside the system's ephemeral range.
+
+    Raises:
+        OSError: Too few ports are free.
     """
-    _, ports = _ports_of_process(os.getpid())
+    _, ports = _reserve_block(os.getpid())
     found = list(islice(filter(_is_free, islice(ports, PORTS_PER_PROCESS - 1)), count))
     if len(found) < count:
-        raise OSError(errno.EADDRINUSE, f"there are no {count} free ports")
+        raise OSError(errno.EADDRINUSE, f"fewer than {count} ports are free")
     return found
 
 
 @cache
-def _ports_of_process(pid: int) -> tuple[socket.socket, Iterator[int]]:
-    """The ports of a block, in turn; they belong to the process that holds the block's first."""
-    end = _first_outgoing()
+def _reserve_block(pid: int) -> tuple[socket.socket, Iterator[int]]:
+    """Reserve a block of ports by binding its first. Return that socket and a cycle of the rest."""
+    end = _first_ephemeral_port()
     if end < FIRST_FREE_PORT + PORTS_PER_PROCESS:
-        end = 65_536  # this system keeps none for listeners
+        end = 65_536  # the ephemeral range leaves no ports for listeners
     for first in range(FIRST_FREE_PORT, end - PORTS_PER_PROCESS + 1, PORTS_PER_PROCESS):
         held = socket.socket()
         try:
@@ -124,16 +136,16 @@ def _ports_of_process(pid: int) -> tuple[socket.socket, Iterator[int]]:
     raise OSError(errno.EADDRINUSE, f"all ports from {FIRST_FREE_PORT} to {end} are taken")
 
 
-def _first_outgoing() -> int:
+def _first_ephemeral_port() -> int:
     try:
-        return int(OUTGOING.read_text().split()[0])
+        return int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        return DEFAULT_OUTGOING
+        return DEFAULT_FIRST_EPHEMERAL
 
 
 def _is_free(port: int) -> bool:
     with socket.socket() as sock:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as whoever will listen there
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as the listener will
         try:
             sock.bind(("", port))
         except OSError:
@@ -143,7 +155,7 @@ def _is_free(port: int) -> bool:
 
 async def _resolve(host: str, port: int) -> list[tuple[int, tuple[object, ...]]]:
     loop = asyncio.get_running_loop()
-    if host in EVERYWHERE:
+    if host in WILDCARD_HOSTS:
         found = [(socket.AF_INET, ("0.0.0.0", port)), (socket.AF_INET6, ("::", port, 0, 0))]
         return list(found[: 2 if socket.has_ipv6 else 1])
     try:
@@ -151,6 +163,7 @@ async def _resolve(host: str, port: int) -> list[tuple[int, tuple[object, ...]]]
     except OSError as error:
         raise ConfigError(
             f"the host name does not resolve ({error.strerror})",
+            code="unresolved-host",
             where=host,
             hint="use an address of this machine, or [::]:PORT for all of them",
         ) from error
@@ -174,78 +187,67 @@ def _bind_all(addresses: list[tuple[int, tuple[object, ...]]], port: int) -> lis
     return bound
 
 
-def _bind(family: int, address: tuple[object, ...], one_of_many: bool) -> socket.socket | None:
-    """None when the address is one of several and its family is switched off on this machine."""
+def _bind(family: int, address: tuple[object, ...], optional: bool) -> socket.socket | None:
+    """Listen on one address. Return None if it is ``optional`` and its family is disabled."""
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)
     except OSError:
-        if one_of_many:
+        if optional:
             return None
         raise
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            only_v6 = one_of_many or address[0] != "::"
+            only_v6 = optional or address[0] != "::"
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, only_v6)
         sock.bind(address)
         sock.listen(BACKLOG)
     except OSError as error:
         sock.close()
-        if one_of_many and error.errno == errno.EADDRNOTAVAIL:
+        if optional and error.errno == errno.EADDRNOTAVAIL:
             return None
         raise
     return sock
 
 
-def _cannot_listen(error: OSError, host: str, port: int) -> ConfigError:
+def _listen_error(error: OSError, host: str, port: int) -> ConfigError:
     where = format_address(host, port)
     if error.errno == errno.EADDRINUSE:
-        holder = holder_of(port)
+        holder = find_port_holder(port)
         return ConfigError(
             f"the port is in use{f' by {holder}' if holder else ''}",
             where=where,
-            hint="stop that process (a node: torchbft leave, beside its run file), use --listen, or"
-            " be admitted with another port",
+            code="port-in-use",
+            hint="stop that process (for a node, run `torchbft leave` next to its run file), pass"
+            " --listen, or ask to be admitted with another port",
         )
     return ConfigError(
-        f"cannot listen here ({error.strerror})",
+        f"cannot listen on this address ({error.strerror})",
+        code="cannot-listen",
         where=where,
         hint="use an address of this machine, or [::]:PORT for all of them",
     )
 
 
-def holder_of(port: int) -> str | None:
-    """``process PID (name)`` that listens on a TCP port, as far as this user may see it."""
+def find_port_holder(port: int) -> str | None:
+    """Return ``"process PID (name)"`` for the listener on a TCP port, if this user can see it."""
     inodes = {
         fields[9]
         for table in ("/proc/net/tcp", "/proc/net/tcp6")
-        for fields in _table(Path(table))
+        for fields in _read_table(Path(table))
         if fields[3] == _LISTEN_STATE and int(fields[1].rpartition(":")[2], 16) == port
     }
     links = {f"socket:[{inode}]" for inode in inodes}
     for process in Path("/proc").glob("[0-9]*") if links else ():
-        if _holds(process, links):
-            return f"process {process.name} ({_command(process)})"
+        with suppress(OSError):  # it exited, or belongs to another user
+            if any(os.readlink(link) in links for link in (process / "fd").iterdir()):
+                return f"process {process.name} ({(process / 'comm').read_text().strip()})"
     return None
 
 
-def _table(path: Path) -> list[list[str]]:
+def _read_table(path: Path) -> list[list[str]]:
     try:
         return [line.split() for line in path.read_text().splitlines()[1:]]
     except OSError:
         return []
-
-
-def _holds(process: Path, links: set[str]) -> bool:
-    try:
-        return any(os.readlink(link) in links for link in (process / "fd").iterdir())
-    except OSError:
-        return False
-
-
-def _command(process: Path) -> str:
-    try:
-        return (process / "comm").read_text().strip()
-    except OSError:
-        return "?"

@@ -1,12 +1,16 @@
-"""The first bytes of every connection: which member dials, and for what.
+"""The first bytes of every connection, which name the dialing member and the service it wants.
 
-    magic (16) | service (1) | dialer's public key (32) | signature over listener's public key (64)
+::
 
-Strangers can open connections faster than anybody can finish a TLS handshake. Who brings a member's
-signature gets one of that member's own places for the handshake, so strangers take no place from
-members, and none of our time beyond looking at these bytes. It proves nothing else: who has watched
-a connection can send its introduction again, and then holds that one member's places for a while.
-Who it really is the handshake shows. No time is in it, for a wrong clock shall lock nobody out.
+    magic (16) | service (1) | dialer's public key (32) | signature of the listener's key (64)
+
+Non-members can open connections faster than a peer can complete TLS handshakes. A valid preamble
+earns one of the named member's own handshake slots, so non-members cannot starve members and cost
+no more than a look at these bytes.
+
+The preamble does not authenticate; the handshake that follows does. An eavesdropper can replay a
+preamble and occupy that one member's slots for a while. It has no timestamp, so that a wrong clock
+cannot lock a member out.
 """
 
 from __future__ import annotations
@@ -14,37 +18,40 @@ from __future__ import annotations
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.keys import SIGNATURE_BYTES, SigningKey, verify
 
-PUBLIC_BYTES = 32
+PUBLIC_KEY_BYTES = 32
 MAGIC = b"torchbft/1 hello"
-INTRODUCTION_BYTES = len(MAGIC) + 1 + PUBLIC_BYTES + SIGNATURE_BYTES
+PREAMBLE_BYTES = len(MAGIC) + 1 + PUBLIC_KEY_BYTES + SIGNATURE_BYTES
 _DOMAIN = "endpoint/introduction"
 
 
-def introduction(key: SigningKey, listener: bytes, service: int) -> bytes:
-    """What a dialer sends first; ``listener`` is the 32-byte key of whom it dials."""
+def encode_preamble(key: SigningKey, listener: bytes, service: int) -> bytes:
+    """Return the preamble for dialing the member whose public key is ``listener``."""
     return MAGIC + bytes([service]) + key.public + key.sign(_DOMAIN, listener)
 
 
-class Introductions:
-    """Reads what dialers send to one listener. A member's signature is the same each time, so it is
-    verified once and compared from then on: false ones cost no more than their bytes."""
+class PreambleReader:
+    """Validates the preambles sent to one listener.
+
+    A member's signature never changes, so it is verified once and only compared afterwards. That
+    makes forgeries cheap to reject.
+    """
 
     def __init__(self, listener: bytes, members: frozenset[bytes]) -> None:
         self._listener, self._members = listener, members
-        self._proved: dict[bytes, bytes] = {}
+        self._verified: dict[bytes, bytes] = {}
 
     def read(self, data: bytes) -> tuple[bytes, int]:
-        """Public key and service of INTRODUCTION_BYTES. Raises DecodeError with a reason."""
-        at = len(MAGIC)
+        """Return the dialer's public key and the service number. Raises DecodeError."""
         if not data.startswith(MAGIC):
-            raise DecodeError("it does not speak torchbft, or another version of it")
-        public, signature = data[at + 1 : -SIGNATURE_BYTES], data[-SIGNATURE_BYTES:]
+            raise DecodeError("not a torchbft peer, or an incompatible version", code="bad-magic")
+        service = data[len(MAGIC)]
+        public, signature = data[len(MAGIC) + 1 : -SIGNATURE_BYTES], data[-SIGNATURE_BYTES:]
         if public not in self._members:
-            raise DecodeError("its key is not in the roster")
+            raise DecodeError("the peer's key is not in the roster", code="not-a-member")
         if public == self._listener:
-            raise DecodeError("its key is our own")
-        if public not in self._proved and verify(public, _DOMAIN, self._listener, signature):
-            self._proved[public] = signature
-        if self._proved.get(public) != signature:
-            raise DecodeError("its introduction is not signed by the member that it names")
-        return public, data[at]
+            raise DecodeError("the peer uses our own key", code="own-key")
+        if public not in self._verified and verify(public, _DOMAIN, self._listener, signature):
+            self._verified[public] = signature
+        if self._verified.get(public) != signature:
+            raise DecodeError("the preamble's signature is invalid", code="bad-preamble")
+        return public, service

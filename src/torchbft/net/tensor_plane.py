@@ -1,17 +1,19 @@
-"""Parts of tensors between the members of a group, from memory to memory.
+"""Transfers the tensor parts of collective calls between group members, from memory to memory.
 
-A part is named by call and digest, which the group's ledger or a signed opening fixed, so integrity
-needs no trust in the channel. Who lacks one asks its holders until the bytes are right or no longer
-wanted.
+A part is identified by its call number and a digest that the group's ledger or a signed reveal
+fixed, so integrity does not depend on the channel. A member that lacks a part asks its holders
+until it has the right bytes or the call is over.
 
-Nobody is trusted to be fast, as in ``holders.py``: a part that trickles in fails a call as one that
-never comes does. But a part cannot be resumed, so nobody is left for being slow: others are asked
-beside who would not be done in half the time that there is, first one, then each time as many as
-were asked. The first whole part ends the others' transfers. What a holder's latest spell showed is
-remembered for a while in all searches, so a liar costs a spell now and then, not one in each call.
+::
 
-ASK  asker  -> holder   call and digest
-PART holder -> asker    call, digest and length, then the bytes; length 0 with ABSENT: not held
+    REQUEST   requester -> holder     call | digest
+    RESPONSE  holder    -> requester  PRESENT or ABSENT | call | digest | length | the bytes
+
+As in ``payloads/source_selection.py``, a holder that trickles is as harmful as one that is silent.
+But a part cannot be resumed, so a slow holder is not replaced. Instead, requests are hedged: while
+no holder is on course to finish in half the available time, more holders are asked, doubling their
+number each time. The first valid copy cancels the other transfers. A holder's measured rate is
+remembered across fetches, so a Byzantine holder costs an occasional trial, not one per call.
 """
 
 from __future__ import annotations
@@ -19,317 +21,310 @@ from __future__ import annotations
 import asyncio
 import math
 import struct
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from torchbft.net.aead import RecordCipher, SessionKeys, TamperedError, sealed_size
+from torchbft.net.aead import RecordCipher, SessionKeys, TamperedError, encrypted_size
 from torchbft.net.endpoint import PAYLOADS, PAYLOADS_CLEAR, Endpoint, UnreachableError
-from torchbft.net.metering import MeteredSocket, Plane
-from torchbft.net.payloads.source_selection import FIRST_PAUSE, LONGEST_PAUSE, SPELL_SECONDS
+from torchbft.net.link import MeteredLink
+from torchbft.net.metering import Plane
+from torchbft.net.payloads.source_selection import MAX_BACKOFF, MIN_BACKOFF, TRIAL_SECONDS
 from torchbft.primitives.digests import CHUNK_BYTES, Buffer
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.workspace import pooled_bytes
 
-ASK = struct.Struct(">Q32s")
-PART = struct.Struct(">BQ32sQ")
+REQUEST = struct.Struct(">Q32s")
+RESPONSE = struct.Struct(">BQ32sQ")
 ABSENT, PRESENT = 0, 1
 
 PIECE_BYTES = 256 * 1024
-"""Handed to the transport at once, and where it asks us to pause."""
+"""Size of one write, and the transport's high-water mark."""
 
-REMEMBERED_SECONDS = 60.0
-"""How long a holder's latest spell counts: a liar costs at most one a minute, and who was slow once
-is soon as good as the others."""
+RATE_TTL_SECONDS = 60.0
+"""How long a slow trial counts against a holder. A Byzantine holder costs at most one trial per
+minute, and an honest one that was briefly slow soon recovers its rank."""
 
-ASKS_WAITING = 8192
-"""Of one connection: the parts of 64 members in the calls that may be open, twice over."""
+MAX_QUEUED_REQUESTS = 8192
+"""Per connection: twice the parts of 64 members in all calls that can be open."""
 
 LINKS_PER_PEER = 4
-"""That one member may open: its dials before and after a restart. Beyond it the oldest ends."""
+"""Inbound links per member, before and after a restart. Beyond that, the oldest is closed."""
 
 SERVES_PER_PART = 4
-"""Times that one member gets the same bytes: its first try, and after a stall or two."""
+"""How often one member may download the same part: once, plus retries after stalls."""
 
-Key = tuple[int, bytes]
-Check = Callable[[Buffer], bool]
+PartKey = tuple[int, bytes]
+"""The call number and the part's digest."""
 
 
 @dataclass(slots=True)
-class _Wanted:
-    """A part on its way in: ``wire`` has its bytes as they travel, opened once all are there."""
+class _PartRequest:
+    """One request to one holder. ``done`` resolves to whether ``wire`` holds the whole part."""
 
+    key: PartKey
     length: int
     done: asyncio.Future[bool]
     wire: memoryview = field(default_factory=lambda: memoryview(b""))
-    seal: RecordCipher | None = None
+    cipher: RecordCipher | None = None
 
-    def open(self) -> memoryview | None:
-        """The plain bytes, or None if somebody changed them on the way. Runs in a thread."""
-        if self.seal is None:
-            return self.wire
-        try:
-            return self.seal.decrypt(self.wire, _memory(self.length))
-        except TamperedError:
-            return None
+    def verified(self, check: Callable[[Buffer], bool]) -> memoryview | None:
+        """Return the plaintext if it decrypts and passes ``check``. Runs on a thread."""
+        data = self.wire
+        if self.cipher is not None:
+            try:
+                data = self.cipher.decrypt(self.wire, _allocate(self.length))
+            except TamperedError:
+                return None
+        return data if check(data) else None
 
 
-def _memory(size: int) -> memoryview:
-    """Room for so many bytes, not zeroed first."""
+def _allocate(size: int) -> memoryview:
+    """Return ``size`` bytes of uninitialized memory."""
     return pooled_bytes(size).data if size else memoryview(b"")
 
 
-class _Link(asyncio.BufferedProtocol):
-    """One connection, in clear without keys. The dialler asks, the other side answers in order."""
+class _TensorLink(MeteredLink):
+    """One connection, in plaintext without keys. The dialer requests; responses come in order."""
 
     def __init__(
-        self, plane: TensorPlane, peer: PeerId, keys: SessionKeys | None = None, *, asks: bool
+        self, plane: TensorPlane, peer: PeerId, keys: SessionKeys | None = None, *, dialed: bool
     ) -> None:
-        self._plane, self.peer, self._keys, self._asks = plane, peer, keys, asks
-        self._transport: asyncio.Transport | None = None
-        self._metered: MeteredSocket | None = None
-        self._layout = PART if asks else ASK
-        self._head = memoryview(bytearray(self._on_wire(self._layout.size)))
-        self._expected: deque[tuple[Key, _Wanted]] = deque()
-        self._answers: deque[Iterator[Buffer]] = deque()
+        super().__init__(peer, plane.endpoint.meter, Plane.PAYLOAD)
+        self._owner, self._keys, self._dialed = plane, keys, dialed
+        self._layout = RESPONSE if dialed else REQUEST
+        self._header = memoryview(bytearray(self._wire_size(self._layout.size)))
+        self._requests: deque[_PartRequest] = deque()
+        self._outgoing: deque[Iterator[Buffer]] = deque()
         self._writable = True
-        self.moved = 0
-        """Bytes that came."""
-        self._await_head()
+        self._expect_header()
 
-    def _on_wire(self, size: int) -> int:
-        return size if self._keys is None else sealed_size(size)
+    def _wire_size(self, size: int) -> int:
+        return size if self._keys is None else encrypted_size(size)
 
-    def _await_head(self) -> None:
-        self._target, self._filled, self._seal = self._head, 0, self._opener(self._layout.size)
-
-    def _opener(self, size: int) -> RecordCipher | None:
-        """What opens the next so many plain bytes."""
+    def _reserve(self, size: int) -> RecordCipher | None:
+        """Return the cipher for the next ``size`` incoming plaintext bytes."""
         return None if self._keys is None else self._keys.receiving.reserve(size)
 
+    def _expect_header(self) -> None:
+        self._target, self._filled, self._cipher = self._header, 0, self._reserve(self._layout.size)
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(high=PIECE_BYTES)
-        sock = transport.get_extra_info("socket")
-        self._metered = self._plane.endpoint.meter.opened(Plane.PAYLOAD, sock)
-        self._plane.links[self] = None
-        accepted = [link for link in self._plane.links if link.peer == self.peer and not link._asks]
-        if len(accepted) > LINKS_PER_PEER:
-            accepted[0].abort()
+        """Register with the plane, and enforce the peer's connection limit."""
+        super().connection_made(transport)
+        self.transport.set_write_buffer_limits(high=PIECE_BYTES)
+        links = self._owner.links
+        links[self] = None
+        inbound = [link for link in links if link.peer == self.peer and not link._dialed]
+        if len(inbound) > LINKS_PER_PEER:
+            inbound[0].abort("too many connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._metered is not None:
-            self._plane.endpoint.meter.closed(Plane.PAYLOAD, self._metered)
-        self._plane.links.pop(self, None)
-        self._answers.clear()
-        for _, wanted in self._expected:
-            if not wanted.done.done():
-                wanted.done.set_result(False)
+        """Fail all outstanding requests."""
+        super().connection_lost(exc)
+        self._owner.links.pop(self, None)
+        self._outgoing.clear()
+        while self._requests:
+            self._complete(False)
 
-    def abort(self) -> None:
-        """Whatever was expected of it will not come."""
-        if self._transport is not None:
-            self._transport.abort()
+    def request(self, request: _PartRequest) -> None:
+        """Send a request."""
+        self._requests.append(request)
+        self._outgoing.append(self._encode(memoryview(REQUEST.pack(*request.key))))
+        self._flush()
 
-    @property
-    def is_open(self) -> bool:
-        return self._transport is not None and not self._transport.is_closing()
+    def cancel(self, request: _PartRequest) -> None:
+        """Cancel a request by closing the connection when its response is next in line.
 
-    def ask(self, key: Key, wanted: _Wanted) -> None:
-        """Ask for a part; ``wanted.done`` becomes whether its bytes came."""
-        self._expected.append((key, wanted))
-        self._answers.append(self._pieces(memoryview(ASK.pack(*key))))
-        self._write()
+        Earlier responses are unaffected. Later requests are retried on a new connection.
+        """
+        request.done.cancel()
+        if self._requests and self._requests[0] is request:
+            self.abort("request cancelled")
 
-    def leave(self, wanted: _Wanted) -> None:
-        """Nobody waits for this part any more. Once its turn has come the connection ends, and what
-        waits behind it is asked for on another; what comes before it is not disturbed."""
-        wanted.done.cancel()
-        if self._expected and self._expected[0][1] is wanted:
-            self.abort()
-
-    def left(self, key: Key) -> int:
-        """Bytes until a part is whole, with those of parts before it; 0 if it is not expected."""
-        total = 0 if self._target is self._head else -self._filled
-        for expected, wanted in self._expected:
-            total += wanted.length
-            if expected == key:
+    def bytes_until(self, key: PartKey) -> int:
+        """Return the bytes to receive until a part is complete, or 0 if it is not requested."""
+        total = 0 if self._target is self._header else -self._filled
+        for request in self._requests:
+            total += request.length
+            if request.key == key:
                 return total
         return 0
 
-    # In
+    # Receiving
 
     def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the unfilled part of the current header or body."""
         return self._target[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.moved += nbytes
-        if self._metered is not None:
-            self._metered.read(nbytes)
+        """Process the current header or body once it is complete."""
+        super().buffer_updated(nbytes)
         self._filled += nbytes
         if self._filled < len(self._target):
             return
-        if self._target is not self._head:
-            self._arrived(whole=True)
-            self._await_head()
+        if self._target is not self._header:
+            self._complete(True)
+            self._expect_header()
             return
-        plain = memoryview(bytearray(self._layout.size))
-        try:
-            head = self._head if self._seal is None else self._seal.decrypt(self._head, plain)
-        except TamperedError:
-            self.abort()
+        header = self._header
+        if self._cipher is not None:
+            try:
+                header = self._cipher.decrypt(header, memoryview(bytearray(self._layout.size)))
+            except TamperedError:
+                self.abort("data was modified in transit")
+                return
+        if not self._dialed:
+            self._outgoing.append(self._respond(*REQUEST.unpack(header)))
+            if len(self._outgoing) > MAX_QUEUED_REQUESTS:
+                self.abort("too many requests")
+            self._flush()
+        elif self._on_response(*RESPONSE.unpack(header)):
             return
-        if not self._asks:
-            self._answers.append(self._answer(*ASK.unpack(head)))
-            if len(self._answers) > ASKS_WAITING:
-                self.abort()
-            self._write()
-        elif self._begin(*PART.unpack(head)):
-            return
-        self._await_head()
+        self._expect_header()
 
-    def _begin(self, kind: int, call: int, digest: bytes, length: int) -> bool:
-        """The head of an answer: it must be for what was asked next, and as long as that is.
-        Whether its body comes now."""
-        if not self._expected or self._expected[0][0] != (call, digest):
-            self.abort()
-            return False
-        wanted = self._expected[0][1]
-        if wanted.done.cancelled():
-            self.abort()
-        elif kind != PRESENT or length != wanted.length:
-            self._arrived(whole=False)
+    def _on_response(self, kind: int, call: int, digest: bytes, length: int) -> bool:
+        """Match a response header with the oldest request. Return whether a body follows."""
+        request = self._requests[0] if self._requests else None
+        if request is None or request.key != (call, digest) or request.done.cancelled():
+            self.abort("unexpected response")
+        elif kind != PRESENT or length != request.length:
+            self._complete(False)
             if length:
-                self.abort()
+                self.abort("response of the wrong length")
         elif length:
-            wanted.wire, wanted.seal = _memory(self._on_wire(length)), self._opener(length)
-            self._target, self._filled = wanted.wire, 0
+            request.wire, request.cipher = _allocate(self._wire_size(length)), self._reserve(length)
+            self._target, self._filled = request.wire, 0
             return True
         else:
-            self._arrived(whole=True)
+            self._complete(True)
         return False
 
-    def _arrived(self, *, whole: bool) -> None:
-        _, wanted = self._expected.popleft()
-        if not wanted.done.done():
-            wanted.done.set_result(whole)
+    def _complete(self, received: bool) -> None:
+        request = self._requests.popleft()
+        if not request.done.done():
+            request.done.set_result(received)
 
-    # Out
+    # Sending
 
-    def _answer(self, call: int, digest: bytes) -> Iterator[Buffer]:
-        """What goes on the wire for an ask, looked up when its turn comes."""
-        data = self._plane.served(self.peer, (call, digest))
+    def _respond(self, call: int, digest: bytes) -> Iterator[Buffer]:
+        """Yield the response to a request. The part is looked up when its turn comes."""
+        data = self._owner.serve(self.peer, (call, digest))
         kind, length = (ABSENT, 0) if data is None else (PRESENT, len(data))
-        yield from self._pieces(memoryview(PART.pack(kind, call, digest, length)))
+        yield from self._encode(memoryview(RESPONSE.pack(kind, call, digest, length)))
         if data:
-            yield from self._pieces(data)
+            yield from self._encode(data)
 
-    def _pieces(self, data: memoryview) -> Iterator[Buffer]:
-        """What goes on the wire for some bytes, made when their turn comes."""
-        seal = None if self._keys is None else self._keys.sending.reserve(len(data))
-        for at in range(0, len(data), PIECE_BYTES):
-            piece = data[at : at + PIECE_BYTES]
-            if seal is None:
+    def _encode(self, data: memoryview) -> Iterator[Buffer]:
+        """Yield ``data`` in pieces, encrypting lazily so that nonces follow wire order."""
+        cipher = None if self._keys is None else self._keys.sending.reserve(len(data))
+        for offset in range(0, len(data), PIECE_BYTES):
+            piece = data[offset : offset + PIECE_BYTES]
+            if cipher is None:
                 yield piece
                 continue
-            first = at // CHUNK_BYTES
-            chunks = range(0, len(piece), CHUNK_BYTES)
             yield b"".join(
-                seal.encrypt(first + index, piece[start : start + CHUNK_BYTES])
-                for index, start in enumerate(chunks)
+                cipher.encrypt((offset + start) // CHUNK_BYTES, piece[start : start + CHUNK_BYTES])
+                for start in range(0, len(piece), CHUNK_BYTES)
             )
 
-    def _write(self) -> None:
-        """Hand over pieces until the transport asks to pause: it would copy what it cannot send.
-        After a loss it never asks."""
-        while self._writable and self._answers and self._transport is not None:
-            if self._transport.is_closing():
-                return
-            piece = next(self._answers[0], None)
+    def _flush(self) -> None:
+        """Write pieces until the transport applies backpressure, beyond which it would copy them.
+
+        A closed transport never applies backpressure, so check for that too.
+        """
+        while self._writable and self._outgoing and self.is_open:
+            piece = next(self._outgoing[0], None)
             if piece is None:
-                self._answers.popleft()
-                continue
-            self._transport.write(piece)
-            if self._metered is not None:
-                self._metered.wrote(len(piece))
+                self._outgoing.popleft()
+            else:
+                self.write(piece)
 
     def pause_writing(self) -> None:
+        """Stop writing."""
         self._writable = False
 
     def resume_writing(self) -> None:
-        """Write soon, and not from here: where that fails, asyncio of Python 3.11 reports the lost
-        connection twice, and stumbles over it."""
+        """Resume writing in the next event loop iteration.
+
+        If a write failed inside this callback, Python 3.11's asyncio would report the lost
+        connection twice and raise.
+        """
         self._writable = True
-        asyncio.get_running_loop().call_soon(self._write)
+        self._loop.call_soon(self._flush)
 
 
 @dataclass(slots=True)
-class _Search:
-    """A part that is being fetched; more holders may become known."""
+class _PartFetch:
+    """A part that is being fetched.
 
-    key: Key
-    length: int
-    check: Check
-    holders: tuple[PeerId, ...] = ()
-    half: float = 0.0
-    """When half of the time that there is for it is over."""
-    asked: dict[PeerId, asyncio.Task[memoryview]] = field(default_factory=dict)
-    failed: set[PeerId] = field(default_factory=set)
-    """Who hung up, does not have it or sent something else, until it is asked again."""
-    news: asyncio.Event = field(default_factory=asyncio.Event)
-    task: asyncio.Task[None] | None = None
-
-
-@dataclass
-class TensorPlane:
-    """Holds, serves and fetches the parts of one group. Used inside a running event loop.
-
-    encrypt: False sends bytes in clear after a signed challenge.
+    Attributes:
+        halfway: When half of the available time has passed.
+        attempts: One task per holder that was asked.
+        failed: Holders that disconnected, lack the part or sent wrong bytes, until their retry.
+        changed: Set when the decision to ask more holders should be reconsidered.
     """
 
-    endpoint: Endpoint
-    encrypt: bool = True
-    links: dict[_Link, None] = field(default_factory=dict)
-    """Those that are open, oldest first."""
-    _held: dict[Key, memoryview] = field(default_factory=dict)
-    _served: Counter[tuple[PeerId, Key]] = field(default_factory=Counter)
-    _dialled: dict[PeerId, _Link] = field(default_factory=dict)
-    _dialling: dict[PeerId, asyncio.Lock] = field(default_factory=dict)
-    _searches: dict[Key, _Search] = field(default_factory=dict)
-    _spells: dict[PeerId, tuple[float, float]] = field(default_factory=dict)
-    """Bytes per second in each holder's latest spell that did not bring a part, and its end."""
+    key: PartKey
+    length: int
+    check: Callable[[Buffer], bool]
+    holders: tuple[PeerId, ...] = ()
+    halfway: float = 0.0
+    attempts: dict[PeerId, asyncio.Task[memoryview]] = field(default_factory=dict)
+    failed: set[PeerId] = field(default_factory=set)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    task: asyncio.Task[None] = field(init=False)
 
-    def __post_init__(self) -> None:
-        self._service = PAYLOADS if self.encrypt else PAYLOADS_CLEAR
-        self.endpoint.serve(self._service, partial(_Link, self, asks=False))
+
+class TensorPlane:
+    """Holds, serves and fetches the tensor parts of one group. Use it inside an event loop.
+
+    Args:
+        endpoint: Provides the roster and the connections.
+        encrypt: False sends parts in plaintext after a signed challenge.
+
+    Attributes:
+        links: The open connections, oldest first.
+    """
+
+    def __init__(self, endpoint: Endpoint, encrypt: bool = True) -> None:
+        self.endpoint = endpoint
+        self._service = PAYLOADS if encrypt else PAYLOADS_CLEAR
+        self.links: dict[_TensorLink, None] = {}
+        self._held: dict[PartKey, memoryview] = {}
+        self._served: Counter[tuple[PeerId, PartKey]] = Counter()
+        self._outbound: dict[PeerId, _TensorLink] = {}
+        self._dial_locks: defaultdict[PeerId, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._fetches: dict[PartKey, _PartFetch] = {}
+        # Each holder's rate in its latest trial that did not complete a part, and when that ended.
+        self._trials: dict[PeerId, tuple[float, float]] = {}
+        endpoint.serve(self._service, partial(_TensorLink, self, dialed=False))
 
     def hold(self, call: int, digest: bytes, data: memoryview) -> None:
-        """Serve these bytes from now on. They must not change."""
+        """Start serving a part. ``data`` is not copied and must not change."""
         self._held[call, digest] = data
 
     def get(self, call: int, digest: bytes) -> memoryview | None:
-        """The bytes, if they are held."""
+        """Return a part, or None if it is not held."""
         return self._held.get((call, digest))
 
     def held_bytes(self) -> int:
-        """Memory that parts take."""
+        """Return the total size of the held parts."""
         return sum(len(data) for data in self._held.values())
 
     def forget(self, call: int) -> None:
-        """Serve and fetch nothing of a call any more."""
+        """Release the parts of a call and cancel its fetches."""
         for key in [key for key in self._held if key[0] == call]:
             del self._held[key]
-        for key in [key for key in self._searches if key[0] == call]:
-            search = self._searches.pop(key)
-            if search.task is not None:
-                search.task.cancel()
-        for place in [place for place in self._served if place[1][0] == call]:
-            del self._served[place]
+        for key in [key for key in self._fetches if key[0] == call]:
+            self._fetches.pop(key).task.cancel()
+        for entry in [entry for entry in self._served if entry[1][0] == call]:
+            del self._served[entry]
 
-    def served(self, peer: PeerId, key: Key) -> memoryview | None:
-        """What to answer a member that asks."""
+    def serve(self, peer: PeerId, key: PartKey) -> memoryview | None:
+        """Count a member's request and return the part, or None if absent or over the limit."""
         if key not in self._held or self._served[peer, key] >= SERVES_PER_PART:
             return None
         self._served[peer, key] += 1
@@ -337,123 +332,126 @@ class TensorPlane:
 
     def fetch(
         self,
-        key: Key,
+        key: PartKey,
         length: int,
         holders: tuple[PeerId, ...],
-        check: Check,
+        check: Callable[[Buffer], bool],
         then: Callable[[memoryview], None],
         seconds: float = math.inf,
     ) -> None:
-        """Get the bytes of a part from any holder, and hand them to ``then``.
+        """Fetch a part from any holder. A repeated call only updates ``holders`` and ``seconds``.
 
-        ``check``: whether the bytes are right; runs in a thread, perhaps for several holders' at
-        once. ``seconds``: in which they are needed; they are fetched after that as well. Called
-        again for the same part, it only learns of more holders and time.
+        Args:
+            key: The call number and the part's digest.
+            length: The part's size in bytes.
+            holders: Members said to hold the part.
+            check: Returns whether the bytes are right. It runs on a thread, possibly for several
+                holders' copies at once.
+            then: Called with the verified part.
+            seconds: How soon the part is needed. This controls hedging and is not a timeout.
         """
-        search = self._searches.get(key)
-        if search is None:
-            search = self._searches[key] = _Search(key, length, check)
-            search.task = asyncio.ensure_future(self._search(search, then))
-        search.holders, search.half = holders, asyncio.get_running_loop().time() + seconds / 2
-        search.news.set()
+        fetch = self._fetches.get(key)
+        if fetch is None:
+            fetch = self._fetches[key] = _PartFetch(key, length, check)
+            fetch.task = asyncio.create_task(self._run_fetch(fetch, then))
+        fetch.holders, fetch.halfway = holders, _now() + seconds / 2
+        fetch.changed.set()
 
-    async def _search(self, search: _Search, then: Callable[[memoryview], None]) -> None:
-        asked = search.asked
+    async def close(self) -> None:
+        """Cancel all fetches and close all connections."""
+        for fetch in self._fetches.values():
+            fetch.task.cancel()
+        self._fetches.clear()
+        for link in list(self.links):
+            link.abort("shutting down")
+        await asyncio.sleep(0)
+
+    async def _run_fetch(self, fetch: _PartFetch, then: Callable[[memoryview], None]) -> None:
+        attempts = fetch.attempts
         try:
-            while not (whole := [task for task in asked.values() if task.done()]):
-                search.news.clear()
-                if not any(self._is_in_time(peer, search) for peer in asked):
-                    others = [peer for peer in search.holders if peer not in asked]
-                    others.sort(key=self._rate, reverse=True)
-                    for peer in others[: len(asked) or 1]:
-                        asked[peer] = asyncio.ensure_future(self._ask(peer, search))
-                        asked[peer].add_done_callback(lambda _: search.news.set())
-                await search.news.wait()
+            while not (finished := [task for task in attempts.values() if task.done()]):
+                fetch.changed.clear()
+                if not any(self._is_on_course(peer, fetch) for peer in attempts):
+                    untried = [peer for peer in fetch.holders if peer not in attempts]
+                    untried.sort(key=self._rate, reverse=True)
+                    for peer in untried[: len(attempts) or 1]:
+                        attempts[peer] = asyncio.create_task(self._fetch_from(peer, fetch))
+                        attempts[peer].add_done_callback(lambda _: fetch.changed.set())
+                await fetch.changed.wait()
         finally:
-            for task in asked.values():
+            for task in attempts.values():
                 task.cancel()
-        self._searches.pop(search.key, None)
-        self._held[search.key] = data = whole[0].result()
+        self._fetches.pop(fetch.key, None)
+        self._held[fetch.key] = data = finished[0].result()
         then(data)
 
     def _rate(self, peer: PeerId) -> float:
-        """Bytes per second that a holder is good for; infinite if nothing speaks against it."""
-        rate, at = self._spells.get(peer, (math.inf, -math.inf))
-        return rate if asyncio.get_running_loop().time() < at + REMEMBERED_SECONDS else math.inf
+        """Return a holder's expected bytes per second: infinite without a recent slow trial."""
+        rate, measured_at = self._trials.get(peer, (math.inf, -math.inf))
+        return rate if _now() < measured_at + RATE_TTL_SECONDS else math.inf
 
-    def _is_in_time(self, peer: PeerId, search: _Search) -> bool:
-        """Whether who was asked will be done in half the time there is, if it goes on like that."""
-        link, left = self._dialled.get(peer), search.half - asyncio.get_running_loop().time()
-        size = link.left(search.key) if link is not None else 0
-        return peer not in search.failed and size < self._rate(peer) * left
+    def _is_on_course(self, peer: PeerId, fetch: _PartFetch) -> bool:
+        """Whether a holder will finish by the halfway point at its current rate."""
+        link = self._outbound.get(peer)
+        remaining = link.bytes_until(fetch.key) if link is not None else 0
+        return peer not in fetch.failed and remaining < self._rate(peer) * (fetch.halfway - _now())
 
-    def _judge(self, peer: PeerId, rate: float, search: _Search) -> None:
-        """A spell is over, and the part is not there."""
-        self._spells[peer] = rate, asyncio.get_running_loop().time()
-        search.news.set()
+    def _record_trial(self, peer: PeerId, rate: float, fetch: _PartFetch) -> None:
+        self._trials[peer] = rate, _now()
+        fetch.changed.set()
 
-    async def _ask(self, holder: PeerId, search: _Search) -> memoryview:
-        """The right bytes from one holder, however often it takes."""
-
-        def opened(wanted: _Wanted) -> memoryview | None:
-            data = wanted.open()
-            return data if data is not None and search.check(data) else None
-
-        pause = FIRST_PAUSE
+    async def _fetch_from(self, holder: PeerId, fetch: _PartFetch) -> memoryview:
+        """Retry one holder, with backoff, until it delivers a valid copy."""
+        backoff = MIN_BACKOFF
         while True:
-            wanted = await self._from(holder, search)
-            if wanted is not None:
-                data = await asyncio.get_running_loop().run_in_executor(None, opened, wanted)
+            if request := await self._request(holder, fetch):
+                loop = asyncio.get_running_loop()
+                data = await loop.run_in_executor(None, request.verified, fetch.check)
                 if data is not None:
                     return data
-            search.failed.add(holder)
-            search.news.set()
-            await asyncio.sleep(pause)
-            search.failed.discard(holder)
-            pause = min(2 * pause, LONGEST_PAUSE)
+            fetch.failed.add(holder)
+            fetch.changed.set()
+            await asyncio.sleep(backoff)
+            fetch.failed.discard(holder)
+            backoff = min(2 * backoff, MAX_BACKOFF)
 
-    async def _from(self, holder: PeerId, search: _Search) -> _Wanted | None:
-        """A part that a holder sent whole. A connection on which nothing comes for a spell ends."""
+    async def _request(self, holder: PeerId, fetch: _PartFetch) -> _PartRequest | None:
+        """Request a part once. Return None on failure, or if nothing arrives for a whole trial."""
         loop = asyncio.get_running_loop()
-        patience = loop.call_later(SPELL_SECONDS, self._judge, holder, 0.0, search)
+        slow_dial = loop.call_later(TRIAL_SECONDS, self._record_trial, holder, 0.0, fetch)
         try:
-            link = await self._link(holder)
+            link = await self._connect(holder)
         except UnreachableError:
-            self._judge(holder, 0.0, search)
+            self._record_trial(holder, 0.0, fetch)
             return None
         finally:
-            patience.cancel()
-        wanted = _Wanted(search.length, loop.create_future())
-        link.ask(search.key, wanted)
+            slow_dial.cancel()
+        request = _PartRequest(fetch.key, fetch.length, loop.create_future())
+        link.request(request)
         try:
-            while not wanted.done.done():
-                moved, began = link.moved, loop.time()
-                await asyncio.wait({wanted.done}, timeout=SPELL_SECONDS)
-                if not wanted.done.done():
-                    self._judge(holder, (link.moved - moved) / (loop.time() - began), search)
-                    if link.moved == moved:
-                        link.abort()
+            while not request.done.done():
+                before, started_at = link.bytes_read, _now()
+                await asyncio.wait({request.done}, timeout=TRIAL_SECONDS)
+                if not request.done.done():
+                    received = link.bytes_read - before
+                    self._record_trial(holder, received / (_now() - started_at), fetch)
+                    if not received:
+                        link.abort("transfer stalled")
                         return None
         finally:
-            if not wanted.done.done():
-                link.leave(wanted)
-        return wanted if wanted.done.result() else None
+            if not request.done.done():
+                link.cancel(request)
+        return request if request.done.result() else None
 
-    async def _link(self, peer: PeerId) -> _Link:
-        async with self._dialling.setdefault(peer, asyncio.Lock()):
-            link = self._dialled.get(peer)
+    async def _connect(self, peer: PeerId) -> _TensorLink:
+        async with self._dial_locks[peer]:
+            link = self._outbound.get(peer)
             if link is None or not link.is_open:
-                asking = partial(_Link, self, asks=True)
-                made = await self.endpoint.dial(peer, self._service, asking)
-                link = self._dialled[peer] = cast(_Link, made)
+                factory = partial(_TensorLink, self, dialed=True)
+                protocol = await self.endpoint.dial(peer, self._service, factory)
+                link = self._outbound[peer] = cast(_TensorLink, protocol)
             return link
 
-    async def close(self) -> None:
-        """End everything."""
-        for search in self._searches.values():
-            if search.task is not None:
-                search.task.cancel()
-        self._searches.clear()
-        for link in list(self.links):
-            link.abort()
-        await asyncio.sleep(0)
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -1,17 +1,17 @@
-"""Mutual TLS 1.3 with the members' Ed25519 identity keys, from nothing but the roster.
+"""Mutual TLS 1.3 with the members' Ed25519 identity keys, configured from the roster alone.
 
-A member's certificate is a pure function of its name and public key: everything in it is fixed,
-and it is signed by an *issuer key that is public*. So every peer can write down the exact
-certificate of every other, loads exactly these (CA:FALSE) as trust anchors, and a new member needs
-no certificate to be handed around. What makes this safe:
+A member's certificate is a pure function of its name and public key: every field is fixed, and the
+issuer's private key is public. Each peer can therefore derive the exact certificate of every other
+member and load those (CA:FALSE) as its trust anchors. No certificates are distributed. This is safe
+because:
 
-- An anchor is trusted for itself only (``X509_V_FLAG_PARTIAL_CHAIN`` and a byte-exact match). The
-  issuer is no anchor, so anything else that it, or any member, signs is refused.
+- An anchor is trusted only for itself (``X509_V_FLAG_PARTIAL_CHAIN`` and a byte-exact match). The
+  issuer is not an anchor, so anything else signed by it or by a member is rejected.
 - The TLS handshake proves possession of the identity key in the certificate.
-- After the handshake the peer's raw public key is compared to the roster; names in certificates
-  decide nothing.
+- After the handshake, the peer's raw public key is looked up in the roster. Names in certificates
+  are never trusted.
 
-Tickets are off: a resumed session would skip the proof of possession.
+Session tickets are disabled, because a resumed session would skip the proof of possession.
 """
 
 from __future__ import annotations
@@ -41,19 +41,21 @@ ISSUER_NAME = "torchbft roster"
 _ISSUER = Ed25519PrivateKey.from_private_bytes(sha256("tls/public-issuer"))
 _NOT_BEFORE = datetime(2000, 1, 1, tzinfo=UTC)
 _NOT_AFTER = datetime(9999, 12, 31, tzinfo=UTC)
-"""Membership ends by the roster, not by a date, so a wrong clock locks nobody out."""
+"""Certificates never expire. The roster ends a membership, so a wrong clock cannot lock a member
+out.
+"""
 
-ROSTER_MEMORY = 256
-"""Certificates remembered: four rosters of 64 members."""
+CACHED_CERTIFICATES = 256
+"""Four rosters of 64 members."""
 
 
 def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
-@lru_cache(maxsize=ROSTER_MEMORY)
+@lru_cache(maxsize=CACHED_CERTIFICATES)
 def certificate(name: PeerId, public: bytes) -> bytes:
-    """The one certificate (DER) of a member with this name and 32-byte public key."""
+    """Derive the DER certificate of the member with this name and 32-byte public key."""
     unsigned = (
         x509.CertificateBuilder()
         .subject_name(_name(name))
@@ -68,7 +70,7 @@ def certificate(name: PeerId, public: bytes) -> bytes:
 
 
 def raw_public(der: bytes | None) -> bytes | None:
-    """The raw Ed25519 key of a peer's certificate; None for no certificate or another key type."""
+    """Return the raw Ed25519 key in a DER certificate, or None if there is no such key."""
     if der is None:
         return None
     key = x509.load_der_x509_certificate(der).public_key()
@@ -91,8 +93,8 @@ def _context(
     return context
 
 
-def _load_own(context: ssl.SSLContext, me: PeerId, key: SigningKey) -> None:
-    """``ssl`` reads keys from files only: it gets one encrypted under a password made for it."""
+def _load_identity(context: ssl.SSLContext, me: PeerId, key: SigningKey) -> None:
+    """Load our key. ``ssl`` only reads files, so write it encrypted with a one-time password."""
     password = secrets.token_bytes(32).hex().encode()
     private = Ed25519PrivateKey.from_private_bytes(key.seed()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)
@@ -107,17 +109,17 @@ def _load_own(context: ssl.SSLContext, me: PeerId, key: SigningKey) -> None:
 def server_context(
     me: PeerId, key: SigningKey, roster: Mapping[PeerId, bytes], services: Sequence[str]
 ) -> ssl.SSLContext:
-    """Context that accepts exactly the roster's members, for the services named by ALPN."""
+    """Create a context that accepts only the roster's members, for the given ALPN service names."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, services, roster)
     context.num_tickets = 0
-    _load_own(context, me, key)
+    _load_identity(context, me, key)
     return context
 
 
 def client_context(
     me: PeerId, key: SigningKey, roster: Mapping[PeerId, bytes], service: str
 ) -> ssl.SSLContext:
-    """Context to dial a member for one service."""
+    """Create a context for dialing one service of a member."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, [service], roster)
-    _load_own(context, me, key)
+    _load_identity(context, me, key)
     return context

@@ -1,4 +1,4 @@
-"""The signed challenge in clear: both sides prove themselves, and no proof can be used again."""
+"""The plaintext challenge: both sides authenticate, and a signature cannot be reused."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ RUN, OTHER_RUN = bytes(32), b"\1" * 32
 Side = Callable[[socket.socket], Coroutine[Any, Any, Any]]
 
 
-def meet(dialer: Side, listener: Side) -> tuple[Any, Any]:
-    """Both sides over a socket pair; each one's result or exception."""
+def handshake(dialer: Side, listener: Side) -> tuple[Any, Any]:
+    """Run both sides over a socket pair and return each one's result or exception."""
 
-    async def story() -> tuple[Any, Any]:
+    async def scenario() -> tuple[Any, Any]:
         left, right = socket.socketpair()
         for sock in (left, right):
             sock.setblocking(False)
@@ -48,7 +48,7 @@ def meet(dialer: Side, listener: Side) -> tuple[Any, Any]:
                 )
             )  # type: ignore[return-value]
 
-    return asyncio.run(story())
+    return asyncio.run(scenario())
 
 
 def dialer(me: PeerId = A, key: PeerId = A, run: bytes = RUN, expects: PeerId = B) -> Side:
@@ -59,33 +59,35 @@ def listener(me: PeerId = B, key: PeerId = B, run: bytes = RUN) -> Side:
     return lambda sock: check_as_listener(sock, me, KEYS[key], run, ROSTER)
 
 
-def test_two_members_know_each_other_afterwards() -> None:
-    assert meet(dialer(), listener()) == (None, A)
+def test_two_members_authenticate_each_other() -> None:
+    assert handshake(dialer(), listener()) == (None, A)
 
 
 @pytest.mark.parametrize(
-    ("dialling", "listening", "who_finds_out"),
+    ("dialling", "listening", "detecting_side"),
     [
-        (dialer(key=M), listener(), 1),  # a stranger in a member's name
-        (dialer(me=M, key=M), listener(), 1),  # a stranger in its own
-        (dialer(me=B, key=B), listener(), 1),  # a twin of the listener
-        (dialer(), listener(key=M), 0),  # a stranger at a member's address
+        (dialer(key=M), listener(), 1),  # a non-member under a member's name
+        (dialer(me=M, key=M), listener(), 1),  # a non-member under its own name
+        (dialer(me=B, key=B), listener(), 1),  # a copy of the listener
+        (dialer(), listener(key=M), 0),  # a non-member at a member's address
         (dialer(run=OTHER_RUN), listener(), 0),  # members of different runs
     ],
 )
-def test_everything_else_is_refused(dialling: Side, listening: Side, who_finds_out: int) -> None:
-    results = meet(dialling, listening)
-    assert isinstance(results[who_finds_out], DecodeError)
+def test_impostors_and_other_runs_are_rejected(
+    dialling: Side, listening: Side, detecting_side: int
+) -> None:
+    results = handshake(dialling, listening)
+    assert isinstance(results[detecting_side], DecodeError)
     assert not isinstance(results[1], str)
 
 
-def test_a_listener_cannot_pass_on_another_members_answer() -> None:
-    """b sits at a's address: its own true answer, and the dialler's signature turned around."""
-    results = meet(dialer(me=B, key=B, expects=A), listener(me=B, key=B))
+def test_a_listener_cannot_pose_as_another_member() -> None:
+    """b listens at a's address and replies with its own valid signature."""
+    results = handshake(dialer(me=B, key=B, expects=A), listener(me=B, key=B))
     assert all(isinstance(result, DecodeError) for result in results)
 
 
-def test_a_signature_is_good_for_one_connection_only() -> None:
+def test_a_replayed_signature_is_rejected() -> None:
     recorded = bytearray()
 
     async def replaying(sock: socket.socket) -> None:
@@ -111,19 +113,19 @@ def test_a_signature_is_good_for_one_connection_only() -> None:
         outer.close()
         return peer
 
-    assert meet(dialer(), recording) == (None, A)
-    _, result = meet(replaying, listener())
+    assert handshake(dialer(), recording) == (None, A)
+    _, result = handshake(replaying, listener())
     assert isinstance(result, DecodeError)
-    assert "did not prove" in result.what
+    assert result.code == "bad-challenge"
 
 
 @pytest.mark.parametrize(
     "data",
     [b"", b"x", MAGIC, MAGIC + bytes(NAME_BYTES + NONCE_BYTES), b"\xff" * 80, bytes(4096)],
 )
-def test_noise_is_one_error(data: bytes) -> None:
+def test_garbage_raises_a_decode_or_socket_error(data: bytes) -> None:
     async def noise(sock: socket.socket) -> None:
         await asyncio.get_running_loop().sock_sendall(sock, data)
 
-    _, result = meet(noise, listener())
+    _, result = handshake(noise, listener())
     assert isinstance(result, DecodeError | OSError)

@@ -1,4 +1,4 @@
-"""Frames: whole or not at all, bounded whatever they claim."""
+"""Frames: decoded whole or not at all, with bounded memory and a frozen encoding."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from torchbft.net import control, messages
 from torchbft.net.control import Hello
-from torchbft.net.framing import HEAD, FrameDecoder, OversizedError, frame
+from torchbft.net.framing import HEADER, FrameDecoder, OversizedError, frame
 from torchbft.net.messages import Done, Offer, Refuse, Start, Want
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import encode
@@ -19,34 +19,34 @@ def test_a_frame_is_kind_length_and_body() -> None:
     assert FrameDecoder(LIMITS).feed(frame(7, b"abc") + frame(0)) == [(7, b"abc"), (0, b"")]
 
 
-def test_frames_come_out_the_same_however_the_stream_is_cut() -> None:
+def test_decoding_does_not_depend_on_how_the_stream_is_split() -> None:
     stream = frame(7, b"x" * 300) + frame(0, b"1234") + frame(7)
     expected = [(7, b"x" * 300), (0, b"1234"), (7, b"")]
     for cut in range(len(stream) + 1):
         decoder = FrameDecoder(LIMITS)
         assert decoder.feed(stream[:cut]) + decoder.feed(stream[cut:]) == expected
-        assert decoder.unfinished() == 0
+        assert not decoder._pending
     decoder = FrameDecoder(LIMITS)
     assert [f for byte in stream for f in decoder.feed(bytes([byte]))] == expected
 
 
 @pytest.mark.parametrize(
-    ("head", "error"),
+    ("header", "error"),
     [
-        (HEAD.pack(0, 5), OversizedError),
-        (HEAD.pack(7, 2**32 - 1), OversizedError),
-        (HEAD.pack(1, 0), DecodeError),
-        (HEAD.pack(255, 0), DecodeError),
+        (HEADER.pack(0, 5), OversizedError),
+        (HEADER.pack(7, 2**32 - 1), OversizedError),
+        (HEADER.pack(1, 0), DecodeError),
+        (HEADER.pack(255, 0), DecodeError),
     ],
 )
-def test_a_bad_head_is_refused_before_its_body(head: bytes, error: type[DecodeError]) -> None:
+def test_a_bad_header_is_rejected_before_its_body(header: bytes, error: type[DecodeError]) -> None:
     with pytest.raises(error):
-        FrameDecoder(LIMITS).feed(head)
+        FrameDecoder(LIMITS).feed(header)
 
 
-def test_good_frames_before_a_bad_one_in_the_same_read_do_not_hide_it() -> None:
-    with pytest.raises(OversizedError, match="5 bytes where at most 4"):
-        FrameDecoder(LIMITS).feed(frame(7, b"good") + HEAD.pack(0, 5))
+def test_a_bad_frame_is_detected_after_good_ones_in_the_same_read() -> None:
+    with pytest.raises(OversizedError, match="5 bytes"):
+        FrameDecoder(LIMITS).feed(frame(7, b"good") + HEADER.pack(0, 5))
 
 
 FROZEN = {
@@ -66,15 +66,15 @@ FROZEN = {
 
 
 @pytest.mark.parametrize("name", FROZEN)
-def test_what_is_said_between_peers_is_frozen(name: str) -> None:
-    """Another encoding is another wire version: old and new peers would not understand another."""
+def test_message_encodings_are_frozen(name: str) -> None:
+    """A different encoding needs a new wire version."""
     make, expected = FROZEN[name]
     assert make().hex() == expected
 
 
-def test_the_kinds_of_frames_are_frozen() -> None:
+def test_frame_kinds_are_frozen() -> None:
     kinds = (control.HELLO, control.MESSAGE, control.PING, control.BYE)
     assert kinds == (0, 1, 2, 3)
     named = (messages.OFFER, messages.WANT, messages.START, messages.DATA, messages.DONE)
     assert (*named, messages.REFUSE) == (1, 2, 3, 4, 5, 6)
-    assert (HEAD.format, HEAD.size) == (">BI", 5)
+    assert (HEADER.format, HEADER.size) == (">BI", 5)

@@ -1,4 +1,4 @@
-"""Counting bytes, and allowances."""
+"""Traffic counters and token buckets."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from torchbft.net import metering
-from torchbft.net.metering import Allowance, Meter, Plane, Traffic
+from torchbft.net.metering import Meter, Plane, TokenBucket, Traffic
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
@@ -23,7 +23,7 @@ def receive(sock: socket.socket, count: int) -> None:
         count -= len(sock.recv(count))
 
 
-def test_the_kernel_counts_the_stream_and_the_total_outlives_the_socket() -> None:
+def test_kernel_counts_are_used_and_outlive_the_socket() -> None:
     client, accepted = pair()
     meter = Meter()
     ours = meter.opened(Plane.PAYLOAD, client)
@@ -36,14 +36,16 @@ def test_the_kernel_counts_the_stream_and_the_total_outlives_the_socket() -> Non
     client.sendall(b"x" * 11)
     ours.wrote(11)
     client.close()
-    assert meter.total(Plane.PAYLOAD) == Traffic(5011, 70), "what was handed over since counts"
+    assert meter.total(Plane.PAYLOAD) == Traffic(5011, 70), (
+        "bytes written since the last reading count"
+    )
     meter.closed(Plane.PAYLOAD, ours)
     meter.closed(Plane.PAYLOAD, ours)
     assert meter.total(Plane.PAYLOAD) == Traffic(5011, 70)
     accepted.close()
 
 
-def test_where_the_kernel_does_not_tell_bytes_handed_over_count(
+def test_transport_counts_are_used_without_kernel_support(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(metering, "_TCP_INFO", None)
@@ -53,12 +55,11 @@ def test_where_the_kernel_does_not_tell_bytes_handed_over_count(
     ours.wrote(30)
     ours.read(4)
     assert meter.total(Plane.CONTROL) == Traffic(30, 4)
-    assert meter.source == "bytes handed to the transport"
     client.close()
     accepted.close()
 
 
-def test_congestion_control_is_told_and_set() -> None:
+def test_congestion_control_can_be_set_and_read() -> None:
     client, accepted = pair()
     assert metering.set_congestion_control(client, "reno")
     assert metering.get_congestion_control(client) == "reno"
@@ -69,18 +70,18 @@ def test_congestion_control_is_told_and_set() -> None:
     assert not metering.set_congestion_control(client, "reno")
 
 
-def test_an_allowance_saves_up_to_its_burst_and_names_the_wait() -> None:
-    allowance = Allowance(rate=10, burst=100)
-    assert allowance.spend(100, now=0.0) == 0
-    assert allowance.spend(5, now=0.0) == pytest.approx(0.5)
-    assert allowance.spend(5, now=1.0) == 0
-    assert allowance.spend(100, now=1000.0) == 0, "a long silence saves no more than the burst"
-    assert allowance.spend(1, now=1000.0) == pytest.approx(0.1)
+def test_a_bucket_refills_up_to_its_burst_and_returns_the_wait() -> None:
+    bucket = TokenBucket(rate=10, burst=100)
+    assert bucket.spend(100, now=0.0) == 0
+    assert bucket.spend(5, now=0.0) == pytest.approx(0.5)
+    assert bucket.spend(5, now=1.0) == 0
+    assert bucket.spend(100, now=1000.0) == 0, "tokens are capped at the burst"
+    assert bucket.spend(1, now=1000.0) == pytest.approx(0.1)
 
 
-def test_what_is_permitted_may_make_a_debt_and_a_debt_permits_nothing() -> None:
-    allowance = Allowance(rate=10, burst=100)
-    assert allowance.permits(1000, now=0.0), "any size, once"
-    assert not allowance.permits(1, now=0.0)
-    assert not allowance.permits(1, now=89.0), "a refusal adds nothing to the debt"
-    assert allowance.permits(1, now=90.1)
+def test_try_spend_may_create_debt_but_fails_while_in_debt() -> None:
+    bucket = TokenBucket(rate=10, burst=100)
+    assert bucket.try_spend(1000, now=0.0), "any size, once"
+    assert not bucket.try_spend(1, now=0.0)
+    assert not bucket.try_spend(1, now=89.0), "a denial does not add to the debt"
+    assert bucket.try_spend(1, now=90.1)

@@ -1,4 +1,4 @@
-"""Who says hello at the door: cheap to check, and bound to one listener."""
+"""The connection preamble: cheap to check, and bound to one listener."""
 
 from __future__ import annotations
 
@@ -6,56 +6,57 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from torchbft.net import preamble as module
+from checks import raises
+from torchbft.net import preamble
 from torchbft.net.preamble import (
-    INTRODUCTION_BYTES,
     MAGIC,
-    Introductions,
-    introduction,
+    PREAMBLE_BYTES,
+    PreambleReader,
+    encode_preamble,
 )
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.keys import SigningKey
 
-ME, OTHER, STRANGER = (SigningKey.derive(bytes(32), name) for name in ("me", "other", "stranger"))
-GOOD = introduction(OTHER, ME.public, 2)
+ME, OTHER, OUTSIDER = (SigningKey.derive(bytes(32), name) for name in ("me", "other", "outsider"))
+GOOD = encode_preamble(OTHER, ME.public, 2)
 
 
-def door() -> Introductions:
-    return Introductions(ME.public, frozenset([ME.public, OTHER.public]))
+def new_reader() -> PreambleReader:
+    return PreambleReader(ME.public, frozenset([ME.public, OTHER.public]))
 
 
-def test_a_member_is_told_with_the_service_that_it_wants() -> None:
-    assert len(GOOD) == INTRODUCTION_BYTES
-    assert door().read(GOOD) == (OTHER.public, 2)
+def test_a_valid_preamble_yields_the_member_and_service() -> None:
+    assert len(GOOD) == PREAMBLE_BYTES
+    assert new_reader().read(GOOD) == (OTHER.public, 2)
 
 
 @pytest.mark.parametrize(
-    ("data", "reason"),
+    ("data", "code"),
     [
-        (b"x" + GOOD[1:], "does not speak torchbft"),
-        (introduction(STRANGER, ME.public, 1), "not in the roster"),
-        (introduction(ME, ME.public, 1), "our own"),
-        (introduction(OTHER, STRANGER.public, 1), "not signed"),
-        (GOOD[:-1] + bytes([GOOD[-1] ^ 1]), "not signed"),
+        (b"x" + GOOD[1:], "bad-magic"),
+        (encode_preamble(OUTSIDER, ME.public, 1), "not-a-member"),
+        (encode_preamble(ME, ME.public, 1), "own-key"),
+        (encode_preamble(OTHER, OUTSIDER.public, 1), "bad-preamble"),
+        (GOOD[:-1] + bytes([GOOD[-1] ^ 1]), "bad-preamble"),
     ],
 )
-def test_all_others_are_refused_with_the_reason(data: bytes, reason: str) -> None:
-    with pytest.raises(DecodeError, match=reason):
-        door().read(data)
+def test_an_invalid_preamble_is_rejected(data: bytes, code: str) -> None:
+    with raises(DecodeError, code):
+        new_reader().read(data)
 
 
-def test_once_a_member_was_here_false_signatures_in_its_name_are_not_even_verified(
+def test_a_known_signature_is_compared_without_verification(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    at = door()
-    at.read(GOOD)
-    monkeypatch.setattr(module, "verify", None)
-    assert at.read(GOOD) == (OTHER.public, 2)
-    with pytest.raises(DecodeError, match="not signed"):
-        at.read(GOOD[:-1] + bytes([GOOD[-1] ^ 1]))
+    reader = new_reader()
+    reader.read(GOOD)
+    monkeypatch.setattr(preamble, "verify", None)
+    assert reader.read(GOOD) == (OTHER.public, 2)
+    with raises(DecodeError, "bad-preamble"):
+        reader.read(GOOD[:-1] + bytes([GOOD[-1] ^ 1]))
 
 
-@given(st.binary(min_size=INTRODUCTION_BYTES, max_size=INTRODUCTION_BYTES), st.booleans())
-def test_any_bytes_are_a_member_or_one_error(data: bytes, spoken: bool) -> None:
+@given(st.binary(min_size=PREAMBLE_BYTES, max_size=PREAMBLE_BYTES), st.booleans())
+def test_random_bytes_raise_a_decode_error(data: bytes, has_magic: bool) -> None:
     with pytest.raises(DecodeError):
-        door().read(MAGIC + data[len(MAGIC) :] if spoken else data)
+        new_reader().read(MAGIC + data[len(MAGIC) :] if has_magic else data)

@@ -1,4 +1,4 @@
-"""Mutual TLS from the roster alone, checked without sockets: who is let in, and who is not."""
+"""Mutual TLS from the roster alone, tested in memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ROSTER = {PeerId(name): KEYS[name].public for name in "ab"}
 
 
 def handshake(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[bytes | None, str | None]:
-    """Run a handshake in memory; the public key the server sees, and the chosen service."""
+    """Run a handshake. Return the client's key as the server sees it, and the selected service."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     mine = client.wrap_bio(to_client, to_server, server_hostname="torchbft")
     theirs = server.wrap_bio(to_server, to_client, server_side=True)
@@ -46,7 +46,7 @@ def server() -> ssl.SSLContext:
     return server_context(PeerId("b"), KEYS["b"], ROSTER, [SERVICE])
 
 
-def test_members_prove_their_keys_to_each_other() -> None:
+def test_members_authenticate_each_other() -> None:
     client = client_context(PeerId("a"), KEYS["a"], ROSTER, SERVICE)
     assert handshake(client, server()) == (KEYS["a"].public, SERVICE)
 
@@ -63,13 +63,13 @@ def test_a_certificate_is_a_pure_function_of_name_and_key() -> None:
 
 
 @pytest.mark.parametrize("name", ["m", "a"])
-def test_a_key_outside_the_roster_is_refused_under_any_name(name: str) -> None:
+def test_a_key_outside_the_roster_is_rejected_under_any_name(name: str) -> None:
     client = client_context(PeerId(name), KEYS["m"], ROSTER, SERVICE)
     with pytest.raises(ssl.SSLCertVerificationError):
         handshake(client, server())
 
 
-def test_a_listener_outside_the_roster_is_refused() -> None:
+def test_a_listener_outside_the_roster_is_rejected() -> None:
     impostor = server_context(PeerId("b"), KEYS["m"], ROSTER, [SERVICE])
     client = client_context(PeerId("a"), KEYS["a"], ROSTER, SERVICE)
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -79,7 +79,7 @@ def test_a_listener_outside_the_roster_is_refused() -> None:
 def signed_by(
     issuer: SigningKey, issuer_name: str, name: str, holder: SigningKey
 ) -> ssl.SSLContext:
-    """A client that shows a certificate for ``holder`` in ``name``, signed by any key."""
+    """Return a client context with a certificate for ``holder`` under ``name``, from any issuer."""
 
     def common(text: str) -> x509.Name:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
@@ -108,14 +108,14 @@ def signed_by(
 @pytest.mark.parametrize(
     ("issuer", "issuer_name", "name", "holder"),
     [
-        ("a", "a", "b", "m"),  # a member signs a stranger's key in another member's name
-        ("a", "a", "a", "m"),  # ... or in its own
-        ("m", "m", "m", "m"),  # self-signed by a stranger
+        ("a", "a", "b", "m"),  # a member signs an outsider's key under another member's name
+        ("a", "a", "a", "m"),  # ... or under its own
+        ("m", "m", "m", "m"),  # self-signed by an outsider
         ("m", "torchbft roster", "a", "m"),  # with the right issuer's name
-        ("a", "a", "a", "a"),  # a member's own key in a certificate that is not *the* one
+        ("a", "a", "a", "a"),  # a member's own key in a non-canonical certificate
     ],
 )
-def test_no_member_and_no_stranger_can_make_a_certificate_that_is_accepted(
+def test_forged_certificates_are_rejected(
     issuer: str, issuer_name: str, name: str, holder: str
 ) -> None:
     client = signed_by(KEYS[issuer], issuer_name, name, KEYS[holder])
@@ -123,19 +123,19 @@ def test_no_member_and_no_stranger_can_make_a_certificate_that_is_accepted(
         handshake(client, server())
 
 
-def test_without_a_certificate_nobody_comes_in() -> None:
+def test_a_client_without_a_certificate_is_rejected() -> None:
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     with pytest.raises(ssl.SSLError):
         handshake(client, server())
 
 
-def test_older_tls_is_not_spoken() -> None:
+def test_tls_1_2_is_rejected() -> None:
     client = client_context(PeerId("a"), KEYS["a"], ROSTER, SERVICE)
     client.minimum_version = client.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
         handshake(client, server())
 
 
-def test_what_is_no_certificate_of_ours_has_no_key() -> None:
+def test_a_missing_certificate_has_no_key() -> None:
     assert raw_public(None) is None

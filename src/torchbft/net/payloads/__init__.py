@@ -1,1 +1,1 @@
-"""Transfer of payloads between peers: push, fetch and serve."""
+"""Verified, resumable transfer of payloads between peers. ``plane`` is the entry point."""

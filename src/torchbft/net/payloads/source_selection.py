@@ -1,11 +1,15 @@
-"""Whom a fetch asks, and when it leaves one holder for another. Knows neither sockets nor a clock.
+"""Policy for choosing which holder to fetch from, and when to switch. No I/O and no clock.
 
-Some holders of a payload lie about it, and the cheapest lie is to send very slowly: a payload that
-trickles in holds up a round as one that never comes does, and looks alive. So nobody is trusted to
-be fast. A holder that is slower than the round's time-outs count on is left after one spell while
-another was never tried; when all were, the fastest goes on, and is left once its latest spell
-shows that another would be twice as fast. What was reached stays, so a change costs a round trip:
-f liars cost f spells, and honest holders that are slow together cost nothing.
+The cheapest attack by a holder is to send very slowly. A trickling payload delays a round as much
+as a missing one, yet the connection looks alive. So every holder is measured in short trials:
+
+- A holder that is slower than the round timeouts assume is replaced after one trial, as long as
+  another holder is untried.
+- Once all have been tried, the fastest continues. It is replaced when its latest trial shows that
+  another would be twice as fast.
+
+Progress is kept across holders, so a switch costs one round trip. f Byzantine holders cost f
+trials, and honest holders that are all equally slow cost nothing.
 """
 
 from __future__ import annotations
@@ -17,104 +21,123 @@ from dataclasses import dataclass
 
 from torchbft.primitives.ids import PeerId
 
-SPELL_SECONDS = 3.0
-"""Until a holder is judged, and until one that does not answer is left: two lost packets' repeats.
-Payloads near that size decide rounds whose patience is ten minutes: 21 liars cost one of them."""
+TRIAL_SECONDS = 3.0
+"""How long a holder is measured, and the timeout for reaching it. It covers the retransmission of
+two lost packets. Large payloads have round timeouts of ten minutes, of which 21 Byzantine holders
+use one.
+"""
+
+STALL_SECONDS = 10.0
+"""A connection that moves no byte for this long is closed. It covers the longest retransmission
+delays of two lost packets."""
 
 FAIR_RATE = 1e6
-"""Bytes per second that the round's time-outs count on (10 Mbit/s less overheads): nobody is left
-who is as fast."""
+"""Bytes per second that the round timeouts assume (10 Mbit/s less overhead). A slower holder may be
+replaced.
+"""
 
 FLOOR_RATE = 32e3
-"""Bytes per second below which a spell failed: a 10 Mbit/s line shared by 39 transfers."""
+"""Bytes per second below which a trial has failed: a 10 Mbit/s link shared by 39 transfers."""
 
 SLOW_FACTOR = 16.0
-"""Nor is anybody left who is within this factor of the best rate that the network has shown."""
+"""A holder may also be replaced if it is this many times slower than the best rate observed."""
 
-TWICE = 2.0
-"""A measured holder is preferred to the current one when it was so many times as fast: rates of
-equal holders differ by less, and each change costs a round trip."""
+SWITCH_FACTOR = 2.0
+"""How much faster another measured holder must be to replace the current one. Equal holders differ
+by less, and each switch costs a round trip.
+"""
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.1, 5.0
-"""Back-off after failures: a restarted peer is found at once, an absent one costs little."""
+MIN_BACKOFF, MAX_BACKOFF = 0.1, 5.0
+"""Seconds between retries. A restarted peer is found quickly, and an absent one costs little."""
 
-LONGEST_SPELL = 16
-"""Spells are stretched with each failure up to so many times: on a line where a chunk of 64 KiB
-takes 48 s, something still arrives."""
+MAX_TRIAL_FACTOR = 16
+"""Each failure lengthens a holder's trials, up to this factor. That allows progress on a link where
+one 64 KiB chunk takes 48 s.
+"""
 
 
 @dataclass(slots=True)
-class _Holder:
+class _SourceStats:
     rate: float = math.inf
-    """Of its latest spell; infinite before the first, 0 when that failed."""
+    """Bytes per second in the latest trial. Infinite before the first, and 0 after a failure."""
     failures: int = 0
     not_before: float = 0.0
 
 
-class Holders:
-    """The holders of one payload. ``now`` is any clock's seconds; rates are bytes per second."""
+class SourceSelector:
+    """Ranks the holders of one payload. Times are in seconds, and rates in bytes per second."""
 
     def __init__(self) -> None:
-        self._known: dict[PeerId, _Holder] = {}
-        self._liars: set[PeerId] = set()
+        self._known: dict[PeerId, _SourceStats] = {}
+        self._excluded: set[PeerId] = set()
 
     def add(self, peers: Iterable[PeerId]) -> None:
-        """Peers that are said to hold it. Those known already keep what was measured of them."""
+        """Add peers that are said to hold the payload. Known peers keep their measurements."""
         for peer in peers:
-            if peer not in self._liars:
-                self._known.setdefault(peer, _Holder())
+            if peer not in self._excluded:
+                self._known.setdefault(peer, _SourceStats())
 
     def exclude(self, peer: PeerId) -> None:
-        """Never ask this one again: it sent bytes that are not the payload's."""
-        self._liars.add(peer)
+        """Never choose this peer again, because it sent wrong data."""
+        self._excluded.add(peer)
         self._known.pop(peer, None)
 
     def choose(self, now: float, connected: Container[PeerId]) -> PeerId | None:
-        """The holder to ask: the untried first, then the fastest; among equals who failed least,
-        connected ones, else by chance. None while all are paused."""
+        """Return the holder to try next, or None while all are backing off.
+
+        Untried holders come first, then the fastest. Ties go to fewer failures, then to a connected
+        peer, then to chance.
+        """
         return max(
-            self._able(now),
+            self._available(now),
             key=lambda p: (*self._rank(p), p in connected, random.random()),
             default=None,
         )
 
-    def _able(self, now: float) -> list[PeerId]:
+    def _available(self, now: float) -> list[PeerId]:
         return [peer for peer, holder in self._known.items() if holder.not_before <= now]
 
     def _rank(self, peer: PeerId) -> tuple[float, int]:
         holder = self._known[peer]
         return holder.rate, -holder.failures
 
-    def pause(self, now: float) -> float:
-        """Seconds until a holder may be asked again."""
+    def retry_delay(self, now: float) -> float:
+        """Return the seconds until some holder may be tried again."""
         waits = [holder.not_before - now for holder in self._known.values()]
-        return max(0.0, min(waits, default=LONGEST_PAUSE))
+        return max(0.0, min(waits, default=MAX_BACKOFF))
 
-    def spell(self, peer: PeerId) -> float:
-        """Seconds after which this holder is judged."""
+    def trial_seconds(self, peer: PeerId) -> float:
+        """Return the length of this holder's next trial."""
         holder = self._known.get(peer)
-        return SPELL_SECONDS * min(1 + (holder.failures if holder else 0), LONGEST_SPELL)
+        return TRIAL_SECONDS * min(1 + (holder.failures if holder else 0), MAX_TRIAL_FACTOR)
 
-    def should_leave(self, peer: PeerId, rate: float, left: int, now: float, best: float) -> bool:
-        """Whether to ask another one instead, after a spell at ``rate`` with ``left`` bytes to go.
+    def should_switch(
+        self, peer: PeerId, rate: float, remaining: int, now: float, best: float
+    ) -> bool:
+        """Whether to replace the current holder after a trial.
 
-        best: the fastest transfer that the network has shown.
+        Args:
+            peer: The current holder.
+            rate: Its rate in this trial.
+            remaining: Bytes still missing.
+            now: The current time.
+            best: The best rate observed in any transfer.
         """
         if rate >= max(FAIR_RATE, best / SLOW_FACTOR):
             return False
-        if rate >= FLOOR_RATE and left <= rate * SPELL_SECONDS:
+        if rate >= FLOOR_RATE and remaining <= rate * TRIAL_SECONDS:
             return False  # nearly done
-        others = [self._known[p].rate for p in self._able(now) if p != peer]
-        return bool(others) and (rate < FLOOR_RATE or max(others) > TWICE * rate)
+        others = [self._known[p].rate for p in self._available(now) if p != peer]
+        return bool(others) and (rate < FLOOR_RATE or max(others) > SWITCH_FACTOR * rate)
 
-    def ended(self, peer: PeerId, rate: float, now: float) -> None:
-        """An attempt with this holder is over, and did not bring the payload."""
+    def record_attempt(self, peer: PeerId, rate: float, now: float) -> None:
+        """Record an attempt that ended without the payload, and back off if it was too slow."""
         holder = self._known.get(peer)
         if holder is None:
             return
         if rate >= FLOOR_RATE:
             holder.rate, holder.failures, holder.not_before = rate, 0, now
             return
-        pause = min(FIRST_PAUSE * 2.0 ** min(holder.failures, 16), LONGEST_PAUSE)
+        backoff = min(MIN_BACKOFF * 2.0 ** min(holder.failures, 16), MAX_BACKOFF)
         holder.rate, holder.failures = 0.0, holder.failures + 1
-        holder.not_before = now + pause * random.uniform(0.75, 1.25)
+        holder.not_before = now + backoff * random.uniform(0.75, 1.25)

@@ -1,9 +1,11 @@
-"""The sending half of a data connection: small frames between segments, one transfer at a time.
+"""The sending side of a payload connection: one upload at a time, with messages between segments.
 
-In clear a segment goes from the file to the socket inside the kernel (``sendfile``); encrypted it
-is read and sealed piece by piece. Python's event loop gives no notice of room in a socket that
-belongs to a transport, so when ``sendfile`` finds the socket full one piece goes through the
-transport, which keeps it and calls ``resume_writing`` when it has left.
+In plaintext mode a segment goes from file to socket with ``sendfile``. In encrypted mode it is read
+and encrypted piece by piece.
+
+asyncio cannot report that a socket owned by a transport has become writable. So when ``sendfile``
+would block, one piece is written through the transport, which buffers it and calls
+``resume_writing`` once it has been sent.
 """
 
 from __future__ import annotations
@@ -14,220 +16,202 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, cast
 
 from torchbft.net.aead import TAG_BYTES, RecordCipher, TrafficKey
-from torchbft.net.framing import HEAD, frame
-from torchbft.net.messages import DATA, SEGMENT_BYTES, START, Start
-from torchbft.net.payloads.buffer_pool import Buffers
-from torchbft.primitives.digests import CHUNK_BYTES, Buffer
-from torchbft.primitives.wire import encode
+from torchbft.net.framing import HEADER, frame
+from torchbft.net.link import MeteredLink
+from torchbft.net.messages import DATA, FRAME_KINDS, SEGMENT_BYTES, START, Refuse, Start
+from torchbft.net.payloads.buffer_pool import BufferPool
+from torchbft.primitives.digests import CHUNK_BYTES
+from torchbft.primitives.wire import Wire, encode
 
 PIECE_BYTES = 4 * CHUNK_BYTES
-"""Handed to the transport at once: what is read and what is sealed stay in the core's cache."""
+"""Bytes processed at once, so that plaintext and ciphertext both stay in a core's cache."""
 
-SENDS_QUEUED = 64
-"""Transfers waiting on one connection: one round of 64 members."""
+MAX_QUEUED_UPLOADS = 64
+"""Per connection: one round of 64 members."""
 
-SMALL_QUEUED = 1024
-"""Small frames that wait for one peer: a round's offers and answers of 64 members, many times."""
+MAX_QUEUED_MESSAGES = 1024
+"""Per connection: many rounds' worth of offers and replies for 64 members."""
 
 
 @dataclass(slots=True)
-class Sending:
-    """A payload on its way out: the file, and the offset up to which segments were begun."""
+class Upload:
+    """One outgoing transfer.
+
+    Attributes:
+        offset: The end of the last segment that was started.
+        on_close: Called once, at the end, with the number of bytes that were not sent.
+    """
 
     root: bytes
     path: Path
     length: int
     offset: int
     chunks: list[bytes]
-    unsent: Callable[[int], None] = lambda count: None
-    """Told once, at the end, how many bytes were not sent."""
+    on_close: Callable[[int], None] = lambda unsent: None
     descriptor: int = -1
     stopped: bool = False
 
     def start(self) -> bytes:
-        """Open the file; the START frame. Raises OSError."""
+        """Open the file and return the START frame. Raises OSError."""
         self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         chunks = b"".join(self.chunks)
         return frame(START, encode(Start(self.root, self.length, self.offset, chunks)))
 
-    def segment(self) -> int:
-        """Begin the next segment: its size, 0 at the end."""
+    def next_segment(self) -> int:
+        """Start the next segment and return its size, or 0 if there is none."""
         size = 0 if self.stopped else min(SEGMENT_BYTES, self.length - self.offset)
         self.offset += size
         return size
 
-    def ended(self) -> bool:
-        """Whether no segment follows."""
-        return self.stopped or self.offset == self.length
-
     def close(self) -> None:
+        """Close the file and report the unsent bytes."""
         if self.descriptor >= 0:
             os.close(self.descriptor)
             self.descriptor = -1
-        self.unsent(self.length - self.offset)
-        self.unsent = lambda count: None
+        self.on_close(self.length - self.offset)
 
 
-class OutgoingOwner(Protocol):
-    """What the sending half needs from its connection."""
+class UploadQueue:
+    """Sends messages and uploads on one connection.
 
-    def write(self, data: Buffer) -> None: ...
-    def wrote(self, count: int) -> None: ...
-    def cannot_read(self, sending: Sending) -> None: ...
-    def abort(self, reason: str) -> None: ...
+    At most one segment is sent per event loop iteration, so bulk data never delays a vote.
 
+    Args:
+        link: The connection. Its transport's high-water mark must be 0.
+        buffers: Scratch memory for encryption.
+        key: Encrypts all frames. None on a plaintext connection.
 
-class Outgoing:
-    """Sends for one connection. A turn of the loop sends one segment, so that votes never wait.
-
-    socket: the descriptor to send files on directly.
-    sealing: encrypts everything, with these buffers; None on a connection in clear.
-    ``writable``: the transport's own buffer is empty.
+    Attributes:
+        writable: Whether the transport's buffer is empty. The link keeps it current.
     """
 
-    def __init__(
-        self, owner: OutgoingOwner, socket: int, buffers: Buffers, sealing: TrafficKey | None
-    ) -> None:
-        self._owner, self._socket = owner, socket
-        self._buffers, self._sealing = buffers, sealing
-        self._loop = asyncio.get_running_loop()
-        self._small: list[bytes] = []
-        self._queue: deque[Sending] = deque()
-        self._active: Sending | None = None
-        self._body = 0
-        """Bytes of the active transfer's segment that are still to go from its file."""
-        self._seal: RecordCipher | None = None
-        self._sealed = 0
-        """Chunks of that segment that went already."""
+    def __init__(self, link: MeteredLink, buffers: BufferPool, key: TrafficKey | None) -> None:
+        self._link, self._buffers, self._key = link, buffers, key
+        self._socket = link.transport.get_extra_info("socket").fileno()
+        self._messages: list[bytes] = []
+        self._queue: deque[Upload] = deque()
+        self._active: Upload | None = None
+        # The current segment: its unsent bytes, its cipher, and the index of its next chunk.
+        self._remaining = self._chunk_index = 0
+        self._cipher: RecordCipher | None = None
         self.writable, self._scheduled, self._closed = True, False, False
 
-    def small(self, data: bytes) -> bool:
-        """Queue a small frame; False when too many wait, as the peer does not read."""
-        self._small.append(data)
+    def send(self, message: Wire) -> None:
+        """Queue a message to go between segments. Abort the connection if too many are queued."""
+        self._messages.append(frame(FRAME_KINDS[type(message)], encode(message)))
         self.wake()
-        return len(self._small) <= SMALL_QUEUED
+        if len(self._messages) > MAX_QUEUED_MESSAGES:
+            self._link.abort("the peer is not reading its replies")
 
-    def transfer(self, sending: Sending) -> bool:
-        """Queue a transfer; False when too many wait."""
-        if self._closed or len(self._queue) >= SENDS_QUEUED:
-            return False
-        self._queue.append(sending)
-        self.wake()
-        return True
+    def submit(self, upload: Upload) -> None:
+        """Queue an upload, or decline the request if too many are queued."""
+        if self._closed or len(self._queue) >= MAX_QUEUED_UPLOADS:
+            upload.close()
+            self.send(Refuse(upload.root, "too many transfers queued"))
+        else:
+            self._queue.append(upload)
+            self.wake()
 
     def stop(self, root: bytes) -> None:
-        """End a transfer after its current segment."""
-        for sending in (self._active, *self._queue):
-            if sending is not None and sending.root == root:
-                sending.stopped = True
+        """End the uploads of a payload after the current segment."""
+        for upload in (self._active, *self._queue):
+            if upload is not None and upload.root == root:
+                upload.stopped = True
 
     def close(self) -> None:
-        """The connection is gone."""
+        """Discard everything after the connection is lost."""
         self._closed = True
-        for sending in (self._active, *self._queue):
-            if sending is not None:
-                sending.close()
-        self._active = None
-        self._queue.clear()
-        self._small.clear()
+        self._finish_active()
+        while self._queue:
+            self._queue.popleft().close()
+        self._messages.clear()
 
     def wake(self) -> None:
-        """Go on sending in the loop's next turn."""
+        """Continue sending in the next event loop iteration."""
         if not self._scheduled and self.writable and not self._closed:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._pump)
 
-    def _turn(self) -> None:
+    def _pump(self) -> None:
         self._scheduled = False
         if self._closed:
             return
-        if not self._body:
-            self._begin()
-        while self.writable and self._body:
-            if not (self._send_file() if self._seal is None else self._send_sealed(self._seal)):
-                return
-        if not self._body and self._active is not None and self._active.ended():
-            self._end()
-        if self._body or self._small or self._active or self._queue:
+        if not self._remaining:
+            self._start_segment()
+        if (upload := self._active) is not None:
+            while self.writable and self._remaining:
+                sent = self._send_piece(upload.descriptor, upload.offset - self._remaining)
+                if not sent:  # the header is out, so the stream cannot be resynchronized
+                    self._link.abort("cannot send the rest of a segment")
+                    return
+                self._remaining -= sent
+            if not self._remaining and (upload.stopped or upload.offset == upload.length):
+                self._finish_active()
+        if self._messages or self._active or self._queue:
             self.wake()
 
-    def _begin(self) -> None:
-        """Write the frames that wait, and the head of the next segment."""
-        frames, self._small = self._small, []
+    def _start_segment(self) -> None:
+        """Write the queued messages and the header of the next segment."""
+        frames, self._messages = self._messages, []
         while self._queue and self._queue[0].stopped:
             self._queue.popleft().close()
-        try:
-            if self._active is None and self._queue:
-                self._active = self._queue.popleft()
+        if self._active is None and self._queue:
+            self._active = self._queue.popleft()
+            try:
                 frames.append(self._active.start())
-        except OSError:
-            self._owner.cannot_read(cast(Sending, self._active))
-            self._end()
+            except OSError:
+                self.send(Refuse(self._active.root, "cannot read the payload's file"))
+                self._finish_active()
         if self._active is not None:
-            self._body = self._active.segment()
-        if self._body:
-            frames.append(HEAD.pack(DATA, self._body))
-        if self._sealing is not None:
-            frames = [part for each in frames for part in self._sealed_frame(self._sealing, each)]
-            self._seal, self._sealed = self._sealing.reserve(self._body), 0
+            self._remaining = self._active.next_segment()
+        if self._remaining:
+            frames.append(HEADER.pack(DATA, self._remaining))
+        if self._key is not None:
+            # Header and body are separate records: the receiver learns the body's size first.
+            parts = [part for data in frames for part in (data[: HEADER.size], data[HEADER.size :])]
+            frames = [record for part in parts for record in self._key.encrypt(part)]
+            self._cipher, self._chunk_index = self._key.reserve(self._remaining), 0
         if frames:
-            self._owner.write(b"".join(frames))
+            self._link.write(b"".join(frames))
 
-    def _sealed_frame(self, sealing: TrafficKey, framed: bytes) -> list[bytes]:
-        """Its head and its body, if that is there, are sealed apart."""
-        return sealing.encrypt(framed[: HEAD.size]) + sealing.encrypt(framed[HEAD.size :])
-
-    def _end(self) -> None:
+    def _finish_active(self) -> None:
         if self._active is not None:
             self._active.close()
         self._active = None
 
-    def _send_sealed(self, seal: RecordCipher) -> bool:
-        """Seal and send one piece of the segment; False when the connection must end."""
-        room, wire, at = self._buffers.take(), self._buffers.take(), 0
-        plain = room[: min(PIECE_BYTES, self._body)]
-        if not self._read(plain):
-            return self._cut_short()
-        for start in range(0, len(plain), CHUNK_BYTES):
-            chunk = plain[start : start + CHUNK_BYTES]
-            end = at + len(chunk) + TAG_BYTES
-            seal.encrypt_into(self._sealed, chunk, wire[at:end])
-            self._sealed, at = self._sealed + 1, end
-        self._buffers.give(room)
-        self._body -= len(plain)
-        self._owner.write(wire[:at])
-        if self.writable:  # else the transport may still hold it
-            self._buffers.give(wire)
-        return True
-
-    def _read(self, into: memoryview) -> bool:
-        """The next bytes of the segment that was begun."""
-        sending = cast(Sending, self._active)
+    def _send_piece(self, descriptor: int, offset: int) -> int:
+        """Send more of the current segment. Return the plaintext bytes sent, or 0 on failure."""
+        size = min(PIECE_BYTES, self._remaining)
+        if self._cipher is not None:
+            return self._send_encrypted(self._cipher, descriptor, offset, size)
         try:
-            at = sending.offset - self._body
-            return os.preadv(sending.descriptor, [into], at) == len(into)
-        except OSError:
-            return False
-
-    def _cut_short(self) -> bool:
-        self._owner.abort("a segment that was begun cannot be sent")
-        return False
-
-    def _send_file(self) -> bool:
-        """Send file bytes of the segment that was begun; False when the connection must end."""
-        sending = cast(Sending, self._active)
-        at = sending.offset - self._body
-        try:
-            sent = os.sendfile(self._socket, sending.descriptor, at, self._body)
-            self._owner.wrote(sent)
+            sent = os.sendfile(self._socket, descriptor, offset, self._remaining)
         except BlockingIOError:
-            piece = os.pread(sending.descriptor, min(PIECE_BYTES, self._body), at)
-            sent = len(piece)
-            self._owner.write(piece)
+            piece = os.pread(descriptor, size, offset)
+            self._link.write(piece)
+            return len(piece)
         except OSError:
-            sent = 0
-        self._body -= sent
-        return sent > 0 or self._cut_short()
+            return 0
+        self._link.count_written(sent)
+        return sent
+
+    def _send_encrypted(self, cipher: RecordCipher, descriptor: int, offset: int, size: int) -> int:
+        scratch, ciphertext, end = self._buffers.acquire(), self._buffers.acquire(), 0
+        plaintext = scratch[:size]
+        try:
+            if os.preadv(descriptor, [plaintext], offset) != size:
+                return 0
+        except OSError:
+            return 0
+        for start in range(0, size, CHUNK_BYTES):
+            chunk = plaintext[start : start + CHUNK_BYTES]
+            record = ciphertext[end : end + len(chunk) + TAG_BYTES]
+            cipher.encrypt_into(self._chunk_index, chunk, record)
+            self._chunk_index, end = self._chunk_index + 1, end + len(record)
+        self._buffers.release(scratch)
+        self._link.write(ciphertext[:end])
+        if self.writable:  # otherwise the transport may still reference the buffer
+            self._buffers.release(ciphertext)
+        return size

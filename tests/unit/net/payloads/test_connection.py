@@ -1,5 +1,4 @@
-"""A data connection's receiving half without sockets: what is kept of a transfer that ends early,
-and what one peer may cost over all its connections."""
+"""The receiving side of a payload connection, without sockets: partial transfers and quotas."""
 
 from __future__ import annotations
 
@@ -11,11 +10,11 @@ from typing import Any
 import pytest
 
 from torchbft.net import messages, metering
-from torchbft.net.framing import HEAD, frame
+from torchbft.net.framing import HEADER, frame
 from torchbft.net.messages import DATA, DONE, SEGMENT_BYTES, START, Done, Start
-from torchbft.net.metering import Meter, Quota
-from torchbft.net.payloads.buffer_pool import Buffers
-from torchbft.net.payloads.connection import Body, PayloadLink, Receiving
+from torchbft.net.metering import Meter, PeerQuota
+from torchbft.net.payloads.buffer_pool import BufferPool
+from torchbft.net.payloads.connection import FrameBody, PayloadLink, SegmentSink
 from torchbft.primitives.digests import CHUNK_BYTES
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
@@ -25,7 +24,7 @@ PEER = PeerId("peer")
 
 
 class Transport(asyncio.Transport):
-    """Notes whether it is read from."""
+    """Records whether reading is paused."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__({"socket": sock})
@@ -45,43 +44,38 @@ class Transport(asyncio.Transport):
         self.reading = True
 
 
-class Sink(Receiving):
-    """Takes segments and gives their buffers free at once."""
+class Sink(SegmentSink):
+    """Collects segments and releases their buffers immediately."""
 
     def __init__(self) -> None:
-        self.length, self.reached, self.got = LENGTH, 0, b""
+        self.length, self.offset, self.data = LENGTH, 0, b""
 
-    def segment(self, link: PayloadLink, body: Body, release: Callable[[], None]) -> None:
-        self.reached += body.size
-        self.got += body.copy()
+    def add_segment(self, link: PayloadLink, body: FrameBody, release: Callable[[], None]) -> None:
+        self.offset += body.size
+        self.data += body.to_bytes()
         release()
 
 
-class Plane:
-    """What a link needs; every transfer goes to ``sink``."""
+class Owner:
+    """A fake link pool that routes every transfer to ``sink``."""
 
     def __init__(self) -> None:
         self.meter, self.limits = Meter(), messages.frame_limits(LENGTH)
-        self.buffers = Buffers()
+        self.buffers = BufferPool()
+        self.quotas: dict[PeerId, PeerQuota] = {}
         self.sink: Sink | None = Sink()
-        self.told: list[object] = []
-        self._quotas: dict[PeerId, Quota] = {}
+        self.messages: list[object] = []
 
-    def quota(self, peer: PeerId) -> Quota:
-        return self._quotas.setdefault(peer, Quota())
-
-    def made(self, link: PayloadLink) -> None: ...
-    def lost(self, link: PayloadLink) -> None: ...
-    def misbehaved(self, link: PayloadLink, fault: object, reason: str) -> None:
+    def add(self, link: PayloadLink) -> None: ...
+    def remove(self, link: PayloadLink) -> None: ...
+    def penalize(self, link: PayloadLink, fault: object, reason: str) -> None:
         raise AssertionError(reason)
 
-    def _note(self, link: PayloadLink, message: object) -> None:
-        self.told.append(message)
-
-    offered = wanted = done = refused = _note
-
-    def started(self, link: PayloadLink, start: Start) -> Receiving | None:
-        return self.sink
+    def on_message(self, link: PayloadLink, message: object) -> None:
+        if isinstance(message, Start):
+            link.sink = self.sink
+        else:
+            self.messages.append(message)
 
     def connect(self) -> tuple[PayloadLink, Transport]:
         link = PayloadLink(self, PEER)
@@ -92,104 +86,97 @@ class Plane:
 
 
 @pytest.fixture
-def plane() -> Plane:
-    made: list[Plane] = []
-
-    async def make() -> None:
-        made.append(Plane())
-
-    asyncio.run(make())
-    return made[0]
+def owner() -> Owner:
+    return Owner()
 
 
 def deliver(link: PayloadLink, data: bytes) -> None:
     view = memoryview(data)
     while view.nbytes:
-        room = link.get_buffer(-1)
-        taken = min(len(room), view.nbytes)
-        room[:taken] = view[:taken]
+        buffer = link.get_buffer(-1)
+        taken = min(len(buffer), view.nbytes)
+        buffer[:taken] = view[:taken]
         link.buffer_updated(taken)
         view = view[taken:]
 
 
-BEGIN = frame(START, encode(Start(ROOT, LENGTH, 0, b"")))
+START_FRAME = frame(START, encode(Start(ROOT, LENGTH, 0, b"")))
 BODY = bytes(range(256)) * (SEGMENT_BYTES // 256)
-TICK = frame(DONE, encode(Done(ROOT)))
+DONE_FRAME = frame(DONE, encode(Done(ROOT)))
 
 
-def in_loop(story: Callable[[], None]) -> None:
+def in_loop(scenario: Callable[[], None]) -> None:
     async def run() -> None:
-        story()
+        scenario()
 
     asyncio.run(run())
 
 
-def test_a_transfer_that_is_left_keeps_its_whole_chunks(plane: Plane) -> None:
-    def story() -> None:
-        link, _ = plane.connect()
-        sink = plane.sink
+def test_an_abandoned_transfer_keeps_its_whole_chunks(owner: Owner) -> None:
+    def scenario() -> None:
+        link, _ = owner.connect()
+        sink = owner.sink
         assert sink is not None
         half = 5 * CHUNK_BYTES + 17
-        deliver(link, BEGIN + HEAD.pack(DATA, SEGMENT_BYTES) + BODY[:half])
-        assert (sink.reached, link.partial(sink)) == (0, half)
+        deliver(link, START_FRAME + HEADER.pack(DATA, SEGMENT_BYTES) + BODY[:half])
+        assert (sink.offset, link.partial_segment(sink)) == (0, half)
         link.abandon(sink)
-        assert sink.got == BODY[: 5 * CHUNK_BYTES]
-        assert link.partial(sink) == 0
+        assert sink.data == BODY[: 5 * CHUNK_BYTES]
+        assert link.partial_segment(sink) == 0
         link.abandon(sink)
-        deliver(link, BODY[half:] + TICK)
-        assert sink.got == BODY[: 5 * CHUNK_BYTES], "the rest falls on the floor"
-        assert plane.told == [Done(ROOT)], "and the next frame is found"
+        deliver(link, BODY[half:] + DONE_FRAME)
+        assert sink.data == BODY[: 5 * CHUNK_BYTES], "the rest is discarded"
+        assert owner.messages == [Done(ROOT)], "the next frame is still parsed"
 
-    in_loop(story)
+    in_loop(scenario)
 
 
-def test_small_frames_are_bounded_for_a_peer_and_not_for_a_connection(
-    plane: Plane, monkeypatch: pytest.MonkeyPatch
+def test_the_frame_quota_is_per_peer_not_per_connection(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metering, "FRAMES_BURST", 5.0)
     monkeypatch.setattr(metering, "FRAMES_RATE", 1e-3)
 
-    def story() -> None:
-        first, transport = plane.connect()
-        deliver(first, TICK * 5)
+    def scenario() -> None:
+        first, transport = owner.connect()
+        deliver(first, DONE_FRAME * 5)
         assert transport.reading
-        deliver(first, TICK * 3)
+        deliver(first, DONE_FRAME * 3)
         assert not transport.reading
         first.connection_lost(None)
-        second, again = plane.connect()
+        second, again = owner.connect()
         assert again.reading
-        deliver(second, TICK)
-        assert not again.reading, "it finds its debt again"
+        deliver(second, DONE_FRAME)
+        assert not again.reading, "the debt carries over"
 
-    in_loop(story)
+    in_loop(scenario)
 
 
-def test_a_paid_debt_and_only_that_lets_a_connection_be_read_again(plane: Plane) -> None:
-    def story() -> None:
-        link, transport = plane.connect()
-        quota = plane.quota(PEER)
-        link._spend(quota.unwanted, 10**9)
-        link._spend(quota.frames, 10**6)
-        link._rested()
+def test_reading_resumes_only_after_every_throttle_has_expired(owner: Owner) -> None:
+    def scenario() -> None:
+        link, transport = owner.connect()
+        link.throttle(1000.0)
+        link.throttle(2000.0)
+        link._resume()
         assert not transport.reading
-        link._rested()
+        link._resume()
         assert transport.reading
 
-    in_loop(story)
+    in_loop(scenario)
 
 
-def test_announcements_that_nobody_waits_for_cost_as_unwanted_bytes(
-    plane: Plane, monkeypatch: pytest.MonkeyPatch
+def test_unexpected_start_frames_count_as_unwanted_bytes(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(metering, "DISCARD_BURST", float(len(BEGIN)))
-    monkeypatch.setattr(metering, "DISCARD_RATE", 1.0)  # nothing comes back while this runs
-    plane.sink = None
+    monkeypatch.setattr(metering, "DISCARD_BURST", float(len(START_FRAME)))
+    monkeypatch.setattr(metering, "DISCARD_RATE", 1.0)  # no refill during the test
+    owner.sink = None
 
-    def story() -> None:
-        link, transport = plane.connect()
-        deliver(link, BEGIN)
+    def scenario() -> None:
+        link, transport = owner.connect()
+        deliver(link, START_FRAME)
         assert transport.reading
-        deliver(link, BEGIN)
+        deliver(link, START_FRAME)
         assert not transport.reading
 
-    in_loop(story)
+    in_loop(scenario)

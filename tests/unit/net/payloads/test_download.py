@@ -1,4 +1,4 @@
-"""One payload on its way in, without sockets: order, lies, disk faults, and what survives them."""
+"""A download without sockets: ordering, corrupt data, disk errors and resumption."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from typing import Any, cast
 import pytest
 
 from torchbft.net.messages import SEGMENT_BYTES, Start
-from torchbft.net.payloads import download as arrival_module
-from torchbft.net.payloads.buffer_pool import Buffers
-from torchbft.net.payloads.connection import Body, PayloadLink
-from torchbft.net.payloads.download import Arrival
+from torchbft.net.payloads import download
+from torchbft.net.payloads.buffer_pool import BufferPool
+from torchbft.net.payloads.connection import FrameBody, PayloadLink
+from torchbft.net.payloads.download import Download
 from torchbft.net.payloads.upload import PIECE_BYTES
 from torchbft.primitives.digests import CHUNK_BYTES, chunk_digests, payload_root
 from torchbft.primitives.errors import StorageError
@@ -30,31 +30,31 @@ CHUNKS = b"".join(chunk_digests(DATA))
 
 
 class Owner:
-    """Records what the arrival reports."""
+    """Records the download's callbacks."""
 
     def __init__(self, executor: Executor) -> None:
-        self.checker = self.disk = executor
-        self.lies: list[str] = []
+        self.verifier = self.disk = executor
+        self.corruptions: list[str] = []
         self.disk_errors: list[StorageError] = []
         self.completed = 0
         self.idles = 0
-        self.buffers = Buffers()
+        self.buffers = BufferPool()
 
-    def lied(self, arrival: Arrival, link: PayloadLink, reason: str) -> None:
-        self.lies.append(reason)
+    def on_corrupt(self, download: Download, link: PayloadLink, reason: str) -> None:
+        self.corruptions.append(reason)
 
-    def disk_failed(self, arrival: Arrival, error: StorageError) -> None:
+    def on_disk_error(self, download: Download, error: StorageError) -> None:
         self.disk_errors.append(error)
 
-    def complete(self, arrival: Arrival) -> None:
+    def on_complete(self, download: Download) -> None:
         self.completed += 1
 
-    def idle(self, arrival: Arrival) -> None:
+    def on_idle(self, download: Download) -> None:
         self.idles += 1
 
 
 class Link:
-    """Stands for a connection: only remembers that the rest of a transfer was let go."""
+    """A fake connection that counts abandoned transfers."""
 
     peer = PeerId("peer")
 
@@ -65,139 +65,140 @@ class Link:
         self.abandoned += 1
 
 
-class Case:
-    """An arrival with a real store and thread, and helpers to feed it."""
+class Harness:
+    """A download with a real store and thread, and helpers to feed it."""
 
-    def __init__(self, folder: Path, executor: ThreadPoolExecutor, length: int = len(DATA)) -> None:
-        self.store, self.owner, self.link = PayloadStore(folder), Owner(executor), Link()
-        self.arrival = Arrival(ROOT, length, self.store, self.owner)
+    def __init__(
+        self, directory: Path, executor: ThreadPoolExecutor, length: int = len(DATA)
+    ) -> None:
+        self.store, self.owner, self.link = PayloadStore(directory), Owner(executor), Link()
+        self.download = Download(ROOT, length, self.store, self.owner)
         self.released = 0
 
     def begin(self) -> None:
-        self.arrival.begin(cast(PayloadLink, self.link))
-        start = Start(ROOT, len(DATA), self.arrival.reached, CHUNKS)
-        assert self.arrival.takes(start) is None
+        self.download.start_attempt(cast(PayloadLink, self.link), request=False)
+        assert self.download.accept_digests(CHUNKS) is None
 
     def feed(self, data: bytes) -> None:
-        self.arrival.segment(
-            cast(PayloadLink, self.link), Body(memoryview(data), len(data)), self._release
+        self.download.add_segment(
+            cast(PayloadLink, self.link), FrameBody(memoryview(data), len(data)), self._release
         )
 
     def feed_rest(self) -> None:
-        for at in range(self.arrival.reached, len(DATA), SEGMENT_BYTES):
+        for at in range(self.download.offset, len(DATA), SEGMENT_BYTES):
             self.feed(DATA[at : at + SEGMENT_BYTES])
 
     def _release(self) -> None:
         self.released += 1
 
     async def settle(self) -> None:
-        await asyncio.wait_for(self.arrival.settled.wait(), 20)
+        await asyncio.wait_for(self.download.settled.wait(), 20)
 
 
-def with_case(folder: Path, story: Callable[[Case], Coroutine[Any, Any, None]]) -> None:
+def with_harness(directory: Path, scenario: Callable[[Harness], Coroutine[Any, Any, None]]) -> None:
     async def run() -> None:
         with ThreadPoolExecutor(1) as executor:
-            await story(Case(folder, executor))
+            await scenario(Harness(directory, executor))
 
     asyncio.run(run())
 
 
-def test_all_segments_make_the_payload_and_its_end_is_reported_once(tmp_path: Path) -> None:
-    async def story(case: Case) -> None:
-        case.begin()
-        case.feed_rest()
-        assert case.arrival.storing
-        assert not case.arrival.free()
-        await case.settle()
-        assert (case.owner.completed, case.owner.idles, case.released) == (1, 0, 4)
-        case.arrival.finish(Round(3))
-        assert case.store.get(ROOT) == DATA
-        assert case.store.roots() == {ROOT: 3}
+def test_all_segments_complete_the_download_once(tmp_path: Path) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
+        harness.feed_rest()
+        assert harness.download.has_all_bytes
+        assert not harness.download.is_idle
+        await harness.settle()
+        assert (harness.owner.completed, harness.owner.idles, harness.released) == (1, 0, 4)
+        harness.download.finish(Round(3))
+        assert harness.store.path(ROOT).read_bytes() == DATA
+        assert harness.store.roots() == {ROOT: 3}
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
-def test_a_wrong_chunk_ends_the_attempt_and_what_came_before_it_stays(tmp_path: Path) -> None:
-    async def story(case: Case) -> None:
-        case.begin()
-        attempt = case.arrival.attempt
-        case.feed(DATA[:SEGMENT_BYTES])
+def test_a_corrupt_chunk_ends_the_attempt_and_keeps_earlier_data(tmp_path: Path) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
+        attempt = harness.download.attempt
+        harness.feed(DATA[:SEGMENT_BYTES])
         wrong = bytearray(DATA[SEGMENT_BYTES : 2 * SEGMENT_BYTES])
         wrong[5 * CHUNK_BYTES] ^= 1
-        case.feed(bytes(wrong))
-        case.feed(DATA[2 * SEGMENT_BYTES : 3 * SEGMENT_BYTES])  # on its way already
-        case.feed(DATA[3 * SEGMENT_BYTES :])
-        await case.settle()
+        harness.feed(bytes(wrong))
+        harness.feed(DATA[2 * SEGMENT_BYTES : 3 * SEGMENT_BYTES])  # already in flight
+        harness.feed(DATA[3 * SEGMENT_BYTES :])
+        await harness.settle()
         good = SEGMENT_BYTES + PIECE_BYTES
-        assert case.owner.lies == [f"its bytes after {good} do not match their digest"]
+        assert [str(good) in reason for reason in harness.owner.corruptions] == [True]
         assert attempt is not None
         assert attempt.result() is False
-        assert case.arrival.reached == good
-        assert (case.owner.completed, case.released) == (0, 4)
-        assert case.arrival.free()
-        case.begin()
-        case.feed_rest()
-        await case.settle()
-        case.arrival.finish(Round(1))
-        assert case.store.get(ROOT) == DATA
+        assert harness.download.offset == good
+        assert (harness.owner.completed, harness.released) == (0, 4)
+        assert harness.download.is_idle
+        harness.begin()
+        harness.feed_rest()
+        await harness.settle()
+        harness.download.finish(Round(1))
+        assert harness.store.path(ROOT).read_bytes() == DATA
 
-    with_case(tmp_path, story)
-
-
-def test_a_new_attempt_waits_until_the_old_bytes_are_checked(tmp_path: Path) -> None:
-    async def story(case: Case) -> None:
-        case.begin()
-        case.feed(DATA[:SEGMENT_BYTES])
-        case.arrival.end(False)
-        assert case.link.abandoned == 1
-        assert not case.arrival.free(), "bytes are still being checked"
-        await case.settle()
-        assert case.arrival.free()
-        assert case.owner.idles == 1
-        assert case.arrival.reached == SEGMENT_BYTES
-
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
-def test_after_a_disk_fault_everything_is_asked_for_again(
+def test_a_new_attempt_waits_for_pending_verification(tmp_path: Path) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
+        harness.feed(DATA[:SEGMENT_BYTES])
+        harness.download.end_attempt()
+        assert harness.link.abandoned == 1
+        assert not harness.download.is_idle, "bytes are still being verified"
+        await harness.settle()
+        assert harness.download.is_idle
+        assert harness.owner.idles == 1
+        assert harness.download.offset == SEGMENT_BYTES
+
+    with_harness(tmp_path, scenario)
+
+
+def test_a_disk_error_restarts_from_the_first_byte(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(case: Case) -> None:
+    async def scenario(harness: Harness) -> None:
         def full(*_: object) -> int:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-        case.begin()
-        case.feed(DATA[:SEGMENT_BYTES])
-        await case.settle()
+        harness.begin()
+        harness.feed(DATA[:SEGMENT_BYTES])
+        await harness.settle()
         monkeypatch.setattr(durable.os, "pwrite", full)
-        case.feed_rest()
-        await case.settle()
+        harness.feed_rest()
+        await harness.settle()
         monkeypatch.undo()
-        assert len(case.owner.disk_errors) == 1, "what came after the fault was not even tried"
-        assert "the disk is full" in str(case.owner.disk_errors[0])
-        assert case.owner.completed == 0
-        case.arrival.restart()
-        assert case.arrival.reached == 0
+        assert len(harness.owner.disk_errors) == 1, "later segments are not attempted"
+        assert "the disk is full" in str(harness.owner.disk_errors[0])
+        assert harness.owner.completed == 0
+        harness.download.restart()
+        assert harness.download.offset == 0
         assert list((tmp_path / "incoming").iterdir()) == []
-        case.begin()
-        case.feed_rest()
-        await case.settle()
-        case.arrival.finish(Round(1))
-        assert case.store.get(ROOT) == DATA
+        harness.begin()
+        harness.feed_rest()
+        await harness.settle()
+        harness.download.finish(Round(1))
+        assert harness.store.path(ROOT).read_bytes() == DATA
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
-def test_a_payload_with_a_missing_write_is_never_made_visible(tmp_path: Path) -> None:
+def test_an_incomplete_file_never_enters_the_store(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path)
     incoming = store.receive(ROOT, len(DATA))
     incoming.write(0, DATA[:SEGMENT_BYTES])
-    with pytest.raises(StorageError, match=f"{SEGMENT_BYTES} of {len(DATA)} bytes"):
+    with pytest.raises(StorageError, match=str(SEGMENT_BYTES)):
         incoming.finish(Round(1), [])
     assert not store.has(ROOT)
 
 
-def test_the_disk_begins_before_the_last_byte_is_there(
+def test_data_is_flushed_before_the_download_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flushed: list[int] = []
@@ -208,19 +209,19 @@ def test_the_disk_begins_before_the_last_byte_is_there(
         flush(file)
 
     monkeypatch.setattr(IncomingPayload, "flush", note)
-    monkeypatch.setattr(arrival_module, "FLUSH_BYTES", 2 * SEGMENT_BYTES)
+    monkeypatch.setattr(download, "FLUSH_BYTES", 2 * SEGMENT_BYTES)
 
-    async def story(case: Case) -> None:
-        case.begin()
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
         for at in range(0, len(DATA), SEGMENT_BYTES):
-            case.feed(DATA[at : at + SEGMENT_BYTES])
-            await case.settle()
+            harness.feed(DATA[at : at + SEGMENT_BYTES])
+            await harness.settle()
         assert len(flushed) == 1
         assert flushed[0] >= 2 * SEGMENT_BYTES
-        case.arrival.finish(Round(1))
-        assert case.store.get(ROOT) == DATA
+        harness.download.finish(Round(1))
+        assert harness.store.path(ROOT).read_bytes() == DATA
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
 @pytest.mark.parametrize(
@@ -232,37 +233,37 @@ def test_the_disk_begins_before_the_last_byte_is_there(
         Start(ROOT, len(DATA), 0, b""),
     ],
 )
-def test_only_the_payloads_own_digests_are_taken(tmp_path: Path, start: Start) -> None:
-    async def story(case: Case) -> None:
-        assert case.arrival.takes(start) is not None
-        assert case.arrival.chunks == []
+def test_wrong_digest_lists_are_rejected(tmp_path: Path, start: Start) -> None:
+    async def scenario(harness: Harness) -> None:
+        assert harness.download.accept_digests(start.chunks) is not None
+        assert harness.download.chunks == []
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
-def test_a_transfer_is_awaited_only_from_where_the_bytes_at_hand_end(tmp_path: Path) -> None:
-    async def story(case: Case) -> None:
-        case.begin()
-        case.feed(DATA[:SEGMENT_BYTES])
-        await case.settle()
-        case.arrival.end(False)
-        case.arrival.begin(case.link)
+def test_a_transfer_must_continue_at_the_current_offset(tmp_path: Path) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
+        harness.feed(DATA[:SEGMENT_BYTES])
+        await harness.settle()
+        harness.download.end_attempt()
+        harness.download.start_attempt(harness.link, request=False)
         at = {n: Start(ROOT, len(DATA), n, CHUNKS) for n in (0, SEGMENT_BYTES)}
-        assert not case.arrival.expects(case.link, at[0])
-        assert case.arrival.expects(case.link, at[SEGMENT_BYTES])
+        assert not harness.download.expects(harness.link, at[0])
+        assert harness.download.expects(harness.link, at[SEGMENT_BYTES])
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)
 
 
-def test_what_is_dropped_leaves_no_file(tmp_path: Path) -> None:
-    async def story(case: Case) -> None:
-        case.begin()
-        case.feed(DATA[:SEGMENT_BYTES])
-        await case.settle()
+def test_a_dropped_download_leaves_no_file(tmp_path: Path) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.begin()
+        harness.feed(DATA[:SEGMENT_BYTES])
+        await harness.settle()
         assert len(list((tmp_path / "incoming").iterdir())) == 1
-        case.arrival.drop_file()
-        case.feed(DATA[SEGMENT_BYTES : 2 * SEGMENT_BYTES])  # was already on its way
-        await case.settle()
+        harness.download.delete_file()
+        harness.feed(DATA[SEGMENT_BYTES : 2 * SEGMENT_BYTES])  # already in flight
+        await harness.settle()
         assert list((tmp_path / "incoming").iterdir()) == []
 
-    with_case(tmp_path, story)
+    with_harness(tmp_path, scenario)

@@ -1,7 +1,4 @@
-"""The control channel over real sockets on loopback: identity, bounds, restarts (C16, C18, C30).
-
-Every wait is for an event, bounded by LIMIT; nothing sleeps and nothing measures time.
-"""
+"""The control channel over loopback: authentication, limits, restarts and addresses."""
 
 from __future__ import annotations
 
@@ -11,7 +8,6 @@ import os
 import signal
 import socket
 import ssl
-import struct
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
@@ -20,13 +16,14 @@ from typing import Any
 
 import pytest
 
-from torchbft.net import control as control_module
+from checks import raises
+from torchbft.net import control
 from torchbft.net.control import BYE, HELLO, MESSAGE, ControlChannel, Hello
 from torchbft.net.endpoint import CONTROL, Contact, Endpoint, UnreachableError
-from torchbft.net.framing import HEAD, frame
-from torchbft.net.metering import Meter, Plane
+from torchbft.net.framing import HEADER, frame
+from torchbft.net.metering import Meter, Plane, get_congestion_control
 from torchbft.net.ports import free_ports
-from torchbft.net.preamble import introduction
+from torchbft.net.preamble import encode_preamble
 from torchbft.net.tls import client_context
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.evidence import Fault
@@ -35,7 +32,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import MAX_CONTROL_BYTES, WIRE_VERSION, encode
 
 LIMIT = 20.0
-"""Seconds that any wait may take before the test fails: far more than a busy machine needs."""
+"""Timeout per test, in seconds. It is generous even for a busy machine."""
 
 RUN = bytes(32)
 
@@ -54,11 +51,11 @@ def key_of(name: str) -> SigningKey:
 
 @pytest.fixture(autouse=True)
 def _no_head_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_module, "SECOND_DIALER_WAIT", 0.05)
+    monkeypatch.setattr(control, "SECOND_DIALER_DELAY", 0.05)
 
 
 class Member:
-    """One peer's endpoint and channel, recording what reaches it."""
+    """One peer's endpoint and channel, with queues of what they report."""
 
     def __init__(self, name: str, roster: dict[PeerId, Contact], run_id: bytes = RUN) -> None:
         self.name = PeerId(name)
@@ -80,7 +77,7 @@ class Member:
 
 
 async def swarm(*names: str, host: str = "127.0.0.1") -> dict[str, Member]:
-    """Listening members that know each other, not yet connected."""
+    """Return listening members that know each other but are not yet connected."""
     blank = {PeerId(name): Contact(host, 0, key_of(name).public) for name in names}
     members = {name: Member(name, blank) for name in names}
     ports = {name: await members[name].endpoint.listen(host, free_ports(1)[0]) for name in names}
@@ -94,13 +91,36 @@ async def close_all(members: dict[str, Member]) -> None:
     await asyncio.gather(*(member.close() for member in members.values()))
 
 
+def rejections(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the endpoints' log lines about rejected connections."""
+    return [r.getMessage() for r in caplog.records if r.name == "torchbft.net.endpoint"]
+
+
+@pytest.fixture(autouse=True)
+def _log_rejections(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "torchbft.net.endpoint")
+
+
+@pytest.fixture(autouse=True)
+def _fake_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail lookups of ``.invalid`` names without querying DNS."""
+    resolve = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
+        if host.endswith(".invalid"):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
 async def until(holds: Callable[[], bool], wake: Callable[[], Awaitable[Any]]) -> None:
     while not holds():
         await wake()
 
 
-def test_every_pair_of_a_swarm_talks_over_one_connection() -> None:
-    async def story() -> None:
+def test_each_pair_of_members_uses_one_connection() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c", "d")
         for member in members.values():
             member.channel.connect_all()
@@ -113,59 +133,58 @@ def test_every_pair_of_a_swarm_talks_over_one_connection() -> None:
             assert set(member.channel.status().values()) == {"connected"}
             assert set(member.channel._live.values()) <= member.channel._links
             assert len(member.channel._live) == 3
-            assert member.channel.dropped() == {}
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 def test_messages_keep_their_order_and_size() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         for member in members.values():
             member.channel.connect_all()
         await members["a"].peers.get()
-        sizes = [0, 1, 70_000, 2, control_module.WRITE_BYTES, MAX_CONTROL_BYTES, 3]
+        sizes = [0, 1, 70_000, 2, control.WRITE_BYTES, MAX_CONTROL_BYTES, 3]
         sent = [os.urandom(size) for size in sizes]
         for message in sent:
             members["a"].channel.send(PeerId("b"), message)
         assert [await members["b"].messages.get() for _ in sent] == [("a", m) for m in sent]
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_messages_sent_before_the_connection_wait_and_then_arrive() -> None:
-    async def story() -> None:
+def test_messages_sent_before_connecting_are_queued() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         members["b"].channel.send(PeerId("a"), b"early")
         members["a"].channel.connect_all()
         assert await members["a"].messages.get() == ("b", b"early")
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 def test_the_higher_name_connects_too_when_the_lower_cannot_dial(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control_module, "SECOND_DIALER_WAIT", 0.01)
+    monkeypatch.setattr(control, "SECOND_DIALER_DELAY", 0.01)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         members["b"].channel.connect_all()
         assert await members["a"].peers.get() == ("b", True)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_simultaneous_dials_leave_the_same_single_connection_at_both_ends(
+def test_simultaneous_dials_converge_on_one_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control_module, "SECOND_DIALER_WAIT", 0.0)
+    monkeypatch.setattr(control, "SECOND_DIALER_DELAY", 0.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         for member in members.values():
             member.channel.connect_all()
@@ -174,28 +193,27 @@ def test_simultaneous_dials_leave_the_same_single_connection_at_both_ends(
         a, b = (members[name].channel for name in "ab")
         while len(a._links) != 1 or len(b._links) != 1:
             await asyncio.sleep(0)
-        assert a._live[PeerId("b")].dialled != b._live[PeerId("a")].dialled
+        assert a._live[PeerId("b")].dialed != b._live[PeerId("a")].dialed
         assert members["a"].peers.empty()
         assert members["b"].peers.empty()
         a.send(PeerId("b"), b"still there")
         assert await members["b"].messages.get() == ("a", b"still there")
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_c18_a_killed_and_restarted_member_replaces_its_stale_connection() -> None:
-    """The old process's connection is cut off without a word: nobody closes it."""
+def test_a_restarted_member_replaces_its_stale_connection() -> None:
+    """The old connection is never closed; it just goes silent."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         a.channel.connect_all()
         b.channel.connect_all()
         assert await a.peers.get() == ("b", True)
         stale = b.channel._live[PeerId("a")]
-        assert stale._transport is not None
-        stale._transport.pause_reading()  # the dead end: neither answers nor closes
+        stale.transport.pause_reading()  # it neither responds nor closes
         again = Member("b", b.endpoint.roster)
         port = a.endpoint.roster[PeerId("b")].port
         await b.endpoint.close()
@@ -209,7 +227,7 @@ def test_c18_a_killed_and_restarted_member_replaces_its_stale_connection() -> No
         await again.close()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 CHILD = """
@@ -234,13 +252,13 @@ def start_child(port: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", CHILD, str(port)])
 
 
-def test_c16_a_frozen_process_is_found_dead_and_c18_a_killed_one_returns(
+def test_a_frozen_process_is_detected_and_a_restarted_one_reconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """SIGSTOP sends nothing and closes nothing: only silence tells. SIGKILL, then a new process."""
-    monkeypatch.setattr(control_module, "HEARTBEAT_SECONDS", 0.05)
+    """SIGSTOP neither sends nor closes anything, so only the missing heartbeats reveal it."""
+    monkeypatch.setattr(control, "HEARTBEAT_SECONDS", 0.05)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a = members["a"]
         await members["b"].close()
@@ -249,10 +267,10 @@ def test_c16_a_frozen_process_is_found_dead_and_c18_a_killed_one_returns(
         try:
             assert await a.peers.get() == ("b", True)
             child.send_signal(signal.SIGSTOP)
-            monkeypatch.setattr(control_module, "IDLE_SECONDS", 0.3)
+            monkeypatch.setattr(control, "IDLE_SECONDS", 0.3)
             assert await a.peers.get() == ("b", False)
             assert "silent" in a.channel.status()[PeerId("b")]
-            monkeypatch.setattr(control_module, "IDLE_SECONDS", 10.0)
+            monkeypatch.setattr(control, "IDLE_SECONDS", 10.0)
             child.kill()
             child.wait()
             child = start_child(a.endpoint.roster[PeerId("a")].port)
@@ -264,32 +282,31 @@ def test_c16_a_frozen_process_is_found_dead_and_c18_a_killed_one_returns(
             child.wait()
         await a.close()
 
-    run(story)
+    run(scenario)
 
 
-# Strangers, impostors and noise
+# Non-members, impostors and garbage
 
 
-def recorded(dialer: str, listener: str) -> bytes:
-    """A member's introduction, which somebody on the path may send again."""
-    return introduction(key_of(dialer), key_of(listener).public, 1)
+def replayed_preamble(dialer: str, listener: str) -> bytes:
+    """Return a member's preamble, as an eavesdropper could replay it."""
+    return encode_preamble(key_of(dialer), key_of(listener).public, 1)
 
 
 async def raw_tls(member: Member, context: ssl.SSLContext, hello: bytes) -> asyncio.StreamReader:
-    """Connect to a member with an introduction and a TLS context of one's own; the reader sees how
-    that ends."""
+    """Connect to a member with a custom preamble and TLS context."""
     port = member.endpoint._sockets[0].getsockname()[1]
     sock = socket.create_connection(("127.0.0.1", port))
     sock.sendall(hello)
     reader, writer = await asyncio.open_connection(
         sock=sock, ssl=context, server_hostname="torchbft"
     )
-    writer.write(frame(HELLO, encode(Hello(WIRE_VERSION, RUN, bytes(16), "stranger"))))
+    writer.write(frame(HELLO, encode(Hello(WIRE_VERSION, RUN, bytes(16), "outsider"))))
     return reader
 
 
-async def ends(reader: asyncio.StreamReader) -> bool:
-    """Whether the other side cut the connection without a byte of its protocol."""
+async def is_dropped(reader: asyncio.StreamReader) -> bool:
+    """Whether the other side closed the connection without sending anything."""
     try:
         return await reader.read(1) == b""
     except OSError:
@@ -297,41 +314,44 @@ async def ends(reader: asyncio.StreamReader) -> bool:
 
 
 @pytest.mark.parametrize("claimed", ["m", "a"])
-def test_a_stranger_with_a_good_looking_certificate_is_refused(claimed: str) -> None:
-    """Its own key, under its own name or a member's; all fields and the issuer are right."""
+def test_a_non_member_with_a_well_formed_certificate_is_rejected(
+    claimed: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It uses its own key, under its own or a member's name, with the right issuer."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         b = members["b"]
         roster = {name: contact.public for name, contact in b.endpoint.roster.items()}
         context = client_context(PeerId(claimed), key_of("m"), roster, CONTROL)
-        assert await ends(await raw_tls(b, context, recorded("a", "b")))
-        while not b.endpoint.strangers:
+        assert await is_dropped(await raw_tls(b, context, replayed_preamble("a", "b")))
+        while not rejections(caplog):
             await asyncio.sleep(0)
-        assert "not in the roster" in b.endpoint.last_stranger or "TLS" in b.endpoint.last_stranger
+        (line,) = rejections(caplog)
+        assert "not in the roster" in line or "TLS" in line
         assert b.channel.connected() == set()
         assert b.peers.empty()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_stranger_without_a_certificate_is_refused() -> None:
-    async def story() -> None:
+def test_a_client_without_a_certificate_is_rejected() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        assert await ends(await raw_tls(members["b"], context, recorded("a", "b")))
+        assert await is_dropped(await raw_tls(members["b"], context, replayed_preamble("a", "b")))
         assert members["b"].channel.connected() == set()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_member_cannot_be_taken_for_another_member() -> None:
-    """c dials b truthfully and arrives as c; at a's address it cannot pose as a either."""
+def test_a_member_cannot_impersonate_another() -> None:
+    """c is identified as c when it dials b, and cannot pose as a at a's address."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c")
         a, b, c = (members[name] for name in "abc")
         c.channel.connect_all()
@@ -344,12 +364,12 @@ def test_a_member_cannot_be_taken_for_another_member() -> None:
             "127.0.0.1", wrong[PeerId("c")].port, wrong[PeerId("a")].public
         )
         b.endpoint.update_roster(wrong)
-        with pytest.raises(UnreachableError, match="is it a, and is our key"):
+        with pytest.raises(UnreachableError, match="is this a, and is our key"):
             await b.endpoint.dial(PeerId("a"), CONTROL, lambda peer: asyncio.Protocol())
         assert a.channel.connected() <= {"b", "c"}
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 NOISE = [
@@ -357,16 +377,16 @@ NOISE = [
     b"GET / HTTP/1.1\r\n\r\n",
     b"\x16\x03\x01\x00\x05hello",
     b"\x16" * 4096,
-    introduction(key_of("m"), key_of("a").public, 1),
-    introduction(key_of("b"), key_of("b").public, 1),
-    recorded("b", "a")[:-1] + b"\0",
+    encode_preamble(key_of("m"), key_of("a").public, 1),
+    encode_preamble(key_of("b"), key_of("b").public, 1),
+    replayed_preamble("b", "a")[:-1] + b"\0",
     b"torchbft-clear/1" + bytes(64),
     bytes(range(256)) * 64,
 ]
 
 
-def test_noise_at_the_port_hurts_nobody() -> None:
-    async def story() -> None:
+def test_garbage_at_the_port_does_not_affect_members(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a = members["a"]
         port = a.endpoint.roster[PeerId("a")].port
@@ -377,75 +397,76 @@ def test_noise_at_the_port_hurts_nobody() -> None:
             with contextlib.suppress(OSError):
                 await reader.read()
             writer.close()
-        while a.endpoint.strangers < len(NOISE):
+        while len(rejections(caplog)) < len(NOISE):
             await asyncio.sleep(0)
         for member in members.values():
             member.channel.connect_all()
         assert await a.peers.get() == ("b", True)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("kind", ["silent", "noisy", "half", "recorded"])
-def test_strangers_in_bulk_put_no_member_out(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    """While b is in the middle of its handshake, strangers come in any number, and stay: they take
-    no place from it, even those that replay another member's introduction."""
-    monkeypatch.setattr("torchbft.net.endpoint.MAX_PENDING", 4)
-    monkeypatch.setattr("torchbft.net.endpoint.PENDING_PER_MEMBER", 2)
-    hello = recorded("c", "a")
-    said = {"silent": b"", "noisy": b"\x16" * 500, "half": hello[:50], "recorded": hello}[kind]
+def test_a_flood_of_non_members_does_not_evict_a_members_handshake(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """That holds even for connections that replay another member's preamble."""
+    monkeypatch.setattr("torchbft.net.admission.MAX_PENDING", 4)
+    monkeypatch.setattr("torchbft.net.admission.PENDING_PER_MEMBER", 2)
+    hello = replayed_preamble("c", "a")
+    text = {"silent": b"", "noisy": b"\x16" * 500, "half": hello[:50], "recorded": hello}[kind]
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c")
         endpoint = members["a"].endpoint
         port = endpoint.roster[PeerId("a")].port
         in_flight = await asyncio.open_connection("127.0.0.1", port)
-        in_flight[1].write(recorded("b", "a"))
-        while not endpoint._places.get(key_of("b").public):
+        in_flight[1].write(replayed_preamble("b", "a"))
+        while not endpoint._limiter._by_member.get(key_of("b").public):
             await asyncio.sleep(0)
-        (place,) = endpoint._places[key_of("b").public]
-        strangers = []
+        (slot,) = endpoint._limiter._by_member[key_of("b").public]
+        outsiders = []
         for _ in range(40):
-            strangers.append(await asyncio.open_connection("127.0.0.1", port))
-            strangers[-1][1].write(said)
+            outsiders.append(await asyncio.open_connection("127.0.0.1", port))
+            outsiders[-1][1].write(text)
         members["b"].channel.connect_all()
         b = members["b"]
         await until(lambda: "a" in b.channel.connected(), b.peers.get)
-        assert not place.done(), "its first handshake still has its place"
-        assert len(endpoint._pending) <= 4
-        assert all(len(places) <= 2 for places in endpoint._places.values())
-        for _, writer in [in_flight, *strangers]:
+        assert not slot.done(), "the first handshake keeps its slot"
+        assert len(endpoint._limiter._anonymous) <= 4
+        assert all(len(slots) <= 2 for slots in endpoint._limiter._by_member.values())
+        for _, writer in [in_flight, *outsiders]:
             writer.close()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_silent_strangers_do_not_keep_members_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More connections that never speak than there are places: the oldest gives way."""
-    monkeypatch.setattr("torchbft.net.endpoint.MAX_PENDING", 4)
+def test_silent_connections_do_not_lock_members_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There are more silent connections than slots, so the oldest are evicted."""
+    monkeypatch.setattr("torchbft.net.admission.MAX_PENDING", 4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         port = members["a"].endpoint.roster[PeerId("a")].port
         silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
         for member in members.values():
             member.channel.connect_all()
         assert await members["a"].peers.get() == ("b", True)
-        assert len(members["a"].endpoint._pending) <= 4
+        assert len(members["a"].endpoint._limiter._anonymous) <= 4
         for _, writer in silent:
             writer.close()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-# Members that break the rules
+# Protocol violations
 
 
-async def rogue(members: dict[str, Member], data: bytes, name: str = "b") -> None:
-    """b, or another true member, opens a control connection to a and sends these bytes."""
+async def send_raw(members: dict[str, Member], data: bytes, name: str = "b") -> None:
+    """Open a control connection from a real member to a, and send raw bytes."""
 
     class Sender(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -454,68 +475,72 @@ async def rogue(members: dict[str, Member], data: bytes, name: str = "b") -> Non
     await members[name].endpoint.dial(PeerId("a"), CONTROL, lambda peer: Sender())
 
 
-GREETING = frame(HELLO, encode(Hello(WIRE_VERSION, RUN, bytes(16), "rogue")))
+HELLO_FRAME = frame(HELLO, encode(Hello(WIRE_VERSION, RUN, bytes(16), "rogue")))
 
 
 @pytest.mark.parametrize(
     ("data", "fault", "reason"),
     [
-        (GREETING + HEAD.pack(MESSAGE, MAX_CONTROL_BYTES + 1), Fault.OVERSIZED, "4194305 bytes"),
-        (GREETING + HEAD.pack(MESSAGE, 2**32 - 1), Fault.OVERSIZED, "at most 4194304"),
-        (HEAD.pack(HELLO, 2**31), Fault.OVERSIZED, "at most 256"),
-        (GREETING + HEAD.pack(77, 0), None, "unknown kind 77"),
-        (GREETING + GREETING, None, "second hello"),
+        (
+            HELLO_FRAME + HEADER.pack(MESSAGE, MAX_CONTROL_BYTES + 1),
+            Fault.OVERSIZED,
+            "4194305 bytes",
+        ),
+        (HELLO_FRAME + HEADER.pack(MESSAGE, 2**32 - 1), Fault.OVERSIZED, "4194304"),
+        (HEADER.pack(HELLO, 2**31), Fault.OVERSIZED, "256"),
+        (HELLO_FRAME + HEADER.pack(77, 0), None, "kind 77"),
+        (HELLO_FRAME + HELLO_FRAME, None, "second hello"),
         (frame(MESSAGE, b"before hello"), None, "before the hello"),
-        (frame(HELLO, b"\xc1"), None, "not a Hello"),
+        (frame(HELLO, b"\xc1"), None, "Hello"),
         (
             frame(HELLO, encode(Hello(WIRE_VERSION, b"\1" * 32, bytes(16), "x"))),
             None,
-            "another run file",
+            "different run file",
         ),
         (frame(HELLO, encode(Hello(9, RUN, bytes(16), "x"))), None, "wire version 9"),
     ],
 )
-def test_a_member_that_breaks_the_rules_is_cut_off_with_the_reason(
+def test_a_protocol_violation_disconnects_the_member_with_a_reason(
     data: bytes, fault: Fault | None, reason: str
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a = members["a"]
-        await rogue(members, data)
-        peer, found, said = await a.faults.get()
+        await send_raw(members, data)
+        peer, found, text = await a.faults.get()
         assert (peer, found) == ("b", fault)
-        assert reason in said
+        assert reason in text
         assert reason in a.channel.status()[PeerId("b")]
         assert a.channel.connected() == set()
         assert a.messages.empty()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_the_other_side_of_a_wrong_run_file_is_told_so() -> None:
-    async def story() -> None:
+def test_both_sides_report_a_run_file_mismatch() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         await members["b"].close()
         other = Member("b", members["a"].endpoint.roster, run_id=b"\7" * 32)
         other.channel.connect_all()
         await other.faults.get()
-        assert "another run file" in other.channel.status()[PeerId("a")]
+        assert "different run file" in other.channel.status()[PeerId("a")]
         await other.close()
         await members["a"].close()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_flood_is_slowed_and_the_flooded_stays_responsive(
+def test_a_flood_is_throttled_and_other_peers_are_still_heard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control_module, "MESSAGES_BURST", 10.0)
+    monkeypatch.setattr(control, "MESSAGES_BURST", 10.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c")
         a = members["a"]
-        await rogue(members, GREETING + frame(MESSAGE, b"x") * 50_000)
+        await send_raw(members, HELLO_FRAME + frame(MESSAGE, b"x") * 50_000)
         for name in "ac":
             members[name].channel.connect_all()
         await until(lambda: "c" in a.channel.connected(), a.peers.get)
@@ -526,97 +551,96 @@ def test_a_flood_is_slowed_and_the_flooded_stays_responsive(
         assert a.messages.qsize() < 50_000
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_flood_is_slowed_for_its_peer_and_not_for_a_connection(
+def test_throttling_is_per_peer_not_per_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(control_module, "MESSAGES_BURST", 10.0)
-    monkeypatch.setattr(control_module, "MESSAGES_PER_SECOND", 1e-6)
+    monkeypatch.setattr(control, "MESSAGES_BURST", 10.0)
+    monkeypatch.setattr(control, "MESSAGES_PER_SECOND", 1e-6)
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         channel = members["a"].channel
-        await rogue(members, GREETING + frame(MESSAGE, b"x") * 20)
+        await send_raw(members, HELLO_FRAME + frame(MESSAGE, b"x") * 20)
         for _ in range(20):
             await members["a"].messages.get()
         next(iter(channel._links)).abort("cut")
         await until(lambda: not channel.connected(), members["a"].peers.get)
-        await rogue(members, GREETING + frame(MESSAGE, b"y"))
+        await send_raw(members, HELLO_FRAME + frame(MESSAGE, b"y"))
         assert await members["a"].messages.get() == ("b", b"y")
         (again,) = channel._links
-        assert again._transport is not None
-        assert not again._transport.is_reading(), "it finds its debt again"
+        assert not again.transport.is_reading(), "the debt carries over"
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_who_takes_more_than_its_share_of_the_processor_is_not_read_from() -> None:
-    """Few messages may cost much: each false signature is checked."""
+def test_a_peer_over_its_cpu_share_is_not_read_from() -> None:
+    """Even a few messages can be expensive, because each forged signature is verified."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c")
         channel = members["a"].channel
-        assert channel.charge(PeerId("c"), control_module.PROCESSOR_BURST) == 0.0
+        assert channel.charge(PeerId("c"), control.CPU_BURST) == 0.0
         assert channel.charge(PeerId("b"), 1e6) > 0.0
         for name in "bc":
-            await rogue(members, GREETING + frame(MESSAGE, b"x"), name)
+            await send_raw(members, HELLO_FRAME + frame(MESSAGE, b"x"), name)
             assert await members["a"].messages.get() == (name, b"x")
-        reading = {link.peer: link._transport.is_reading() for link in channel._links}  # type: ignore[union-attr]
+        reading = {link.peer: link.transport.is_reading() for link in channel._links}  # type: ignore[union-attr]
         assert reading == {"b": False, "c": True}
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_queue_to_a_peer_that_does_not_read_is_bounded_and_counted() -> None:
-    async def story() -> None:
+def test_the_queue_to_a_peer_that_does_not_read_is_bounded() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         a.channel.connect_all()
         b.channel.connect_all()
         await a.peers.get()
         await b.peers.get()
-        transport = b.channel._live[PeerId("a")]._transport
-        assert transport is not None
+        transport = b.channel._live[PeerId("a")].transport
         transport.pause_reading()
         message = bytes(MAX_CONTROL_BYTES // 4)
-        while not a.channel.dropped():
+        outbox = a.channel._peers[PeerId("b")].outbox
+        while outbox._bytes + len(message) <= control.QUEUE_BYTES:
             a.channel.send(PeerId("b"), message)
             await asyncio.sleep(0)
-        assert a.channel._outboxes[PeerId("b")]._bytes <= control_module.QUEUE_BYTES
+        full = outbox._bytes
         a.channel.send(PeerId("b"), message)
-        assert a.channel.dropped()[PeerId("b")] >= 2
+        assert outbox._bytes == full <= control.QUEUE_BYTES
         transport.resume_reading()
         assert await b.messages.get() == ("a", message)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_our_own_misuse_raises() -> None:
-    async def story() -> None:
+def test_oversized_messages_and_invalid_rosters_raise() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a = members["a"]
         for use in (lambda m: a.channel.send(PeerId("b"), m), a.channel.broadcast):
             with pytest.raises(MisuseError):
                 use(bytes(MAX_CONTROL_BYTES + 1))
-        with pytest.raises(MisuseError, match="not in the roster"):
+        with raises(MisuseError, "not-a-member"):
             Endpoint(PeerId("z"), key_of("z"), a.endpoint.roster, run_id=RUN, meter=Meter())
         twins = {PeerId(name): Contact("", 0, key_of("a").public) for name in "ab"}
-        with pytest.raises(MisuseError, match="one key"):
+        with raises(MisuseError, "duplicate-key"):
             Endpoint(PeerId("a"), key_of("a"), twins, run_id=RUN, meter=Meter())
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_members_that_join_and_leave_change_nothing_for_the_others() -> None:
-    """C15: a fifth party is one more line in the roster; nobody hands certificates around."""
+def test_roster_changes_keep_the_other_connections() -> None:
+    """A new member is one more roster entry. No certificates are distributed."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         for member in (a, b):
@@ -637,10 +661,10 @@ def test_members_that_join_and_leave_change_nothing_for_the_others() -> None:
         assert a.channel._live[PeerId("b")] is kept
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-# Addresses (C30)
+# Addresses
 
 
 def has_ipv6() -> bool:
@@ -657,19 +681,19 @@ needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="no IPv6 on this machine"
 @pytest.mark.parametrize(
     "host", ["127.0.0.1", pytest.param("::1", marks=needs_ipv6), "localhost", "127.0.1.1"]
 )
-def test_c30_ipv4_ipv6_and_names_all_work(host: str) -> None:
-    async def story() -> None:
+def test_ipv4_ipv6_and_host_names_work(host: str) -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", host=host)
         for member in members.values():
             member.channel.connect_all()
         assert await members["a"].peers.get() == ("b", True)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 def link_local() -> str | None:
-    """An IPv6 link-local address of this machine, with its scope, if there is one."""
+    """Return an IPv6 link-local address of this machine with its scope, if there is one."""
     table = Path("/proc/net/if_inet6")
     for line in table.read_text().splitlines() if table.exists() else ():
         digits, _, _, scope, _, device = line.split()
@@ -679,21 +703,21 @@ def link_local() -> str | None:
 
 
 @pytest.mark.skipif(link_local() is None, reason="no IPv6 link-local address on this machine")
-def test_c30_an_ipv6_link_local_address_with_its_scope_works() -> None:
-    async def story() -> None:
+def test_an_ipv6_link_local_address_with_a_scope_works() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", host=link_local() or "")
         for member in members.values():
             member.channel.connect_all()
         assert await members["a"].peers.get() == ("b", True)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 @needs_ipv6
 @pytest.mark.parametrize("listen", ["", "*", "::"])
-def test_c30_listening_everywhere_answers_ipv4_and_ipv6_on_one_port(listen: str) -> None:
-    async def story() -> None:
+def test_a_wildcard_address_accepts_ipv4_and_ipv6_on_one_port(listen: str) -> None:
+    async def scenario() -> None:
         roster = {PeerId(n): Contact("", 0, key_of(n).public) for n in "abc"}
         a = Member("a", roster)
         port = await a.endpoint.listen(listen, 0)
@@ -706,39 +730,40 @@ def test_c30_listening_everywhere_answers_ipv4_and_ipv6_on_one_port(listen: str)
         assert arrived == {("b", True), ("c", True)}
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_c30_a_port_in_use_names_the_process_that_holds_it() -> None:
-    async def story() -> None:
+def test_a_port_in_use_names_the_process_that_holds_it() -> None:
+    async def scenario() -> None:
         members = await swarm("a")
         port = members["a"].endpoint.roster[PeerId("a")].port
-        with pytest.raises(ConfigError, match=f"in use by process {os.getpid()} ") as refused:
+        with raises(ConfigError, "port-in-use") as caught:
             await members["a"].endpoint.listen("127.0.0.1", port)
-        assert f"127.0.0.1:{port}" in str(refused.value)
-        assert "--listen" in refused.value.hint
+        assert f"127.0.0.1:{port}" in str(caught.value)
+        assert f"process {os.getpid()} " in str(caught.value)
+        assert "--listen" in caught.value.hint
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(
-    ("host", "words"),
-    [("no-such-host.invalid", "does not resolve"), ("192.0.2.1", "cannot listen here")],
+    ("host", "code"),
+    [("no-such-host.invalid", "unresolved-host"), ("192.0.2.1", "cannot-listen")],
 )
-def test_c30_an_address_that_is_not_ours_is_one_clear_line(host: str, words: str) -> None:
-    async def story() -> None:
+def test_listening_on_a_foreign_address_fails_with_the_address(host: str, code: str) -> None:
+    async def scenario() -> None:
         members = await swarm("a")
-        with pytest.raises(ConfigError, match=words) as refused:
+        with raises(ConfigError, code) as caught:
             await members["a"].endpoint.listen(host, 0)
-        assert host in str(refused.value)
+        assert host in str(caught.value)
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_an_absent_peer_a_wrong_port_and_another_service_are_told_apart() -> None:
-    async def story() -> None:
+def test_dial_errors_name_their_cause() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b", "c", "d")
         a = members["a"]
         (free,) = free_ports(1)
@@ -751,21 +776,20 @@ def test_an_absent_peer_a_wrong_port_and_another_service_are_told_apart() -> Non
             roster[PeerId(name)] = Contact(host, port, key_of(name).public)
         a.endpoint.update_roster(roster)
         for name, words in (
-            ("b", f"b at 127.0.0.1:{free}: nothing listens there"),
+            ("b", f"b at 127.0.0.1:{free}: connection refused"),
             ("c", "does not resolve"),
-            ("d", "it must dial us"),
+            ("d", "must dial us"),
         ):
             with pytest.raises(UnreachableError, match=words):
                 await a.endpoint.dial(PeerId(name), CONTROL, lambda peer: asyncio.Protocol())
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
-def test_a_member_whose_key_the_others_do_not_have_is_told_so() -> None:
-    """Not in the roster, or its key was changed: the dialler learns it, with the reason."""
+def test_a_dialer_that_is_not_in_the_roster_learns_why() -> None:
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         roster = dict(members["a"].endpoint.roster)
         roster[PeerId("m")] = Contact("", 0, key_of("m").public)
@@ -777,14 +801,14 @@ def test_a_member_whose_key_the_others_do_not_have_is_told_so() -> None:
         await outsider.close()
         await close_all(members)
 
-    run(story)
+    run(scenario)
 
 
 # Metering
 
 
-def test_bytes_are_measured_at_the_socket_with_tls_in_them() -> None:
-    async def story() -> None:
+def test_metered_bytes_include_tls_overhead() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a, b = members["a"], members["b"]
         for member in members.values():
@@ -795,17 +819,16 @@ def test_bytes_are_measured_at_the_socket_with_tls_in_them() -> None:
         await b.messages.get()
         after, theirs = a.meter.total(Plane.CONTROL), b.meter.total(Plane.CONTROL)
         assert 100_005 < theirs.received - theirs_before.received < 102_000
-        assert after.sent - before.sent > 100_005, "repeats count as sent"
+        assert after.sent - before.sent > 100_005, "retransmissions count as sent"
         await close_all(members)
         assert a.meter.total(Plane.CONTROL).sent >= after.sent
         assert a.meter.total(Plane.PAYLOAD).sent == 0
-        assert a.meter.source == "kernel (TCP_INFO)"
 
-    run(story)
+    run(scenario)
 
 
-def test_congestion_control_is_set_on_each_socket_and_recorded() -> None:
-    async def story() -> None:
+def test_congestion_control_is_set_on_each_socket() -> None:
+    async def scenario() -> None:
         roster = {PeerId(n): Contact("127.0.0.1", 0, key_of(n).public) for n in "ab"}
         meter = Meter()
         for name in ("reno", "no-such-control"):
@@ -820,7 +843,8 @@ def test_congestion_control_is_set_on_each_socket_and_recorded() -> None:
                 a = ControlChannel(endpoint, lambda peer, message: None)
                 b.channel.connect_all()
                 assert await b.peers.get() == ("a", True)
-                assert meter.congestion == {"reno"}
+                sock = a._live[PeerId("b")].transport.get_extra_info("socket")
+                assert get_congestion_control(sock) == "reno"
                 await a.close()
                 await b.close()
             else:
@@ -828,19 +852,18 @@ def test_congestion_control_is_set_on_each_socket_and_recorded() -> None:
                     await endpoint.listen("127.0.0.1", 0)
             await endpoint.close()
 
-    run(story)
+    run(scenario)
 
 
-def test_farewells_are_short_frames() -> None:
-    """A reason from the other side is bounded and only ever shown, never interpreted."""
+def test_a_farewell_with_invalid_text_closes_the_connection() -> None:
+    """The peer's reason is bounded and only displayed, never interpreted."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         members = await swarm("a", "b")
         a = members["a"]
-        await rogue(members, GREETING + frame(BYE, b"\xff" * 256))
+        await send_raw(members, HELLO_FRAME + frame(BYE, b"\xff" * 256))
         assert await a.peers.get() == ("b", True)
         assert await a.peers.get() == ("b", False)
-        assert struct.calcsize(HEAD.format) == 5
         await close_all(members)
 
-    run(story)
+    run(scenario)

@@ -1,0 +1,26 @@
+"""Background tasks that are cancelled together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+class TaskSet(set[asyncio.Task[Any]]):
+    """The running tasks of one component. A task removes itself when it finishes."""
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine as a task of this set."""
+        task = asyncio.create_task(coroutine)
+        self.add(task)
+        task.add_done_callback(self.discard)
+        return task
+
+    async def cancel(self) -> None:
+        """Cancel all tasks and wait until they have finished."""
+        for task in self:
+            task.cancel()
+        await asyncio.gather(*self, return_exceptions=True)
