@@ -1,5 +1,4 @@
-"""Bytes from the engine's side: whatever they are, an answer or one error, and no state changes but
-by ``commit``. The engine is our own child, but so was every confused deputy."""
+"""Any ABCI input gets a response or one error, and only ``commit`` changes the state."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ from fake_engine import genesis_call
 from round_world import World
 from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.abci.server import parse_request
-from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.framing import DelimitedDecoder, encode_delimited
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.protocols.round.application import RoundApplication
@@ -30,7 +29,7 @@ texts = st.one_of(
 
 
 def _fill(draw: st.DrawFn, message: Message, depth: int = 0) -> Message:
-    """Random values in random fields, of the right types."""
+    """Set random fields to random values of the right type."""
     for field in message.DESCRIPTOR.fields:
         if not draw(st.booleans()):
             continue
@@ -73,48 +72,47 @@ def requests(draw: st.DrawFn) -> pb.Request:
     return request
 
 
-class Answering:
-    """Calls over a fresh application, in the middle of a block or not."""
+class Harness:
+    """ABCI handlers over a fresh application."""
 
     def __init__(self) -> None:
         self.application = RoundApplication(WORLD.genesis)
-        self.told: list[object] = []
-        self.calls = AbciHandlers(
+        self.fed: list[object] = []
+        self.handlers = AbciHandlers(
             self.application,
             genesis_call(WORLD.genesis),
             frozenset,
-            wait=0.0,
-            tell=self._tell,
-            seat_power=10,
+            proposal_wait=0.0,
+            feed=self._feed,
         )
 
-    def _tell(self, event: object) -> None:
-        self.told.append(event)
+    def _feed(self, event: object) -> None:
+        self.fed.append(event)
         self.application.commit()
 
-    async def take(self, request: pb.Request) -> None:
+    async def send(self, request: pb.Request) -> None:
         before = self.application.info()
         kind = request.WhichOneof("value")
         try:
-            answer = await self.calls.answer(request)
+            response = await self.handlers.answer(request)
         except TorchbftError:
-            assert self.application.info() == before, "what is refused changes nothing"
+            assert self.application.info() == before, "a rejected request changes nothing"
             return
-        assert answer.WhichOneof("value") == kind
-        assert pb.Response.FromString(answer.SerializeToString()) == answer
+        assert response.WhichOneof("value") == kind
+        assert pb.Response.FromString(response.SerializeToString()) == response
         moved = self.application.info().last_height - before.last_height
         assert moved == (1 if kind == "commit" else 0)
 
 
 @settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(requests(), min_size=1, max_size=6))
-def test_any_requests_in_any_order_get_an_answer_or_an_error(asked: list[pb.Request]) -> None:
-    async def story() -> None:
-        here = Answering()
-        for request in asked:
-            await here.take(request)
+def test_any_request_sequence_gets_responses_or_errors(sequence: list[pb.Request]) -> None:
+    async def scenario() -> None:
+        harness = Harness()
+        for request in sequence:
+            await harness.send(request)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @settings(max_examples=150, deadline=None)
@@ -124,20 +122,20 @@ def test_any_bytes_are_a_request_or_one_error(data: bytes) -> None:
         request = parse_request(data)
     except DecodeError:
         return
-    asyncio.run(Answering().take(request))
+    asyncio.run(Harness().send(request))
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(requests(), st.data())
-def test_a_request_that_was_damaged_on_its_way_is_a_request_or_one_error(
+def test_a_corrupted_request_is_a_request_or_one_error(
     request: pb.Request, data: st.DataObject
 ) -> None:
-    stream = bytearray(framed(request))
+    stream = bytearray(encode_delimited(request))
     at = data.draw(st.integers(0, len(stream) - 1))
     stream[at] ^= data.draw(st.integers(1, 255))
     try:
-        found = [parse_request(body) for body in Frames().feed(bytes(stream))]
+        found = [parse_request(body) for body in DelimitedDecoder().feed(bytes(stream))]
     except DecodeError:
         return
     for each in found:
-        asyncio.run(Answering().take(each))
+        asyncio.run(Harness().send(each))

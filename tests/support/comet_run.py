@@ -1,4 +1,4 @@
-"""A run of four members on CometBFT, and what one of them signs."""
+"""A four-member CometBFT run, and builders of privval requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VOTING = {name: SigningKey.derive(bytes(32), f"{name}/voting") for name in NAMES
 
 
 def comet_run(**fields: object) -> RunSpec:
-    """One member a host."""
+    """Return a run with one host per member."""
     members = tuple(
         new_member(name, IDENTITY[name], VOTING[name], host=f"host-{name[-1]}", port=7700)
         for name in NAMES
@@ -44,18 +44,20 @@ def block(byte: int) -> pb.BlockID:
 def vote(
     type_: int, height: int, round_: int = 0, of: int | None = 1, seconds: int = 9
 ) -> pb.Message:
-    """A request to sign a vote for block ``of``, None for none."""
-    asked = pb.Vote(type=type_, height=height, round=round_, validator_index=2)
-    asked.timestamp.seconds, asked.timestamp.nanos = seconds, 5
-    asked.block_id.CopyFrom(block(of) if of is not None else pb.BlockID())
-    return pb.Message(sign_vote_request=pb.SignVoteRequest(vote=asked, chain_id=CHAIN))
+    """Return a request to sign a vote for block ``of``, or a nil vote."""
+    message = pb.Vote(type=type_, height=height, round=round_, validator_index=2)
+    message.timestamp.seconds, message.timestamp.nanos = seconds, 5
+    message.block_id.CopyFrom(block(of) if of is not None else pb.BlockID())
+    return pb.Message(sign_vote_request=pb.SignVoteRequest(vote=message, chain_id=CHAIN))
 
 
 def proposal(
     height: int, round_: int = 0, of: int = 1, pol_round: int = -1, seconds: int = 9
 ) -> pb.Message:
-    """A request to sign a proposal of block ``of``."""
-    asked = pb.Proposal(type=32, height=height, round=round_, pol_round=pol_round)
-    asked.timestamp.seconds = seconds
-    asked.block_id.CopyFrom(block(of))
-    return pb.Message(sign_proposal_request=pb.SignProposalRequest(proposal=asked, chain_id=CHAIN))
+    """Return a request to sign a proposal of block ``of``."""
+    message = pb.Proposal(type=32, height=height, round=round_, pol_round=pol_round)
+    message.timestamp.seconds = seconds
+    message.block_id.CopyFrom(block(of))
+    return pb.Message(
+        sign_proposal_request=pb.SignProposalRequest(proposal=message, chain_id=CHAIN)
+    )

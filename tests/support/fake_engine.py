@@ -1,9 +1,9 @@
-"""An ordering engine of few lines that speaks ABCI over real sockets, and dies where it is told to.
+"""A fake consensus engine that speaks ABCI over real sockets and crashes on demand.
 
-``Chain`` orders blocks for any number of applications as CometBFT would: four connections to each,
-gossiped transactions, a proposer in turn, proposals judged by all, then ``finalize_block`` and
-``commit``. An application that was away is handed its blocks again after ``info``. ``LiveChain``
-does so by itself for the hosts of a swarm.
+``Chain`` orders blocks for any number of applications the way CometBFT does: four connections each,
+gossiped transactions, rotating proposers, ``process_proposal`` at every node, then
+``finalize_block`` and ``commit``. An application that was down gets its missing blocks after
+``info``. ``LiveChain`` does this autonomously for the hosts of a swarm.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_request
 from torchbft.cometbft.abci.server import AbciServer
-from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.framing import DelimitedDecoder, encode_delimited
 from torchbft.cometbft.genesis import genesis_document
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.cometbft.rpc.client import RpcError, Submitted
+from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import CommitBlock
@@ -31,30 +31,30 @@ MAX_BLOCK = 1 << 20
 CONNECTIONS = ("consensus", "mempool", "query", "snapshot")
 PAUSE = 0.002
 LIMIT = 60.0
-"""Seconds that an answer may take on a loaded machine; idle it takes one thousandth."""
+"""Timeout in seconds for a response. It is generous even for a busy machine."""
 
 
 async def until(reached: Callable[[], bool]) -> None:
-    """Let other tasks run until something holds."""
+    """Wait until a condition holds."""
     async with asyncio.timeout(LIMIT):
         while not reached():
             await asyncio.sleep(PAUSE)
 
 
 async def turns(count: int = 10) -> None:
-    """Let all that is ready run, so many times."""
+    """Yield to the event loop ``count`` times."""
     for _ in range(count):
         turn = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_soon(turn.set_result, None)
         await turn
 
 
-class Died(Exception):
-    """The engine's connection ended, or the application answered with an exception."""
+class EngineDied(Exception):
+    """The connection ended, or the application responded with an exception."""
 
 
 def genesis_call(genesis: GenesisConfig, chain_id: str = "chain") -> pb.RequestInitChain:
-    """The ``init_chain`` of a genesis, as an engine would make it."""
+    """Return the ``init_chain`` request that an engine would send for a genesis."""
     return pb.RequestInitChain(
         chain_id=chain_id,
         initial_height=1,
@@ -68,43 +68,43 @@ def genesis_call(genesis: GenesisConfig, chain_id: str = "chain") -> pb.RequestI
 
 
 class Connection:
-    """One connection of an engine: questions one after the other, or many at once."""
+    """One ABCI connection of an engine."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
-        self._frames, self._answers = Frames(), list[pb.Response]()
+        self._decoder, self._responses = DelimitedDecoder(), list[pb.Response]()
 
     @classmethod
     async def open(cls, address: str) -> Connection:
-        return cls(*await asyncio.open_unix_connection(address.removeprefix("unix://")))
+        return cls(*await asyncio.open_unix_connection(address))
 
     def send(self, *requests: pb.Request) -> None:
-        self._writer.write(b"".join(framed(request) for request in requests))
+        self._writer.write(b"".join(encode_delimited(request) for request in requests))
 
     def write(self, data: bytes) -> None:
         self._writer.write(data)
 
-    def has_answer(self) -> bool:
-        """Whether anything has come that was not received yet."""
-        return bool(self._answers or self._reader._buffer)  # type: ignore[attr-defined]
+    def has_response(self) -> bool:
+        """Whether unread data has arrived."""
+        return bool(self._responses or self._reader._buffer)  # type: ignore[attr-defined]
 
     async def receive(self) -> pb.Response:
-        """The next answer. Raises Died at the end of the connection."""
+        """Return the next response. Raises EngineDied if the connection ends."""
         async with asyncio.timeout(LIMIT):
-            while not self._answers:
+            while not self._responses:
                 data = await self._reader.read(1 << 16)
                 if not data:
-                    raise Died("the connection ended")
-                for body in self._frames.feed(data):
-                    self._answers.append(pb.Response.FromString(body))
-        return self._answers.pop(0)
+                    raise EngineDied("the connection ended")
+                for body in self._decoder.feed(data):
+                    self._responses.append(pb.Response.FromString(body))
+        return self._responses.pop(0)
 
     async def ask(self, kind: str, message: Any = None) -> Any:
-        """Ask and flush, as the engine does. Raises Died at an exception."""
+        """Send a request and a flush, and return the response. Raises EngineDied."""
         self.send(pb.Request(**{kind: message or pb.Empty()}), pb.Request(flush=pb.Empty()))
         answer = await self.receive()
         if answer.WhichOneof("value") == "exception":
-            raise Died(answer.exception.error)
+            raise EngineDied(answer.exception.error)
         assert answer.WhichOneof("value") == kind
         assert (await self.receive()).WhichOneof("value") == "flush"
         return getattr(answer, kind)
@@ -114,37 +114,37 @@ class Connection:
 
 
 @dataclass
-class Site:
-    """The application of one member behind its server; ``saved`` is what its disk holds."""
+class AppServer:
+    """One member's application behind its ABCI server. ``saved`` simulates its disk."""
 
     genesis: GenesisConfig
-    folder: Path
+    directory: Path
     wait: float = 0.05
     saved: bytes = b""
     address: str = ""
     faults: list[BaseException] = field(default_factory=list)
-    told: list[object] = field(default_factory=list)
+    fed: list[object] = field(default_factory=list)
     save: Callable[[bytes], None] | None = None
 
     async def up(self) -> None:
-        """Start from the disk."""
+        """Start from the saved state."""
         self.application = RoundApplication(self.genesis)
         if self.saved:
             self.application.resume(self.saved)
-        self.calls = AbciHandlers(
+        self.handlers = AbciHandlers(
             self.application,
             genesis_call(self.genesis),
             lambda: frozenset({"friend"}),
-            wait=self.wait,
-            tell=self._tell,
-            seat_power=10,
+            proposal_wait=self.wait,
+            feed=self._feed,
         )
-        self._server = AbciServer(self.calls.answer, self.faults.append)
-        self.folder.mkdir(exist_ok=True)
-        self.address = await self._server.open(str(self.folder / "abci"))
+        self._server = AbciServer(self.handlers.answer, self.faults.append)
+        self.directory.mkdir(exist_ok=True)
+        self.address = str(self.directory / "abci")
+        await self._server.open(self.address)
 
-    def _tell(self, event: object) -> None:
-        self.told.append(event)
+    def _feed(self, event: object) -> None:
+        self.fed.append(event)
         if isinstance(event, CommitBlock):
             self.application.commit()
         if self.save is not None:
@@ -156,24 +156,24 @@ class Site:
 
 
 class Node:
-    """One engine in front of an application, with a mempool that its death empties."""
+    """One engine in front of an application. A crash empties its mempool."""
 
-    def __init__(self, site: Site) -> None:
-        self.site = site
+    def __init__(self, app: AppServer) -> None:
+        self.app = app
         self.mempool: dict[bytes, None] = {}
         self.connections: dict[str, Connection] = {}
         self.verdict: Any = None
 
     @property
     def address(self) -> str:
-        return self.site.address
+        return self.app.address
 
     @property
     def genesis(self) -> pb.RequestInitChain:
-        return genesis_call(self.site.genesis)
+        return genesis_call(self.app.genesis)
 
     async def up(self, blocks: Sequence[Sequence[bytes]]) -> None:
-        """Connect, shake hands, and hand over the blocks that the application lacks."""
+        """Connect, perform the handshake, and replay the blocks that the application lacks."""
         opened = {name: await Connection.open(self.address) for name in CONNECTIONS}
         self.connections = opened
         info = await self.ask("query", "info")
@@ -186,7 +186,7 @@ class Node:
     async def ask(self, connection: str, kind: str, message: Any = None) -> Any:
         link = self.connections.get(connection)
         if link is None:
-            raise Died("it is down")
+            raise EngineDied("it is down")
         return await link.ask(kind, message)
 
     async def finalize(self, height: int, txs: Sequence[bytes]) -> pb.ResponseFinalizeBlock:
@@ -201,10 +201,10 @@ class Node:
 
 
 class Chain:
-    """Orders blocks for the nodes that are up."""
+    """Orders blocks for the running nodes."""
 
-    def __init__(self, sites: Sequence[Site] = ()) -> None:
-        self.nodes = [Node(site) for site in sites]
+    def __init__(self, apps: Sequence[AppServer] = ()) -> None:
+        self.nodes = [Node(app) for app in apps]
         self.blocks: list[list[bytes]] = []
         self.results: list[list[pb.ResponseFinalizeBlock]] = []
         self.turn = 0
@@ -215,24 +215,24 @@ class Chain:
 
     async def start(self) -> None:
         for node in self.nodes:
-            await node.site.up()
+            await node.app.up()
             await node.up(self.blocks)
 
     async def stop(self) -> None:
         for node in self.nodes:
             node.die()
-            await node.site.down()
+            await node.app.down()
 
-    async def restart(self, node: Node, *, site: bool) -> None:
-        """The engine dies and comes back; with ``site`` the application does, too."""
+    async def restart(self, node: Node, *, app: bool) -> None:
+        """Restart the engine, and also its application if ``app`` is set."""
         node.die()
-        if site:
-            await node.site.down()
-            await node.site.up()
+        if app:
+            await node.app.down()
+            await node.app.up()
         await node.up(self.blocks)
 
     async def submit(self, tx: bytes) -> list[int]:
-        """Offer a transaction to every node that is up; returns the codes of ``check_tx``."""
+        """Submit a transaction to every running node, and return the ``check_tx`` codes."""
         codes = []
         for node in self.alive:
             answer = await node.ask("mempool", "check_tx", pb.RequestCheckTx(tx=tx))
@@ -242,7 +242,7 @@ class Chain:
         return codes
 
     async def order(self, dies: Callable[[Node], bool] = lambda node: False) -> list[bytes]:
-        """Make one block. Nodes that ``dies`` names are killed between finalize and commit."""
+        """Make one block. Nodes selected by ``dies`` crash between finalize and commit."""
         proposer = self.alive[self.turn % len(self.alive)]
         height = len(self.blocks) + 1
         self.turn += 1
@@ -253,12 +253,12 @@ class Chain:
         for node in self.alive:
             judged = pb.RequestProcessProposal(txs=txs, height=height)
             verdict = await node.ask("consensus", "process_proposal", judged)
-            assert verdict.result == 1, "an honest proposal was refused"
+            assert verdict.result == 1, "an honest proposal was rejected"
         self.blocks.append(txs)
         self.results.append([await node.finalize(height, txs) for node in self.alive])
         for node in self.alive:
             if dies(node):
-                await self.restart(node, site=True)
+                await self.restart(node, app=True)
                 continue
             await node.ask("consensus", "commit")
             for tx in list(node.mempool):
@@ -269,19 +269,19 @@ class Chain:
 
 
 class LiveEngine(Node):
-    """What a host starts in the place of CometBFT: a node of a ``LiveChain``."""
+    """A node of a ``LiveChain``, which a host starts instead of CometBFT."""
 
-    def __init__(self, chain: LiveChain, run: RunSpec, folder: Path) -> None:
+    def __init__(self, chain: LiveChain, run: RunSpec, directory: Path) -> None:
         self.chain, self.rpc, self.process = chain, self, self
-        self.abci_socket = str(folder / "abci")
+        self.abci_socket = str(directory / "abci")
         self.mempool, self.connections = {}, {}
-        self._genesis = init_chain_of(genesis_document(run))
+        self._genesis = init_chain_request(genesis_document(run))
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.submitted: list[bytes] = []
 
     @property
     def address(self) -> str:
-        return f"unix://{self.abci_socket}"
+        return self.abci_socket
 
     @property
     def genesis(self) -> pb.RequestInitChain:
@@ -292,34 +292,33 @@ class LiveEngine(Node):
 
     async def ready(self) -> None:
         if not self.connections:
-            raise RpcError("the engine does not answer", where="ready")
+            raise RpcError("no response", where="ready")
 
     async def stop(self) -> None:
         self.die()
         self.chain.leave(self)
 
     def remove_sockets(self) -> None:
-        """It has no sockets of its own."""
+        """Do nothing: it has no sockets of its own."""
 
-    async def submit(self, tx: bytes) -> Submitted:
-        """Into the own mempool, and by gossip into all others."""
+    async def submit(self, tx: bytes) -> SubmitResult:
+        """Gossip a transaction to all mempools."""
         if not self.connections:
-            raise RpcError("the engine does not answer", where="submit")
+            raise RpcError("no response", where="submit")
         self.submitted.append(tx)
         self.chain.inbox.put_nowait(tx)
-        return Submitted(0, "")
+        return SubmitResult(0, "")
 
 
 class LiveChain(Chain):
-    """Orders whatever its engines are given, until it is closed. A node whose application dies in
-    a call is dead until it is started again; a quorum goes on without it."""
+    """Orders submitted transactions until closed. A quorum continues without crashed nodes."""
 
     def __init__(self, quorum: int = 3) -> None:
         super().__init__()
         self.quorum = quorum
         self.inbox: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.dies: Callable[[Node, str], bool] = lambda node, call: False
-        """Whether a node dies at this call of a block."""
+        """Returns whether a node crashes at this call."""
         self._lock = asyncio.Lock()
         self._task = asyncio.get_running_loop().create_task(self._live())
 
@@ -327,7 +326,7 @@ class LiveChain(Chain):
         async with self._lock:
             try:
                 await node.up(self.blocks)
-            except (Died, OSError):
+            except (EngineDied, OSError):
                 node.die()
             self.nodes.append(node)
         self.inbox.put_nowait(None)
@@ -364,7 +363,7 @@ class LiveChain(Chain):
         txs = list(proposer.verdict.txs)
         judged = pb.RequestProcessProposal(txs=txs, height=height)
         for node in await self._each("process_proposal", judged):
-            assert node.verdict.result == 1, "an honest proposal was refused"
+            assert node.verdict.result == 1, "an honest proposal was rejected"
         if len(self.alive) < self.quorum:
             return
         self.blocks.append(txs)
@@ -378,7 +377,7 @@ class LiveChain(Chain):
                 await self._make(node, "check_tx", pb.RequestCheckTx(tx=tx))
 
     async def _each(self, call: str, message: Any) -> list[Node]:
-        """Make a call to all that are up; returns those that answered."""
+        """Make a call to all running nodes, and return those that responded."""
         return [node for node in self.alive if await self._make(node, call, message)]
 
     async def _make(self, node: Node, call: str, message: Any) -> bool:
@@ -388,7 +387,7 @@ class LiveChain(Chain):
         try:
             connection = "mempool" if call == "check_tx" else "consensus"
             node.verdict = await node.ask(connection, call, message)
-        except (Died, OSError):
+        except (EngineDied, OSError):
             node.die()
             return False
         if call == "check_tx" and node.verdict.code == 0:

@@ -1,4 +1,4 @@
-"""A random ledger as a script, and the embedded engine that plays it: to compare engines with."""
+"""A random transaction script, and an in-memory PBFT cluster that plays it as a reference."""
 
 from __future__ import annotations
 
@@ -17,49 +17,53 @@ from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.pbft.state import Finalized, PbftConfig
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.messages import PayloadStatus
-from torchbft.protocols.round.state import LedgerState, RoundPhase, committed_authors
+from torchbft.protocols.round.queries import committed_authors
+from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 MAX_STEPS = 80
-"""A run of four rounds takes 20 or so."""
+"""A run of four rounds takes about 20."""
 LIMIT = 600.0
-"""Virtual seconds for one block; with every leader dead in turn it takes ten."""
+"""Virtual seconds allowed per block. It takes ten if every leader fails in turn."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """Transactions that are handed to everyone, in this order, and who fails meanwhile."""
+    """Transactions that every member receives in order, and the fault that occurs."""
 
     txs: tuple[bytes, ...]
     stays_down: str = ""
-    """Is down while the block is made, and comes back after it."""
+    """A member that is down while the block is made, and returns afterwards."""
     dies_committing: str = ""
-    """Dies when the block is decided and before it is committed, and comes back at once."""
+    """A member that crashes between deciding and committing the block, and returns at once."""
     restarts: str = ""
-    """Is started anew before the block."""
+    """A member that restarts before the block."""
 
 
-def bearable(fault: str, state: LedgerState) -> str:
-    """The fault, unless a convict has lost its vote: of three validators none may be missing."""
+def tolerable_fault(fault: str, state: LedgerState) -> str:
+    """Return the fault, or a restart if a ban left three validators, who are all needed."""
     few = any(member.convicted for member in state.members)
     return "restarts" if fault == "stays_down" and few else fault
 
 
 class Script:
-    """Random steps that follow from the ledger's state: absent and lying members, duplicates,
-    garbage, early and late items, crashes. Equal seeds and equal states give equal steps."""
+    """Generates random steps from the ledger state, deterministically for a seed.
+
+    The steps include absent and Byzantine members, duplicates, garbage, early and late statements,
+    and crashes.
+    """
 
     def __init__(self, world: World, seed: int) -> None:
         self._world, self._random = world, random.Random(seed)
-        self._said: list[bytes] = []
+        self._history: list[bytes] = []
 
     def step(self, state: LedgerState) -> Step:
         self._world.state = state
         txs = [*self._expected(state), *self._noise(state)]
         self._random.shuffle(txs)
-        self._said += txs
+        self._history += txs
         victim = self._random.choice(self._world.names)
         fault = self._random.choice(("", "", "", "stays_down", "dies_committing", "restarts"))
-        fault = bearable(fault, state)
+        fault = tolerable_fault(fault, state)
         return Step(tuple(txs), **({fault: victim} if fault else {}))
 
     def _some(self, names: tuple[str, ...], often: float = 0.85) -> tuple[str, ...]:
@@ -86,7 +90,7 @@ class Script:
         return self._random.choice(self._world.names)
 
     def _window(self, state: LedgerState, kind: str, names: tuple[str, ...]) -> list[bytes]:
-        """Items of most members, now and then two of one, and mostly closings of a quorum."""
+        """Return statements of most members, sometimes an equivocation, and usually timeouts."""
         world, number = self._world, state.current.number
         say = world.commit if kind == "commit" else world.open
         who = self._some(names)
@@ -113,7 +117,7 @@ class Script:
             world.open(author, max(number - 1, 0)),
             world.closing(author, number, "commit", ()),
             world.void(author, number),
-            *self._random.sample(self._said, min(2, len(self._said))),
+            *self._random.sample(self._history, min(2, len(self._history))),
         ]
         flipped = bytearray(world.commit(author, number))
         flipped[self._random.randrange(len(flipped))] ^= 1 << self._random.randrange(8)
@@ -122,7 +126,7 @@ class Script:
 
 
 class Embedded:
-    """Validators of the embedded ledger in memory; the gate opens when all was handed in."""
+    """PBFT validators in memory. They propose only after all transactions were submitted."""
 
     def __init__(self, world: World) -> None:
         self.world, self.now, self._open = world, 0.0, False
@@ -140,8 +144,8 @@ class Embedded:
             self._up(name)
 
     @property
-    def told(self) -> list[object]:
-        """All events of all blocks."""
+    def events(self) -> list[object]:
+        """The events of all blocks."""
         return [event for result in self.results for event in result.events]
 
     @property
@@ -149,7 +153,7 @@ class Embedded:
         return self.applications[next(iter(self.machines))].state
 
     def play(self, step: Step) -> None:
-        """Order the step's transactions in one block, if any is admissible."""
+        """Order the step's transactions in one block, if any is valid."""
         if step.restarts:
             self._down(step.restarts)
             self._up(step.restarts)
@@ -214,7 +218,7 @@ class Embedded:
                 self._take(name, self.machines[name].handle(event, self.now))  # type: ignore[arg-type]
 
     def _until(self, height: int) -> None:
-        """Let time pass until all that are up have this height."""
+        """Advance virtual time until all running validators reach this height."""
         end = self.now + LIMIT
         for name in list(self.machines):
             self._take(name, self.machines[name].handle(Tick(), self.now))

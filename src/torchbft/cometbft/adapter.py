@@ -1,30 +1,32 @@
-"""An ordering engine outside and what a node does for it: serves the application, hands it work.
+"""Connects a peer's state machine to CometBFT: serves the ABCI application and triggers blocks.
 
-Transactions come from their authors over the control channel (ROUND.md 18), and the application
-has them for proposals at once. The engine has to know of one to begin a block, and gets no more:
-each costs it a call, a look of the application, and gossip to all others, who have it as well.
+Authors send their transactions to every node over the control channel, so the application can
+propose them immediately. CometBFT needs just one transaction in its mempool to start a block, and
+is given no more: each would cost an RPC call, a ``check_tx``, and gossip to peers that have it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_request
 from torchbft.cometbft.abci.server import AbciServer
 from torchbft.cometbft.address_book import AddressBook
 from torchbft.cometbft.engine import CometBftEngine
-from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_genesis, genesis_document
+from torchbft.cometbft.genesis import chain_genesis, genesis_document
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
-from torchbft.cometbft.rpc.client import RpcClient, RpcError, Submitted
+from torchbft.cometbft.rpc.client import RpcClient, RpcError, SubmitResult
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
-from torchbft.cometbft.sync.light_client import LightClient, NoEngine
-from torchbft.cometbft.sync.rpc_relay import Forwarder
-from torchbft.cometbft.sync.state_sync import Members, TrustedHead
-from torchbft.primitives.abci import CODE_OK, ValidatorUpdate
+from torchbft.cometbft.sync.light_client import LightClient, NullRpcClient
+from torchbft.cometbft.sync.rpc_relay import RpcRelay
+from torchbft.cometbft.sync.state_sync import ChainPeers, TrustedHead
+from torchbft.net.tasks import TaskSet
+from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
@@ -36,194 +38,187 @@ from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.interface import EvidenceFound
 from torchbft.storage.keystore import member_entry, rotated_keys
 
-RETRY_SECONDS = 0.25
-"""Between attempts while the engine is starting, or refuses what it is given."""
-
 RPC_RELAY_PREFIX = b"\x04"
-"""First byte of control messages with questions to engines (``forward.py``)."""
+"""First byte of the control messages that belong to ``sync/rpc_relay.py``."""
 
-FOLLOW_SECONDS = 1.0
-"""From a new block to the look at the chain that fetches all that is new: a round's blocks come
-together, and none should wait for it. At once where a member waits for the next block, and after
-one that settled a round: the log should prove the state that is saved then. What was not fetched
-when a node stops may lack in its log until the next start."""
+RETRY_SECONDS = 0.25
+"""Delay between submissions while CometBFT is starting or rejects them."""
 
-EXPORT_SECONDS = 5.0
-"""For the last commit, before the engine is stopped."""
+FOLLOW_DELAY_SECONDS = 1.0
+"""Delay before new blocks are copied to the chain log, so that copying never slows a round's burst
+of blocks. There is no delay if a member is waiting for the next block, or if a block decided a
+round, because the log should prove the state that is saved then. Blocks not yet copied when a node
+stops may be missing from its log until the next start."""
 
-
-class Submits(Protocol):
-    async def submit(self, tx: bytes) -> Submitted:
-        """Raises TorchbftError if the engine gave no answer."""
+FINAL_SYNC_SECONDS = 5.0
+"""Time allowed for fetching the last commit before CometBFT is stopped."""
 
 
-class Supervised(Protocol):
+class Mempool(Protocol):
+    """The part of the RPC client that the adapter uses."""
+
+    async def submit(self, tx: bytes) -> SubmitResult:
+        """Submit a transaction. Raises TorchbftError if there is no response."""
+
+
+class SupervisedProcess(Protocol):
+    """A process whose ``failed`` future gets a HaltError when restarting it no longer helps."""
+
     failed: asyncio.Future[None]
-    """Gets a HaltError when starting the engine again does not help."""
 
 
 class ConsensusEngine(Protocol):
-    """What runs below, as ``cometbft.CometEngine``."""
+    """What the adapter needs from an engine. ``CometBftEngine`` documents the members."""
 
     abci_socket: str
-    """Path of the socket at which the application is to be served."""
 
     @property
-    def rpc(self) -> Submits: ...
-    @property
-    def process(self) -> Supervised: ...
+    def rpc(self) -> Mempool:
+        """Accepts transactions."""
 
-    async def start(self) -> None: ...
-    async def ready(self) -> None: ...
-    async def stop(self) -> None: ...
-    def remove_sockets(self) -> None: ...
+    @property
+    def process(self) -> SupervisedProcess:
+        """Reports permanent failure."""
+
+    async def start(self) -> None:
+        """Start the engine."""
+
+    async def ready(self) -> None:
+        """Wait until it responds to calls."""
+
+    async def stop(self) -> None:
+        """Stop the engine."""
+
+    def remove_sockets(self) -> None:
+        """Clean up after the ABCI server has closed."""
 
 
 class CometBftAdapter:
-    """Lives from ``start`` to ``stop``.
+    """Drives a validator's consensus engine between ``start`` and ``stop``.
 
-    feed: gives the peer's machine an input. notice: takes lines for the node's log.
+    Args:
+        engine: The consensus engine.
+        handlers: Its ABCI request handlers.
+        feed: Passes an input to the peer's state machine.
+        notice: Receives lines for the node's log.
+        follower: Copies blocks to the chain log.
+        relay: Serves other members' RPC and block requests.
     """
 
     def __init__(
         self,
         engine: ConsensusEngine,
-        calls: AbciHandlers,
+        handlers: AbciHandlers,
         feed: Callable[[object], None],
         notice: Callable[[str], None],
         follower: BlockFollower | None = None,
-        forward: Forwarder | None = None,
+        relay: RpcRelay | None = None,
     ) -> None:
-        self._engine, self._calls, self._feed, self._notice = engine, calls, feed, notice
-        self._follower, self._forward = follower, forward
-        self._server = AbciServer(calls.answer, self._told)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._engine, self._handlers, self._feed, self._notice = engine, handlers, feed, notice
+        self._follower, self._relay = follower, relay
+        self._server = AbciServer(handlers.answer, self._on_abci_error)
+        self._tasks = TaskSet()
 
     @property
     def failed(self) -> asyncio.Future[None]:
-        """Gets a HaltError when the engine is no longer started again."""
+        """Gets a HaltError when the engine will not be restarted again."""
         return self._engine.process.failed
-
-    def _told(self, error: BaseException) -> None:
-        """What the engine got as an exception: it ends, and its supervisor starts it again."""
-        hint = getattr(error, "hint", "")
-        self._notice(f"the ordering engine was refused: {error}" + (f"; {hint}" if hint else ""))
 
     async def start(self) -> None:
         """Serve the application, then start the engine. Raises ConfigError, StorageError."""
         await self._server.open(self._engine.abci_socket)
         await self._engine.start()
-        loop = asyncio.get_running_loop()
-        self._tasks = [
-            loop.create_task(each) for each in (self._hand_over(), self._announce(), self._follow())
-        ]
+        for job in (self._trigger_blocks(), self._report_starts(), self._follow_chain()):
+            self._tasks.spawn(job)
 
     async def stop(self) -> None:
-        """End the engine, and only then the application. May be called twice."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        self._tasks = []
+        """Fetch the last blocks, stop the engine, and then stop serving it. Idempotent."""
+        await self._tasks.cancel()
         if self._follower is not None:
-            with suppress(TorchbftError, TimeoutError):  # told before, or an engine that is down
-                await self._follower.close(EXPORT_SECONDS)
-        self._calls.over.set()
+            with suppress(TorchbftError, TimeoutError):  # already logged, or the engine is down
+                await self._follower.close(FINAL_SYNC_SECONDS)
+        self._handlers.stopping.set()
         await self._engine.stop()
-        if self._forward is not None:
-            await self._forward.close()
+        if self._relay is not None:
+            await self._relay.close()
         await self._server.close()
         self._engine.remove_sockets()
 
     def on_message(self, sender: PeerId, message: bytes) -> None:
-        """A member asks our engine something, or answers for its own (``forward``)."""
-        if self._forward is not None:
-            self._forward.received(sender, message)
+        """Handle a relay message from another member."""
+        if self._relay is not None:
+            self._relay.on_message(sender, message)
 
     def on_tx_admitted(self) -> None:
-        """The application admitted a transaction: have the engine order it."""
-        self._calls.arrived()
-        self._calls.look.set()
+        """Make sure that a block is started for a transaction that the application admitted."""
+        self._handlers.on_tx_admitted()
+        self._handlers.mempool_changed.set()
 
-    async def _announce(self) -> None:
-        """Tell the machine of each engine that has shaken hands and answers calls."""
+    def _on_abci_error(self, error: BaseException) -> None:
+        """Log an error that was sent to the engine, which exits and is restarted."""
+        hint = getattr(error, "hint", "")
+        self._notice(f"an ABCI request failed: {error}" + (f"; {hint}" if hint else ""))
+
+    async def _report_starts(self) -> None:
+        """Notify the state machine each time an engine has connected and responds to calls."""
         while True:
-            await self._calls.greeted.wait()
-            self._calls.greeted.clear()
-            with suppress(TorchbftError):  # it died again, and will greet again
+            await self._handlers.connected.wait()
+            self._handlers.connected.clear()
+            with suppress(TorchbftError):  # it died again, and will reconnect
                 await self._engine.ready()
                 self._feed(EngineStarted())
 
-    async def _follow(self) -> None:
-        """Keep the log of the chain up with the engine's blocks."""
-        told = ""
+    async def _follow_chain(self) -> None:
+        """Copy new blocks to the chain log."""
+        last_error = ""
         while self._follower is not None:
-            await self._calls.committed.wait()
-            if self._forward is None or not self._forward.awaited:
+            await self._handlers.committed.wait()
+            if self._relay is None or not self._relay.has_waiters:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(FOLLOW_SECONDS):
-                        await self._calls.settled.wait()
-            self._calls.committed.clear()
-            self._calls.settled.clear()
+                    async with asyncio.timeout(FOLLOW_DELAY_SECONDS):
+                        await self._handlers.round_decided.wait()
+            self._handlers.committed.clear()
+            self._handlers.round_decided.clear()
             try:
                 await self._follower.catch_up()
             except RpcError:
-                pass  # it is starting or ending: what is missing is fetched with the next block
+                pass  # the engine is starting or stopping; the next block triggers another attempt
             except TorchbftError as error:
-                if str(error) != told:
-                    told = str(error)
-                    self._notice(f"the log of the chain does not grow: {error}; {error.hint}")
-            if self._forward is not None:
-                self._forward.grown()
+                if str(error) != last_error:
+                    last_error = str(error)
+                    self._notice(f"cannot extend the chain log: {error}; {error.hint}")
+            if self._relay is not None:
+                self._relay.on_log_extended()
 
-    async def _hand_over(self) -> None:
-        tried = 0
+    async def _trigger_blocks(self) -> None:
+        """Keep one pending transaction in the mempool. If one is rejected, try the next."""
+        failures = 0
         while True:
-            await self._calls.look.wait()
-            self._calls.look.clear()
-            while waiting := self._calls.lacking():
-                if not await self._submit(waiting[tried % len(waiting)]):
-                    tried += 1
-                    await asyncio.sleep(RETRY_SECONDS)
-
-    async def _submit(self, tx: bytes) -> bool:
-        """Whether the engine has it now."""
-        try:
-            taken = (await self._engine.rpc.submit(tx)).code == CODE_OK
-        except TorchbftError:
-            return False
-        if taken:
-            self._calls.known.add(tx)
-        return taken
+            await self._handlers.mempool_changed.wait()
+            self._handlers.mempool_changed.clear()
+            while txs := self._handlers.txs_to_submit():
+                tx = txs[failures % len(txs)]
+                with suppress(TorchbftError):
+                    if (await self._engine.rpc.submit(tx)).code == CODE_OK:
+                        self._handlers.in_mempool.add(tx)
+                        continue
+                failures += 1
+                await asyncio.sleep(RETRY_SECONDS)
 
 
 ConsensusAdapter = CometBftAdapter | LightClient
-"""What stands between the peer's machine and the ledger."""
-
-
-def reader(
-    application: RoundApplication,
-    feed: Callable[[object], None],
-    certified: Callable[[int, int], None],
-) -> Callable[[ChainRecord], None]:
-    """Hears blocks with their commits. ``certified`` is told in which of the engine's rounds each
-    height was decided, and the machine of double votes. The engine reports these to the application
-    without the votes; with them they go on the ledger, and convict there."""
-
-    def heard(record: ChainRecord) -> None:
-        certified(record.header.height, record.commit.round)
-        names = {address_of(public): name for public, name in application.names.items()}
-        for evidence in evidence_in(record, names):
-            feed(EvidenceFound(evidence))
-
-    return heard
+"""The link between the peer's state machine and CometBFT's chain."""
 
 
 def has_no_chain(run: RunSpec, me: PeerId, folder: Path) -> bool:
-    """Whether this peer's engine would begin anew: at its first start, or without its data. Then
-    what its application saved is of no use, for the engine hands over every block or a snapshot."""
+    """Whether this peer's CometBFT starts from scratch: on its first start, or after data loss.
+
+    If so, the saved application state is useless, because CometBFT will deliver either every block
+    or a snapshot.
+    """
     if run.ledger.kind != "cometbft" or not member_entry(run, folder, me).validator:
         return False
-    return CometBftHome(folder / HOME_DIRNAME).empty
+    return CometBftHome(folder / HOME_DIRNAME).is_empty
 
 
 def create_adapter(
@@ -243,40 +238,58 @@ def create_adapter(
     metrics_port: int = 0,
     engine: ConsensusEngine | None = None,
 ) -> ConsensusAdapter:
-    """The engine that a run names, with this application before it; or another ``engine``; or none,
-    for a member without a vote.
+    """Assemble CometBFT for a validator, or a light client for a member without a vote.
 
-    certified: hears each block's height and view. metrics_port: as of ``CometBftEngine``.
+    Args:
+        run: The run file.
+        me: This member.
+        folder: The peer's directory.
+        application: The application that the blocks are applied to.
+        identity: The member's identity key.
+        voting: The member's first voting key.
+        feed: Passes an input to the peer's state machine, and returns once its effects are done.
+        notice: Receives lines for the node's log.
+        reachable: Returns the members that the control channel reaches.
+        send: Sends a control message.
+        certified: Called with each block's height and the CometBFT round that decided it.
+        head: The block to trust for state sync.
+        metrics_port: Loopback port for CometBFT's own Prometheus metrics, or 0 for none.
+        engine: An ABCI engine to use instead of CometBFT. No chain log is kept for it.
     """
 
-    def calls(follow: Callable[[int, Sequence[ValidatorUpdate]], None]) -> AbciHandlers:
-        return AbciHandlers(
-            application,
-            init_chain_of(genesis_document(run)),
-            lambda: AddressBook.at(application.state).ids,
-            wait=run.ledger.proposal_wait,
-            tell=feed,
-            seat_power=VOTING_POWER_SCALE,
-            follow=follow,
-        )
+    def address_book() -> AddressBook:
+        return AddressBook.from_state(application.state)
 
+    def on_record(record: ChainRecord) -> None:
+        certified(record.header.height, record.commit.round)
+        # ABCI reports a double vote without the votes. Only the block has them, and the ledger
+        # needs them for a conviction.
+        names = {address_of(public): name for public, name in application.names.items()}
+        for evidence in evidence_in(record, names):
+            feed(EvidenceFound(evidence))
+
+    handlers = partial(
+        AbciHandlers,
+        application,
+        init_chain_request(genesis_document(run)),
+        lambda: address_book().ids,
+        proposal_wait=run.ledger.proposal_wait,
+        feed=feed,
+    )
     if engine is not None:
-        return CometBftAdapter(engine, calls(lambda height, updates: None), feed, notice)
+        return CometBftAdapter(engine, handlers(), feed, notice)
     votes = member_entry(run, folder, me).validator
-    rpc = RpcClient(CometBftHome(folder / HOME_DIRNAME).sockets().rpc) if votes else NoEngine()
-    forward = Forwarder(
+    rpc = RpcClient(CometBftHome(folder / HOME_DIRNAME).sockets().rpc) if votes else NullRpcClient()
+    relay = RpcRelay(
         rpc,
         lambda to, message: send(to, RPC_RELAY_PREFIX + message),
-        lambda height: follower.blocks(height),
+        lambda height: follower.records_from(height),
     )
-    members = Members(
-        forward, reachable, lambda: [site.name for site in AddressBook.at(application.state).voters]
-    )
-    seen = reader(application, feed, certified)
+    peers = ChainPeers(relay, reachable, lambda: [peer.name for peer in address_book().voters])
     genesis = chain_genesis(run, create_application(run).info().last_app_hash)
-    follower = BlockFollower(folder / CHAIN_LOG, rpc, genesis, seen, members.blocks)
+    follower = BlockFollower(folder / CHAIN_LOG, rpc, genesis, on_record, peers.blocks)
     if not votes:
-        return LightClient(application, feed, follower, forward)
+        return LightClient(application, feed, follower, relay)
     comet = CometBftEngine(
         run,
         me,
@@ -286,10 +299,11 @@ def create_adapter(
         notice=notice,
         rotated=lambda: rotated_keys(folder),
         height=lambda: application.info().last_height,
-        roster=lambda: AddressBook.at(application.state),
+        address_book=address_book,
         reachable=reachable,
-        members=members,
+        peers=peers,
         head=head,
         metrics_port=metrics_port,
     )
-    return CometBftAdapter(comet, calls(comet.follow), feed, notice, follower, forward)
+    abci = handlers(on_validator_updates=comet.on_validator_updates)
+    return CometBftAdapter(comet, abci, feed, notice, follower, relay)

@@ -1,21 +1,27 @@
-"""Where the members' engines stand, as the ledger has its members now."""
+"""The addresses and voting power of the members that run a CometBFT node."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchbft.primitives import runspec
+from torchbft.net.ports import format_address
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round import state as rounds
-from torchbft.protocols.round.state import LedgerState
+from torchbft.primitives.runspec import MAX_PORT, Member, RunSpec
+from torchbft.protocols.round.state import LedgerMember, LedgerState
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """A member's node (``host``, ``port``) and its engine beside it. ``power``: 0 if it does not
-    vote. ``identity``: 64 hex digits."""
+    """Where a member's torchbft node and its CometBFT listen.
+
+    Attributes:
+        ledger_id: The CometBFT node ID.
+        port: The torchbft node's port.
+        ledger_port: CometBFT's port, or 0 for ``port + 1``.
+        power: Voting power. 0 if the member does not vote in the current round.
+        identity: The public identity key, in hex.
+    """
 
     name: PeerId
     ledger_id: str
@@ -25,75 +31,84 @@ class PeerAddress:
     power: int
     identity: str
 
+    @classmethod
+    def from_member(cls, member: Member | LedgerMember, *, votes: bool) -> PeerAddress:
+        """Convert a member of the run file or of the ledger."""
+        identity = member.identity
+        return cls(
+            PeerId(member.name),
+            member.ledger_id,
+            member.host,
+            member.port,
+            member.ledger_port,
+            member.power if votes else 0,
+            identity if isinstance(identity, str) else identity.hex(),
+        )
+
     @property
     def ledger_address(self) -> tuple[str, int]:
-        """Host and port of the engine, as ``runspec.Member`` has them."""
+        """CometBFT's host and port."""
         return self.host, self.ledger_port or self.port + 1
 
     @property
-    def dialable(self) -> bool:
-        """Whether others can begin a connection; an engine does not start with an address that is
-        none."""
-        return bool(self.host) and 0 < self.ledger_address[1] <= runspec.MAX_PORT
+    def dial_address(self) -> str:
+        """``id@host:port``, the form in which CometBFT dials a peer."""
+        return f"{self.ledger_id}@{format_address(*self.ledger_address)}"
 
-
-def site_of(member: runspec.Member | rounds.LedgerMember, *, votes: bool) -> PeerAddress:
-    """A member's site, from the run file or from the ledger."""
-    identity = member.identity
-    return PeerAddress(
-        PeerId(member.name),
-        member.ledger_id,
-        member.host,
-        member.port,
-        member.ledger_port,
-        member.power if votes else 0,
-        identity if isinstance(identity, str) else identity.hex(),
-    )
+    @property
+    def is_dialable(self) -> bool:
+        """Whether the address is valid. CometBFT does not start if it is given an invalid one."""
+        return bool(self.host) and 0 < self.ledger_address[1] <= MAX_PORT
 
 
 @dataclass(frozen=True, slots=True)
 class AddressBook:
-    """The members whose engines may connect with each other."""
+    """The members whose CometBFT nodes may connect to each other."""
 
-    sites: tuple[PeerAddress, ...]
-
-    @classmethod
-    def of(cls, run: RunSpec) -> AddressBook:
-        """All of the run file that run one."""
-        return cls(tuple(site_of(m, votes=True) for m in run.validators))
+    peers: tuple[PeerAddress, ...]
 
     @classmethod
-    def at(cls, state: LedgerState) -> AddressBook:
-        """Members that vote or are to, but convicts; and whoever had a vote in the last two rounds:
-        it may still have to sign."""
-        last = (state.current, *((state.previous,) if state.previous is not None else ()))
-        seated = {seat.name for round_ in last for seat in round_.validators}
-        voters = {seat.name for seat in state.current.validators}
+    def from_run(cls, run: RunSpec) -> AddressBook:
+        """Return the validators of the run file."""
+        return cls(tuple(PeerAddress.from_member(m, votes=True) for m in run.validators))
+
+    @classmethod
+    def from_state(cls, state: LedgerState) -> AddressBook:
+        """Return the ledger's current and future validators, except those that left or are banned.
+
+        Validators of the last two rounds are always included, because they may still have to sign.
+        """
+        rounds = filter(None, (state.current, state.previous))
+        recent = {member.name for round_ in rounds for member in round_.validators}
+        voters = {member.name for member in state.current.validators}
         return cls(
             tuple(
-                site_of(m, votes=m.name in voters)
+                PeerAddress.from_member(m, votes=m.name in voters)
                 for m in state.members
                 if m.ledger_id
-                and (m.name in seated or (m.validator and not (m.left or m.convicted)))
+                and (m.name in recent or (m.validator and not (m.left or m.convicted)))
             )
         )
 
     @property
     def ids(self) -> frozenset[str]:
-        """How CometBFT names these members."""
-        return frozenset(site.ledger_id for site in self.sites)
+        """The CometBFT node IDs."""
+        return frozenset(peer.ledger_id for peer in self.peers)
 
     @property
     def faults(self) -> FaultModel:
-        """Of the voters' power."""
-        return FaultModel(sum(site.power for site in self.sites))
+        """The fault model of the total voting power."""
+        return FaultModel(sum(peer.power for peer in self.peers))
 
     @property
     def voters(self) -> tuple[PeerAddress, ...]:
-        return tuple(site for site in self.sites if site.power)
+        """The members that vote in the current round."""
+        return tuple(peer for peer in self.peers if peer.power)
 
     def others(self, me: str) -> tuple[PeerAddress, ...]:
-        return tuple(site for site in self.sites if site.name != me)
+        """Return all members except ``me``."""
+        return tuple(peer for peer in self.peers if peer.name != me)
 
-    def site(self, name: str) -> PeerAddress | None:
-        return next((site for site in self.sites if site.name == name), None)
+    def get(self, name: str) -> PeerAddress | None:
+        """Return the member with this name, or None."""
+        return next((peer for peer in self.peers if peer.name == name), None)

@@ -1,7 +1,7 @@
-"""Finds CometBFT's binary and reads, from the file itself, which module version it was built of.
+"""Locates the CometBFT binary and checks its version.
 
-What the binary prints is not that: v0.40.0 says 0.39.0. The truth is the build information that the
-Go linker leaves in every binary (format: Go's ``debug/buildinfo``).
+``cometbft version`` is unreliable: v0.40.0 prints 0.39.0. The version is read instead from the
+build information that the Go linker embeds in every binary (see Go's ``debug/buildinfo``).
 """
 
 from __future__ import annotations
@@ -9,111 +9,97 @@ from __future__ import annotations
 import mmap
 import os
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.protocols.cometbft.varint import decode_varint
 
 COMETBFT_VERSION = "v0.40.0"
-"""Pinned: every fact that the rest of this folder builds on was checked in this version. The same
-version stands in the Makefile."""
+"""Pinned, because this package relies on behaviour of this version. The Makefile has it too."""
 MODULE = "github.com/cometbft/cometbft"
 BINARY_ENV_VAR = "TORCHBFT_COMETBFT"
 TOOLS = Path(__file__).resolve().parents[3] / ".tools"
-"""Where ``make cometbft`` puts it, in a checkout."""
-INSTALL = (
-    f"make cometbft, or without a checkout: go install {MODULE}/cmd/cometbft@{COMETBFT_VERSION}"
+"""Where ``make cometbft`` installs the binary in a source checkout."""
+INSTALL_HINT = (
+    f"run `make cometbft` in a checkout, or `go install {MODULE}/cmd/cometbft@{COMETBFT_VERSION}`"
 )
 
 _MAGIC = b"\xff Go buildinf:"
 _ALIGNMENT = 16
 _HEADER_BYTES = 32
-_INLINE = 2
-"""Flag: the strings follow the header (Go 1.18 and later)."""
+_INLINE_FLAG = 2
+"""Set when the strings directly follow the header (Go 1.18 and later)."""
 _SENTINEL_BYTES = 16
-"""Random-looking bytes before and after the module text, by which older tools found it."""
+"""Marker before and after the module list, by which older tools located it."""
 MAX_TEXT_BYTES = 1 << 20
-"""CometBFT's module list has 20 KB."""
+"""CometBFT's module list is about 20 KB."""
 
 
 def find_binary() -> Path:
-    """The binary to run: ``$TORCHBFT_COMETBFT``, the project's tool folder, or the PATH.
+    """Return the binary from ``$TORCHBFT_COMETBFT``, the checkout's ``.tools`` or ``PATH``.
 
-    Raises ConfigError, with what to run, if there is none or it is not the pinned version.
+    Raises:
+        ConfigError: There is none, or the first one found is not the pinned version.
     """
-    for path in _candidates():
-        check_version(path)
-        return path
-    raise ConfigError(
-        "CometBFT is not installed, and this run's ledger needs it",
-        where="ledger",
-        hint=f"{INSTALL}; or set {BINARY_ENV_VAR} to where it is",
+    local = TOOLS / "cometbft"
+    path = os.environ.get(BINARY_ENV_VAR) or (
+        local if local.is_file() else shutil.which("cometbft")
     )
-
-
-def _candidates() -> Iterator[Path]:
-    named = os.environ.get(BINARY_ENV_VAR)
-    if named:
-        yield Path(named)
-        return
-    if (TOOLS / "cometbft").is_file():
-        yield TOOLS / "cometbft"
-    if on_path := shutil.which("cometbft"):
-        yield Path(on_path)
+    if path is None:
+        raise ConfigError(
+            "CometBFT is not installed, but this run uses it for consensus",
+            where="ledger",
+            code="cometbft-missing",
+            hint=f"{INSTALL_HINT}, or set {BINARY_ENV_VAR} to the binary's path",
+        )
+    check_version(Path(path))
+    return Path(path)
 
 
 def check_version(path: Path) -> None:
-    """Raise ConfigError unless the file is a CometBFT of the pinned version."""
+    """Raise ConfigError unless ``path`` is an executable CometBFT of the pinned version."""
+    where = str(path)
     try:
-        module, version = module_of(path)
-    except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
+        module, version = read_main_module(path)
+    except (OSError, ValueError, DecodeError) as error:
+        what = f"not a readable Go binary ({getattr(error, 'strerror', None) or error})"
         raise ConfigError(
-            f"this is no Go program that can be read ({why})", where=str(path), hint=INSTALL
+            what, where=where, code="cometbft-unreadable", hint=INSTALL_HINT
         ) from None
     if (module, version) != (MODULE, COMETBFT_VERSION):
-        raise ConfigError(
-            f"it was built of {module} {version}, this torchbft needs {MODULE} {COMETBFT_VERSION}",
-            where=str(path),
-            hint=INSTALL,
-        )
+        what = f"expected {MODULE} {COMETBFT_VERSION}, got {module} {version}"
+        raise ConfigError(what, where=where, code="cometbft-version", hint=INSTALL_HINT)
     if not os.access(path, os.X_OK):
-        raise ConfigError("it may not be executed", where=str(path), hint=f"chmod u+x {path}")
+        hint = f"run `chmod u+x {path}`"
+        raise ConfigError("not executable", where=where, code="cometbft-not-executable", hint=hint)
 
 
-def module_of(path: Path) -> tuple[str, str]:
-    """Main module and version that a Go binary was built of. Raises OSError or ValueError."""
+def read_main_module(path: Path) -> tuple[str, str]:
+    """Return a Go binary's main module and version. Raises OSError, ValueError, DecodeError."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        text = _module_text(data)
+        text = _module_list(data)
     for line in text.decode("utf-8", "replace").splitlines():
         fields = line.split("\t")
         if fields[0] == "mod" and len(fields) >= 3:
             return fields[1], fields[2]
-    raise ValueError("its build information names no module")
+    raise ValueError("the build information names no module")
 
 
-def _module_text(data: mmap.mmap) -> bytes:
-    at = data.find(_MAGIC)
-    while at >= 0 and at % _ALIGNMENT:
-        at = data.find(_MAGIC, at + 1)
-    if at < 0 or at + _HEADER_BYTES > len(data) or not data[at + 15] & _INLINE:
+def _module_list(data: mmap.mmap) -> bytes:
+    offset = data.find(_MAGIC)
+    while offset >= 0 and offset % _ALIGNMENT:
+        offset = data.find(_MAGIC, offset + 1)
+    if offset < 0 or offset + _HEADER_BYTES > len(data) or not data[offset + 15] & _INLINE_FLAG:
         raise ValueError("no build information")
-    _, after = _string(data, at + _HEADER_BYTES)  # the version of Go
-    text, _ = _string(data, after)
+    _, offset = _read_string(data, offset + _HEADER_BYTES)  # skip the Go version
+    text, _ = _read_string(data, offset)
     return text[_SENTINEL_BYTES:-_SENTINEL_BYTES]
 
 
-def _string(data: mmap.mmap, at: int) -> tuple[bytes, int]:
-    """A string behind its length (unsigned varint), and where it ends."""
-    length = shift = 0
-    while True:
-        if at >= len(data) or shift > 28:
-            raise ValueError("damaged build information")
-        byte = data[at]
-        length |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-        if byte < 0x80:
-            break
-    if length > MAX_TEXT_BYTES or at + length > len(data):
-        raise ValueError("damaged build information")
-    return data[at : at + length], at + length
+def _read_string(data: mmap.mmap, offset: int) -> tuple[bytes, int]:
+    """Return the varint-prefixed string at ``offset``, and the offset after it."""
+    if prefix := decode_varint(data[offset : offset + 5], max_bytes=5):
+        length, start = prefix[0], offset + prefix[1]
+        if length <= MAX_TEXT_BYTES and start + length <= len(data):
+            return data[start : start + length], start + length
+    raise ValueError("damaged build information")

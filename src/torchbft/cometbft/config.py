@@ -1,7 +1,6 @@
-"""CometBFT's configuration: the lines that differ from its defaults, each with its reason.
+"""Builds CometBFT's ``config.toml``. Only settings that differ from its defaults appear here.
 
-Everything that is not here keeps the default of the pinned version. Time-outs are each node's own
-and are no part of what members must agree on.
+Timeouts are local to each node. Members need not agree on them.
 """
 
 from __future__ import annotations
@@ -10,42 +9,47 @@ from dataclasses import dataclass
 from typing import Any
 
 from torchbft.cometbft.address_book import AddressBook
-from torchbft.cometbft.genesis import EVIDENCE_NANOSECONDS, MAX_TX_BYTES, peer_address
-from torchbft.net.ports import bind_host
+from torchbft.cometbft.genesis import EVIDENCE_NANOSECONDS, MAX_TX_BYTES
+from torchbft.net.ports import bind_host, format_address
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 
 PROPOSE_FLOOR, VOTE_FLOOR = 0.3, 0.1
-"""Seconds without any network; a dead proposer then costs 0.4 s on loopback (defaults: 2 to 4)."""
+"""Timeouts in seconds at zero latency. A dead proposer costs 0.4 s, against 2 to 4 s by default."""
 PROPOSE_ROUND_TRIPS, VOTE_ROUND_TRIPS = 4, 2
-"""A proposal and its parts, then the votes, each gossiped on request."""
+"""Round trips added to the timeouts. The proposal, its parts and the votes are each gossiped."""
 WAITS_PER_PROPOSE = 2.5
-"""A proposer may wait ``proposal_wait`` for items; it must stay under half of the time-out."""
+"""Minimum ratio of the propose timeout to ``proposal_wait``, which must stay below half of it."""
 GOSSIP_SLEEP_PER_LINK = 0.000_7
-"""Seconds; three loops per connection wake up so often, so the more there are, the longer each
-sleeps. 2 ms for 4 members; the default of 100 ms makes a block on loopback last a quarter of a
-second, and 2 ms for 64 members would keep a core busy with waking up."""
-SHORTEST_SLEEP = 0.001
-"""Milliseconds are what ``duration`` can say."""
+"""Seconds of gossip sleep per connection, each of which runs three polling loops. This gives 2 ms
+with 4 members. The default of 100 ms makes a block take 250 ms on loopback, while 2 ms with 64
+members would keep a core busy.
+"""
+MIN_SLEEP = 0.001
+"""The resolution of ``_duration``."""
 FLUSH_SECONDS = 0.001
-"""The default of 10 ms would be most of a block on loopback."""
-DIALS = 4
-"""Of each member at the start. An engine waits up to 3 s before each, by chance: of four members it
-reaches the first one after 0.8 s on average with one dial each, after 0.2 s with four."""
-RECEIVE_BYTES_PER_SECOND = 1 << 20
-"""From one member: a full block in a second, a fifth of the default."""
+"""The default of 10 ms would dominate the block time on loopback."""
+DIALS_PER_PEER = 4
+"""How often each peer is listed. CometBFT waits a random time of up to 3 s before each initial
+dial. With four members, the first connection takes 0.8 s on average with one dial each, and 0.2 s
+with four.
+"""
+PEER_BYTES_PER_SECOND = 1 << 20
+"""One full block per second, a fifth of the default."""
 MEMPOOL_BYTES = 16 << 20
 MEMPOOL_TXS = 5_000
-"""Default 1 GB. 64 members with two statements a slot in three rounds have 3,000, of 4 KiB each."""
+"""64 members with two statements per slot over three rounds make 3,000 transactions of 4 KiB. The
+default size limit is 1 GB.
+"""
 RPC_CONNECTIONS = 16
-"""The node's own, the follower's, and those that it forwards to joiners."""
+"""Shared by the node's own calls, the block follower and calls relayed for syncing peers."""
 RPC_BODY_BYTES = 256 * 1024
-"""A transaction in base64 has 88 KB."""
+"""The largest transaction is 88 KB in base64."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sockets:
-    """Unix sockets of one engine: the application's, the signer's and the RPC's paths."""
+class SocketPaths:
+    """The Unix socket paths of the ABCI application, the remote signer and the RPC server."""
 
     application: str
     signer: str
@@ -53,105 +57,106 @@ class Sockets:
 
 
 TRUST_SECONDS = EVIDENCE_NANOSECONDS // 10**9
-"""How old a trusted head may be: as long as two votes of a validator are still held against it."""
+"""Maximum age of a trusted head: the period in which a double vote is still accepted as evidence.
+"""
 DISCOVERY_SECONDS = 5
-"""For which an engine listens for snapshots; the shortest it allows."""
+"""How long CometBFT collects snapshot offers. This is the minimum that it allows."""
 
 
 @dataclass(frozen=True, slots=True)
-class StateSync:
-    """Where a light client asks, and the block that it trusts."""
+class StateSyncConfig:
+    """The RPC server URLs for the state sync light client, and the block that it trusts."""
 
     servers: tuple[str, ...]
     height: int
     hash: bytes
 
 
-def settings(
+def build_config(
     run: RunSpec,
     me: PeerId,
-    sockets: Sockets,
+    sockets: SocketPaths,
+    book: AddressBook,
     *,
     round_trip: float = 0.0,
-    listen: tuple[str, int] | None = None,
     metrics_port: int = 0,
-    application: str = "",
-    state_sync: StateSync | None = None,
-    roster: AddressBook | None = None,
+    proxy_app: str = "",
+    state_sync: StateSyncConfig | None = None,
 ) -> dict[str, Any]:
-    """The content of ``config.toml``.
+    """Return the content of ``config.toml``.
 
-    round_trip: seconds to a quorum of members and back, measured. listen: where to listen instead
-    of the roster's place. metrics_port: 0 means none. roster: of whom there are now, ``me``
-    included, instead of the run file's members.
+    Args:
+        run: The run file.
+        me: This member.
+        sockets: The socket paths.
+        book: The current members, including ``me``.
+        round_trip: Measured round-trip time to a quorum, in seconds.
+        metrics_port: Loopback port for Prometheus metrics, or 0 for none.
+        proxy_app: An application to use instead of ours. This enables mempool gossip.
+        state_sync: Enables state sync.
     """
-    sites = roster or AddressBook.of(run)
     return {
         "moniker": str(me),
-        "proxy_app": application or f"unix://{sockets.application}",
-        # One place guards the voting key, and may change it between two heights.
+        "proxy_app": proxy_app or f"unix://{sockets.application}",
+        # The remote signer guards the voting key, and can rotate it between heights.
         "priv_validator_laddr": f"unix://{sockets.signer}",
-        # The application is asked who may connect: members, of whom a convict is not heard.
+        # The application decides who may connect: members that are not banned.
         "filter_peers": True,
-        # Its lines go into ours; what is not an error is told by the application and the RPC.
+        # Its log is merged into ours. Everything but errors is visible through ABCI and RPC.
         "log_level": "error",
         "log_format": "json",
         "rpc": _rpc(sockets),
-        "p2p": _p2p(sites, me, listen),
-        "mempool": _mempool(gossip=bool(application)),
-        "consensus": _consensus(run, len(sites.sites), round_trip),
+        "p2p": _p2p(book, me),
+        "mempool": _mempool(gossip=bool(proxy_app)),
+        "consensus": _consensus(run, len(book.peers), round_trip),
         "statesync": _state_sync(state_sync),
-        # Nobody asks the engine for transactions by hash: the node's own log has them.
+        # Transactions are never looked up by hash; the chain log has them.
         "tx_index": {"indexer": "null"},
         "instrumentation": _instrumentation(metrics_port),
     }
 
 
-def _rpc(sockets: Sockets) -> dict[str, Any]:
+def _rpc(sockets: SocketPaths) -> dict[str, Any]:
     return {
-        # A TCP port would be open to every user of the machine; our folder is not.
+        # A TCP port would be open to every user of the machine.
         "laddr": f"unix://{sockets.rpc}",
-        # Lets the node have a member dialled that was admitted after the engine's start.
+        # Enables dial_peers, for members admitted after CometBFT started.
         "unsafe": True,
         "max_open_connections": RPC_CONNECTIONS,
         "max_body_bytes": RPC_BODY_BYTES,
     }
 
 
-def _p2p(roster: AddressBook, me: PeerId, listen: tuple[str, int] | None) -> dict[str, Any]:
-    others = roster.others(me)
-    host, port = listen or listening_place(roster, me)
+def _p2p(book: AddressBook, me: PeerId) -> dict[str, Any]:
+    others = book.others(me)
+    addresses = [other.dial_address for other in others if other.is_dialable]
     return {
-        "laddr": f"tcp://{f'[{host}]' if ':' in host else host}:{port}",
-        "persistent_peers": ",".join(
-            DIALS * [peer_address(other) for other in others if other.dialable]
-        ),
-        # Members are never turned away for want of room, and nobody else is let in.
+        "laddr": f"tcp://{format_address(*listen_address(book, me))}",
+        "persistent_peers": ",".join(DIALS_PER_PEER * addresses),
+        # Members are exempt from the peer limits, and the limits exclude everyone else.
         "unconditional_peer_ids": ",".join(other.ledger_id for other in others),
         "max_num_inbound_peers": 0,
         "max_num_outbound_peers": 0,
-        # The roster is the ledger's: nobody is found by hearsay.
+        # The ledger defines the members, so there is no peer discovery.
         "pex": False,
-        # Members may stand in one private network, or on one machine.
+        # Members may share a private network or a machine.
         "addr_book_strict": False,
         "allow_duplicate_ip": True,
-        "flush_throttle_timeout": duration(FLUSH_SECONDS),
-        "recv_rate": RECEIVE_BYTES_PER_SECOND,
-        "send_rate": RECEIVE_BYTES_PER_SECOND,
+        "flush_throttle_timeout": _duration(FLUSH_SECONDS),
+        "recv_rate": PEER_BYTES_PER_SECOND,
+        "send_rate": PEER_BYTES_PER_SECOND,
     }
 
 
-def listening_place(roster: AddressBook, me: PeerId) -> tuple[str, int]:
-    """Where a member of the roster listens, if it is not told otherwise. Raises KeyError."""
-    site = roster.site(me)
-    if site is None:
-        raise KeyError(me)
-    return bind_host(site.host), site.ledger_address[1]
+def listen_address(book: AddressBook, me: PeerId) -> tuple[str, int]:
+    """Return the host and port that this member's CometBFT binds. ``me`` must be in ``book``."""
+    host, port = {peer.name: peer.ledger_address for peer in book.peers}[me]
+    return bind_host(host), port
 
 
 def _mempool(*, gossip: bool) -> dict[str, Any]:
     return {
-        # Authors send to every node, which gives its engine what it needs to begin a block.
+        # Gossip is redundant for our application: authors send their transactions to every node.
         "broadcast": gossip,
         "size": MEMPOOL_TXS,
         "max_txs_bytes": MEMPOOL_BYTES,
@@ -160,51 +165,52 @@ def _mempool(*, gossip: bool) -> dict[str, Any]:
 
 
 def _consensus(run: RunSpec, members: int, round_trip: float) -> dict[str, Any]:
-    propose, vote = time_outs(run, round_trip)
-    sleep = max(GOSSIP_SLEEP_PER_LINK * (members - 1), SHORTEST_SLEEP)
+    propose, vote = consensus_timeouts(run, round_trip)
+    sleep = max(GOSSIP_SLEEP_PER_LINK * (members - 1), MIN_SLEEP)
     return {
-        "timeout_propose": duration(propose),
-        "timeout_propose_delta": duration(propose),
-        "timeout_prevote": duration(vote),
-        "timeout_prevote_delta": duration(vote),
-        "timeout_precommit": duration(vote),
-        "timeout_precommit_delta": duration(vote),
-        # A block is final with its precommits: nothing is gained by waiting for more of them.
+        "timeout_propose": _duration(propose),
+        "timeout_propose_delta": _duration(propose),
+        "timeout_prevote": _duration(vote),
+        "timeout_prevote_delta": _duration(vote),
+        "timeout_precommit": _duration(vote),
+        "timeout_precommit_delta": _duration(vote),
+        # A block is final with a quorum of precommits, so there is no reason to wait for more.
         "timeout_commit": "0s",
-        # Between rounds the chain stands still.
+        # The chain is idle while the peers train.
         "create_empty_blocks": False,
-        "peer_gossip_sleep_duration": duration(sleep),
+        "peer_gossip_sleep_duration": _duration(sleep),
     }
 
 
-def _state_sync(told: StateSync | None) -> dict[str, Any]:
-    if told is None:
+def _state_sync(config: StateSyncConfig | None) -> dict[str, Any]:
+    if config is None:
         return {"enable": False}
     return {
         "enable": True,
-        "rpc_servers": ",".join(told.servers),
-        "trust_height": told.height,
-        "trust_hash": told.hash.hex(),
+        "rpc_servers": ",".join(config.servers),
+        "trust_height": config.height,
+        "trust_hash": config.hash.hex(),
         "trust_period": f"{TRUST_SECONDS}s",
         "discovery_time": f"{DISCOVERY_SECONDS}s",
         "chunk_request_timeout": f"{DISCOVERY_SECONDS}s",
     }
 
 
-def time_outs(run: RunSpec, round_trip: float) -> tuple[float, float]:
-    """Seconds that the first round of a height waits for its proposal, and for votes.
+def consensus_timeouts(run: RunSpec, round_trip: float) -> tuple[float, float]:
+    """Return the propose and vote timeouts, in seconds, of the first round of a height.
 
-    Each further round waits once more as long, so that too short ones mend themselves.
+    Each further round adds the same amount again, so timeouts that are too short correct
+    themselves.
     """
     propose = max(PROPOSE_FLOOR, WAITS_PER_PROPOSE * run.ledger.proposal_wait)
     return propose + PROPOSE_ROUND_TRIPS * round_trip, VOTE_FLOOR + VOTE_ROUND_TRIPS * round_trip
 
 
-def duration(seconds: float) -> str:
-    """As Go reads it: ``350ms``."""
+def _duration(seconds: float) -> str:
+    """Format a Go duration such as ``350ms``."""
     return f"{round(seconds * 1000)}ms"
 
 
 def _instrumentation(port: int) -> dict[str, Any]:
-    # By default its metrics would be served on all interfaces.
+    # By default the metrics would be served on all interfaces.
     return {"prometheus": bool(port), "prometheus_listen_addr": f"127.0.0.1:{port}"}

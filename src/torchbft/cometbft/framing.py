@@ -1,4 +1,4 @@
-"""Messages of CometBFT on a stream: each behind its length, an unsigned varint."""
+"""Varint length-delimited protobuf messages, as used on CometBFT's ABCI and privval sockets."""
 
 from __future__ import annotations
 
@@ -7,49 +7,42 @@ from collections.abc import Iterator
 from google.protobuf.message import Message
 
 from torchbft.primitives.errors import DecodeError
-from torchbft.protocols.cometbft.varint import encode_varint
+from torchbft.protocols.cometbft.varint import decode_varint, encode_varint
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
-"""A block of 1 MiB and what the engine tells of its votes, or a chunk of a snapshot, with room."""
+"""Ample for a 1 MiB block with its vote metadata, or for a snapshot chunk."""
 
-MAX_LENGTH_BYTES = 4
-"""Of the varint before a message; 4 of them reach far beyond ``MAX_REQUEST_BYTES``."""
+MAX_PREFIX_BYTES = 4
+"""Size limit of the length prefix. Four bytes can express far more than ``MAX_REQUEST_BYTES``."""
 
 
-class Frames:
-    """Cuts a stream into messages of at most ``limit`` bytes. Sans-I/O; after a DecodeError the
-    stream is of no more use."""
+class DelimitedDecoder:
+    r"""Splits a byte stream into messages of at most ``limit`` bytes. Unusable after it has raised.
+
+    Example:
+        >>> list(DelimitedDecoder().feed(b"\x02hi\x05par"))
+        [b'hi']
+    """
 
     def __init__(self, limit: int = MAX_REQUEST_BYTES) -> None:
-        self._data, self._limit = bytearray(), limit
+        self._pending, self._limit = bytearray(), limit
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The messages that are complete now. Raises DecodeError at a length out of bounds."""
-        self._data += data
-        while (head := self._head()) is not None:
-            start, length = head
-            if len(self._data) < start + length:
+        """Yield the messages that ``data`` completes. Raises DecodeError if one is too large."""
+        self._pending += data
+        while prefix := decode_varint(self._pending, max_bytes=MAX_PREFIX_BYTES):
+            length, start = prefix
+            if length > self._limit:
+                what = f"message of {length} bytes exceeds the limit of {self._limit}"
+                raise DecodeError(what, where="CometBFT", code="message-too-large")
+            if len(self._pending) < start + length:
                 return
-            body = bytes(self._data[start : start + length])
-            del self._data[: start + length]
+            body = bytes(self._pending[start : start + length])
+            del self._pending[: start + length]
             yield body
 
-    def _head(self) -> tuple[int, int] | None:
-        """Where the first message begins, and its length; None while that is not known."""
-        length = 0
-        for index, byte in enumerate(self._data[:MAX_LENGTH_BYTES]):
-            length |= (byte & 0x7F) << 7 * index
-            if byte < 0x80:
-                if length > self._limit:
-                    break
-                return index + 1, length
-        else:
-            if len(self._data) < MAX_LENGTH_BYTES:
-                return None
-        raise DecodeError(f"a message of more than {self._limit} bytes", where="CometBFT")
 
-
-def framed(message: Message) -> bytes:
-    """A message as it stands on the wire, and under a signature."""
+def encode_delimited(message: Message) -> bytes:
+    """Serialize a message with its length prefix. CometBFT signs votes in this form too."""
     body = message.SerializeToString()
     return encode_varint(len(body)) + body

@@ -1,8 +1,8 @@
-"""CometBFT's genesis, derived from the signed run file: every member writes the same bytes.
+"""Derives CometBFT's genesis from the signed run file, so that every member writes the same bytes.
 
-The engine does not compare genesis files among members, and ignores later edits: one with another
-age of evidence or another ``app_state`` ran along unnoticed. So the bytes are canonical, the home
-folder refuses others, and the application refuses an ``init_chain`` that says anything else.
+CometBFT neither compares genesis files between peers nor notices later edits: a node with a
+different evidence age or ``app_state`` would run undetected. So the file is canonical, the home
+directory rejects any other content, and the application rejects a different ``init_chain``.
 """
 
 from __future__ import annotations
@@ -11,48 +11,52 @@ import base64
 import json
 from typing import Any
 
-from torchbft.cometbft.address_book import PeerAddress
-from torchbft.cometbft.rpc.responses import parse_time
+from torchbft.cometbft.rpc.responses import ED25519, parse_time
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
 from torchbft.protocols.cometbft.messages import CometValidator, address_of, chain_id_of
-from torchbft.protocols.peer import genesis_config
+from torchbft.protocols.round.state import GenesisConfig
 
 GENESIS_TIME = "2024-01-01T00:00:00Z"
-"""Fixed, and past: an empty time means "now" and differs at each member, one that lies ahead makes
-the engine wait for it in silence."""
+"""Fixed and in the past. An empty time means "now" and would differ between members. A future time
+makes CometBFT wait silently.
+"""
 VOTING_POWER_SCALE = 10
-"""With 1 the engine's integer rounding lets one validator with a stale clock stall heights."""
+"""CometBFT voting power per unit of ours. With a scale of 1, its integer rounding lets one
+validator with a stale clock stall the chain.
+"""
 MAX_BLOCK_BYTES = 1 << 20
-"""As the embedded ledger's: only small statements go into blocks."""
+"""The same as in the embedded engine. Blocks hold only small statements."""
 MAX_GAS = -1
-"""No limit: nothing here is paid for in gas."""
+"""Unlimited. Gas is not used."""
 MAX_TX_BYTES = 64 * 1024
-"""An item has at most 4 KiB; evidence with two of them and a conviction fit many times over."""
+"""Ample for the largest transaction, which is evidence made of two 4 KiB statements."""
 EVIDENCE_BLOCKS = 100_000
 EVIDENCE_NANOSECONDS = 14 * 86_400 * 10**9
-"""Evidence is accepted until it is older than both: two weeks, in which a round may take hours."""
+"""Evidence expires only when it is older than both limits. Two weeks allows for rounds that take
+hours.
+"""
 EVIDENCE_BYTES = 64 * 1024
-"""In one block: two votes have 1 KB, so that every member can be convicted at once."""
+"""Per block. A double vote takes 1 KB, so one block can convict every member."""
 APP_VERSION = 1
-"""Of the application: changes with what a block does to its state."""
+"""Changes whenever the application's state transition does."""
 
 
 def chain_id(run: RunSpec) -> str:
-    """The name under which CometBFT signs everything of this run."""
+    """Return the run's chain ID, which every CometBFT signature covers."""
     return chain_id_of(run.run_id)
 
 
 def validator_address(public: bytes) -> str:
-    """How CometBFT names a voting key: 40 upper-case hexadecimal digits."""
+    """Return CometBFT's address of a voting key, as 40 uppercase hex digits."""
     return address_of(public).hex().upper()
 
 
 def genesis_document(run: RunSpec) -> dict[str, Any]:
-    """The genesis as a value; its numbers are strings where CometBFT's JSON wants them so."""
+    """Return the genesis as JSON data. CometBFT expects 64-bit numbers as strings."""
     return {
         "genesis_time": GENESIS_TIME,
         "chain_id": chain_id(run),
@@ -71,19 +75,24 @@ def genesis_document(run: RunSpec) -> dict[str, Any]:
         },
         "validators": [_validator(member) for member in run.validators],
         "app_hash": "",
-        "app_state": {"genesis": encode(genesis_config(run)).hex()},
+        "app_state": {"genesis": encode(GenesisConfig.from_run(run)).hex()},
     }
 
 
+def genesis_validator_set(run: RunSpec) -> tuple[CometValidator, ...]:
+    """Return the run file's validators, with their power in CometBFT's units."""
+    return tuple(
+        CometValidator(bytes.fromhex(member.voting), VOTING_POWER_SCALE * member.power)
+        for member in run.validators
+    )
+
+
 def chain_genesis(run: RunSpec, app_hash: bytes) -> Genesis:
-    """What the chain of a run starts from; ``app_hash`` is the application's at genesis."""
+    """Return what the first block is verified against, given the application's initial hash."""
     return Genesis(
         chain_id_of(run.run_id),
         parse_time(GENESIS_TIME),
-        tuple(
-            CometValidator(bytes.fromhex(member.voting), VOTING_POWER_SCALE * member.power)
-            for member in run.validators
-        ),
+        genesis_validator_set(run),
         consensus_hash(MAX_BLOCK_BYTES, MAX_GAS),
         app_hash,
         APP_VERSION,
@@ -94,37 +103,23 @@ def _validator(member: Member) -> dict[str, Any]:
     public = bytes.fromhex(member.voting)
     return {
         "address": validator_address(public),
-        "pub_key": {
-            "type": "tendermint/PubKeyEd25519",
-            "value": base64.b64encode(public).decode(),
-        },
+        "pub_key": {"type": ED25519, "value": base64.b64encode(public).decode()},
         "power": str(VOTING_POWER_SCALE * member.power),
         "name": member.name,
     }
 
 
 def genesis_bytes(run: RunSpec) -> bytes:
-    """The one content of ``genesis.json``."""
+    """Return the canonical content of ``genesis.json``."""
     return json.dumps(genesis_document(run), sort_keys=True, separators=(",", ":")).encode()
 
 
-def app_state_bytes(run: RunSpec) -> bytes:
-    """What ``init_chain`` hands to the application as ``app_state_bytes``, to the byte."""
-    document = genesis_document(run)["app_state"]
-    return json.dumps(document, sort_keys=True, separators=(",", ":")).encode()
-
-
-def peer_address(member: Member | PeerAddress) -> str:
-    """``id@host:port``, as CometBFT dials a member."""
-    host, port = member.ledger_address
-    return f"{member.ledger_id}@{f'[{host}]' if ':' in host else host}:{port}"
-
-
 def check_genesis(found: bytes, run: RunSpec, where: str) -> None:
-    """Raise ConfigError unless a genesis file is that of the run, to the byte."""
+    """Raise ConfigError unless ``found`` is exactly the run's ``genesis.json``."""
     if found != genesis_bytes(run):
         raise ConfigError(
-            "this genesis is not the one of the run file",
+            "the genesis does not match the run file",
             where=where,
-            hint="use the folder of this run, or move it away and join again",
+            code="genesis-mismatch",
+            hint="use this run's directory, or move this one away and join again",
         )

@@ -1,9 +1,11 @@
-"""The folder that one CometBFT lives in, and the folder of its sockets.
+"""CometBFT's home directory, and the directory of its Unix sockets.
 
-config/config.toml    written anew at each start: time-outs follow the network
-config/genesis.json   written once, of the run file; another content is refused
-config/node_key.json  the derived connection key, 0600; never the identity key
-data/                 the engine's own
+::
+
+    config/config.toml    rewritten at each start, because timeouts follow the network
+    config/genesis.json   written once from the run file; any other content is rejected
+    config/node_key.json  the derived connection key (mode 0600), never the identity key
+    data/                 managed by CometBFT
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import Any
 
 import tomli_w
 
-from torchbft.cometbft.config import Sockets
+from torchbft.cometbft.config import SocketPaths
 from torchbft.cometbft.genesis import chain_id, check_genesis, genesis_bytes
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
@@ -29,99 +31,106 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.storage.fsync import replace_file, storage_error
 
 MAX_SOCKET_PATH = 100
-"""The kernel takes 107 bytes (103 on some systems), less the file's name."""
+"""The kernel allows 107 bytes, or 103 on some systems."""
 HOME_DIRNAME = "cometbft"
-"""Below the peer's folder."""
+"""The home directory's name inside the peer's directory."""
 APPLICATION, SIGNER, RPC = "abci", "signer", "rpc"
-PRIVATE_FOLDER = 0o700
-STORE = "blockstore.db"
-"""In the engine's data: made when it first starts."""
-MARK = "snapshot-under-way"
+PRIVATE_MODE = 0o700
+BLOCK_STORE = "blockstore.db"
+"""CometBFT creates this in ``data`` on its first start."""
+STATE_SYNC_MARKER = "snapshot-under-way"
 UNUSED_KEY, UNUSED_STATE = "priv_validator_key.json", "priv_validator_state.json"
 
 
 class CometBftHome:
-    """CometBFT's folder of one peer. ``prepare`` it before each start."""
+    """The home directory of one peer's CometBFT. Call ``prepare`` before each start."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder.absolute()  # the engine runs in it, and would look for it from there
+        self.folder = folder.absolute()  # also CometBFT's working directory
         self.config = self.folder / "config"
         self.data = self.folder / "data"
+        self._marker = self.folder / STATE_SYNC_MARKER
 
     @property
     def is_fresh(self) -> bool:
-        """Whether no engine was ever prepared here."""
+        """Whether ``prepare`` has never completed here."""
         return not (self.config / "genesis.json").exists()
 
     @property
-    def empty(self) -> bool:
-        """Whether the engine has no chain, or only what a snapshot that broke off left of one."""
-        return self._mark.exists() or not (self.data / STORE).exists()
+    def is_empty(self) -> bool:
+        """Whether there is no chain, or only the remains of an interrupted state sync."""
+        return self._marker.exists() or not (self.data / BLOCK_STORE).exists()
 
-    @property
-    def _mark(self) -> Path:
-        return self.folder / MARK
+    def begin_state_sync(self) -> None:
+        """Mark the store as possibly incomplete."""
+        write_private(self._marker, b"")
 
-    def mark(self) -> None:
-        """From now on what the engine has may be half a store."""
-        _write(self._mark, b"")
+    def end_state_sync(self) -> None:
+        """Mark the store as complete."""
+        self._marker.unlink(missing_ok=True)
 
-    def unmark(self) -> None:
-        """The engine's store is whole."""
-        self._mark.unlink(missing_ok=True)
-
-    def clear(self) -> None:
-        """Remove half a store. Nothing is lost: no block, and no signature, which are elsewhere."""
-        if self._mark.exists():
+    def discard_partial_store(self) -> None:
+        """Delete the store of an interrupted state sync. The chain log and signing state remain."""
+        if self._marker.exists():
             shutil.rmtree(self.data, ignore_errors=True)
-            self.unmark()
+            self.end_state_sync()
 
-    def make(self) -> None:
-        """Make the folders. Raises ConfigError, StorageError."""
+    def create(self) -> None:
+        """Create the directories. Raises ConfigError, StorageError."""
         for folder in (self.folder, self.config, self.data):
-            private_folder(folder)
+            make_private_directory(folder)
 
     def check(self, run: RunSpec) -> str:
-        """The chain that this folder is for. Raises ConfigError if it is another run's."""
+        """Check the genesis, and return a line that names the chain. Raises ConfigError."""
         path = self.config / "genesis.json"
-        check_genesis(_read(path), run, str(path))
-        return f"that of chain {chain_id(run)}"
+        try:
+            check_genesis(path.read_bytes(), run, str(path))
+        except OSError as error:
+            raise storage_error(error, path, "reading a file") from error
+        return f"matches chain {chain_id(run)}"
 
-    def prepare(self, run: RunSpec, connection: SigningKey, settings: dict[str, Any]) -> None:
-        """Write what the engine reads at its start. Raises ConfigError, StorageError."""
-        self.make()
+    def prepare(self, run: RunSpec, connection: SigningKey, config: dict[str, Any]) -> None:
+        """Write the files that CometBFT reads at startup. Raises ConfigError, StorageError."""
+        self.create()
         if not (self.data / UNUSED_STATE).exists():
-            # Of the key that it makes for itself and never signs with; one without the other is an
-            # error to it.
+            # CometBFT generates a file-based key that it never signs with, and does not start if
+            # that key exists without its state file.
             (self.config / UNUSED_KEY).unlink(missing_ok=True)
-        _write(self.config / "node_key.json", node_key(connection))
-        _write(self.config / "config.toml", tomli_w.dumps(settings).encode())
+        write_private(self.config / "node_key.json", _node_key_json(connection))
+        write_private(self.config / "config.toml", tomli_w.dumps(config).encode())
         if self.is_fresh:
-            _write(self.config / "genesis.json", genesis_bytes(run))
+            write_private(self.config / "genesis.json", genesis_bytes(run))
         self.check(run)
 
-    def sockets(self) -> Sockets:
-        """Paths of the sockets, in a folder that only this user may enter.
+    def sockets(self) -> SocketPaths:
+        """Create a private directory for the sockets and return their paths.
 
-        Below the home, or where its path is too long for a socket, in the system's folder for
-        temporary files. Raises ConfigError if somebody else made that one.
+        It is inside the home directory, or in the system's temporary directory if that path would
+        be too long for a socket.
+
+        Raises:
+            ConfigError: The directory exists and is not private to this user.
         """
-        at = self._sockets_folder()
-        if at.parent == self.folder.absolute():
-            private_folder(self.folder)
-        private_folder(at)
-        return Sockets(str(at / APPLICATION), str(at / SIGNER), str(at / RPC))
+        directory = self._socket_directory()
+        if directory.parent == self.folder.absolute():
+            make_private_directory(self.folder)
+        make_private_directory(directory)
+        return SocketPaths(
+            str(directory / APPLICATION), str(directory / SIGNER), str(directory / RPC)
+        )
 
     def remove_sockets(self) -> None:
-        """Leave nothing of ``sockets`` behind but the application's, which its server removes: call
-        this after it. May be called twice."""
-        at = self._sockets_folder()
-        for name in (SIGNER, RPC):
-            (at / name).unlink(missing_ok=True)
-        with suppress(OSError):  # it is gone, or the application is still served
-            at.rmdir()
+        """Remove the signer and RPC sockets, and their directory if it is then empty. Idempotent.
 
-    def _sockets_folder(self) -> Path:
+        The ABCI server removes its own socket, so close it first.
+        """
+        directory = self._socket_directory()
+        for name in (SIGNER, RPC):
+            (directory / name).unlink(missing_ok=True)
+        with suppress(OSError):  # already removed, or the ABCI socket remains
+            directory.rmdir()
+
+    def _socket_directory(self) -> Path:
         folder = self.folder.absolute() / "sockets"
         if len(os.fsencode(folder)) <= MAX_SOCKET_PATH - len(APPLICATION) - 2:
             return folder
@@ -129,42 +138,41 @@ class CometBftHome:
         return Path(tempfile.gettempdir()).absolute() / f"torchbft-{os.getuid()}-{name}"
 
 
-def private_folder(folder: Path) -> None:
-    """Make a folder that its owner alone may enter. Raises ConfigError if it is not that."""
+def make_private_directory(folder: Path) -> None:
+    """Create a directory that only this user can enter. Raises ConfigError if it is not so."""
     try:
-        folder.mkdir(mode=PRIVATE_FOLDER, parents=True, exist_ok=True)
-        found = folder.lstat()
+        folder.mkdir(mode=PRIVATE_MODE, parents=True, exist_ok=True)
+        status = folder.lstat()
     except OSError as error:
-        raise storage_error(error, folder, "making a folder") from error
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
+        raise storage_error(error, folder, "creating a directory") from error
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
         raise ConfigError(
-            "this is not a folder of this user's own", where=str(folder), hint="move it away"
+            "not a directory owned by this user",
+            where=str(folder),
+            code="directory-not-owned",
+            hint="move it away",
         )
-    if found.st_mode & 0o077:
+    if status.st_mode & 0o077:
         raise ConfigError(
-            "this folder is open to other users", where=str(folder), hint=f"chmod 700 {folder}"
+            "the directory is accessible to other users",
+            where=str(folder),
+            code="directory-not-private",
+            hint=f"run `chmod 700 {folder}`",
         )
 
 
-def node_key(connection: SigningKey) -> bytes:
-    """The content of ``node_key.json``: seed and public key, as CometBFT writes it."""
+def _node_key_json(connection: SigningKey) -> bytes:
+    """Return ``node_key.json`` in CometBFT's format, which holds the seed and the public key."""
     value = base64.b64encode(connection.seed() + connection.public).decode()
     key = {"priv_key": {"type": "tendermint/PrivKeyEd25519", "value": value}}
     return json.dumps(key).encode()
 
 
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise storage_error(error, path, "reading a file") from error
+def write_private(path: Path, content: bytes) -> None:
+    """Atomically replace a file with one that only this user can read. Raises StorageError."""
 
-
-def _write(path: Path, content: bytes) -> None:
-    """Replace a file whole; nobody else may read it."""
-
-    def fill(at: Path) -> None:
-        with open(os.open(at, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+    def fill(temporary: Path) -> None:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(content)
 
     replace_file(path, fill)

@@ -1,10 +1,12 @@
-"""Becomes another program that dies with the process which started it.
+"""Exec wrapper that kills a program when its parent exits.
+
+::
 
     python -I -S pdeathsig.py PARENT_PID PROGRAM ARGUMENT...
 
-Run as a file, not imported: it must start in a moment, and between fork and exec of a process with
-threads nothing may be done. Linux keeps the promise by itself (PR_SET_PDEATHSIG survives exec);
-elsewhere this process stays, holds the program as its child, and watches its parent.
+On Linux it sets ``PR_SET_PDEATHSIG``, which survives exec. Elsewhere it stays alive as a watcher.
+It runs as a standalone script, because it must start quickly and because a multithreaded process
+cannot safely run code between fork and exec.
 """
 
 import os
@@ -15,23 +17,23 @@ import time
 
 PR_SET_PDEATHSIG = 1
 POLL_SECONDS = 0.5
-"""Elsewhere: how long a program may outlive its parent."""
+"""How long a program can outlive its parent on systems other than Linux."""
 
 
 def main(parent: int, command: list[str]) -> int:
-    """Returns only where the program could not be replaced, with the program's exit code."""
+    """Replace this process with ``command``. Returns an exit code only if it could not exec."""
     if sys.platform != "linux":
         return watch(parent, command)
     import ctypes
 
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it died before we asked to be told
+    if os.getppid() != parent:  # the parent died before prctl took effect
         return 1
     os.execv(command[0], command)
 
 
 def watch(parent: int, command: list[str]) -> int:
-    """Hold the program as a child until it or our parent ends."""
+    """Run ``command`` as a child, kill it if our parent exits, and return its exit code."""
     with subprocess.Popen(command) as child:
         signal.signal(signal.SIGTERM, lambda *_: child.terminate())
         while child.poll() is None:

@@ -1,9 +1,8 @@
-"""Runs CometBFT as a child: follows its log, starts it again when it fails, never leaves it behind.
+"""Supervises CometBFT as a child process: forwards its log, restarts it, and never orphans it.
 
-The engine says little about its own failures: after a panic in consensus the process lives on and
-its RPC answers; when the application's connection ends, it ends with exit code 0, or hangs. So a
-failure is any exit that was not asked for, certain words in its log, or what its owner finds
-(``restart``).
+CometBFT reports its failures poorly. After a consensus panic the process lives on and its RPC still
+responds. When the application disconnects, it exits with code 0 or hangs. So a failure is any
+unrequested exit, certain log messages, or a call to ``restart``.
 """
 
 from __future__ import annotations
@@ -22,43 +21,51 @@ import msgspec
 
 from torchbft.primitives.errors import HaltError
 
-FIRST_BACKOFF, MAX_BACKOFF = 0.1, 10.0
-"""Seconds before a restart, doubled with each quick death."""
-QUICK_DEATH = 20.0
-"""Seconds: an engine that lived longer starts its back-off anew, as one does with which the chain
-grew; replay may take several."""
-MAX_QUICK_DEATHS = 10
-"""In a row: then something is wrong that no restart mends."""
+MIN_BACKOFF, MAX_BACKOFF = 0.1, 10.0
+"""Seconds before a restart, doubled after each consecutive early failure."""
+STABLE_SECONDS = 20.0
+"""A failure is early unless the process ran this long or the chain grew. Replay can take several
+seconds.
+"""
+MAX_EARLY_FAILURES = 10
+"""Consecutive early failures after which restarting is given up."""
 STOP_GRACE = 5.0
-"""Seconds between asking and killing."""
+"""Seconds between SIGTERM and SIGKILL."""
 MAX_LINE_BYTES = 1 << 16
-"""Longer lines of the log are cut: a stack of goroutines comes in short ones."""
+"""Longer log lines are discarded. Goroutine stack dumps consist of short lines."""
 MAX_TEXT = 400
-"""Characters of one line that go into our log."""
-LINES, LINES_SECONDS = 20, 10.0
-"""So many lines of its log go into ours in such a span; the rest is counted."""
+"""Characters of a line that are forwarded to our log."""
+LOG_BURST, LOG_WINDOW_SECONDS = 20, 10.0
+"""Lines forwarded per time window. The rest are only counted."""
 FAILURE = re.compile(r"CONSENSUS FAILURE|\w+ connection terminated\. Did the application crash\?")
-"""What begins the message of a failure. After the second it should end itself, and now and then
-hangs for ever instead. Values beside a message, and its rest, may be another member's words."""
+"""Log messages that signal a failure. After the second, CometBFT should exit but sometimes hangs.
+Only the start of a message is matched, because the rest and its fields can contain text from other
+peers.
+"""
 PANIC = "panic: "
-"""What begins the line that the language's runtime writes."""
-LEASH = Path(__file__).with_name("pdeathsig.py")
-
-Notice = Callable[[str], None]
+"""The start of a Go runtime panic."""
+PDEATHSIG_SCRIPT = Path(__file__).with_name("pdeathsig.py")
 
 
 class EngineProcess:
-    """Keeps one engine alive from ``start`` to ``stop``.
+    """Keeps one process running between ``start`` and ``stop``.
 
-    ``prepare`` is awaited before each start and returns the command; ``notice`` takes lines for
-    our log; ``height`` gives the chain's. ``failed`` gets a HaltError if restarting does not help.
+    Args:
+        prepare: Awaited before each start. Returns the command line.
+        cwd: The working directory, also used as ``HOME``.
+        notice: Receives lines for the node's log.
+        height: Returns the chain's height, to tell whether the process made progress.
+
+    Attributes:
+        failed: Gets a HaltError when restarting does not help.
+        restarts: The number of restarts so far.
     """
 
     def __init__(
         self,
         prepare: Callable[[], Awaitable[list[str]]],
         cwd: Path,
-        notice: Notice,
+        notice: Callable[[str], None],
         height: Callable[[], int] = lambda: 0,
     ) -> None:
         self._prepare, self._cwd, self._notice = prepare, cwd, notice
@@ -66,114 +73,108 @@ class EngineProcess:
         self._loop = asyncio.get_running_loop()
         self._child: asyncio.subprocess.Process | None = None
         self._task: asyncio.Task[None] | None = None
-        self._fault: asyncio.Future[str] = self._loop.create_future()
-        self._allowed, self._left_out, self._span_ends = LINES, 0, 0.0
+        self._failure: asyncio.Future[str] = self._loop.create_future()
+        self._log_budget, self._suppressed, self._window_end = LOG_BURST, 0, 0.0
         self._stopping = False
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.restarts = 0
 
     @property
     def pid(self) -> int | None:
-        """The engine's process; None while there is none."""
+        """The process ID, or None while it is not running."""
         return self._child.pid if self._child and self._child.returncode is None else None
 
     @property
     def uptime(self) -> float:
-        """Seconds since this engine was started; 0 while there is none."""
+        """Seconds since the last start, or 0 while it is not running."""
         return self._loop.time() - self._started if self.pid is not None else 0.0
 
     async def start(self) -> None:
-        """Start the engine; what keeps it from a first start raises."""
+        """Start the process. Errors from this first start propagate to the caller."""
         await self._spawn()
-        self._task = asyncio.create_task(self._keep())
+        self._task = asyncio.create_task(self._supervise())
 
     async def stop(self) -> None:
-        """End the engine and wait until it is gone. May be called twice, and without ``start``."""
-        self._stopping = True  # what it says while it ends is of no use to anyone
+        """Stop the process and wait for it to exit. Idempotent, and safe without ``start``."""
+        self._stopping = True  # its shutdown messages are noise
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
             self._task = None
-        await self._end()
+        await self._terminate()
         if not self.failed.done():
             self.failed.cancel()
 
-    def restart(self, why: str) -> None:
-        """End this engine as failed; it is started again."""
-        if not self._fault.done():
-            self._fault.set_result(why)
+    def restart(self, reason: str) -> None:
+        """Treat the current process as failed, so that it is stopped and started again."""
+        if not self._failure.done():
+            self._failure.set_result(reason)
 
-    async def _keep(self) -> None:
-        backoff, quick = FIRST_BACKOFF, 0
+    async def _supervise(self) -> None:
+        backoff, early_failures = MIN_BACKOFF, 0
         while True:
             before = self._height()
-            why = await self._until_it_fails()
-            lived = self._loop.time() - self._started
-            await self._end()
-            quick = 0 if lived > QUICK_DEATH or self._height() > before else quick + 1
-            if quick > MAX_QUICK_DEATHS:
-                self._give_up(why)
+            reason = await self._wait_for_failure()
+            uptime = self._loop.time() - self._started
+            await self._terminate()
+            was_stable = uptime > STABLE_SECONDS or self._height() > before
+            early_failures = 0 if was_stable else early_failures + 1
+            if early_failures > MAX_EARLY_FAILURES:
+                what = f"CometBFT failed {early_failures} times in a row: {reason}"
+                hint = "see its last lines in this peer's log, or run `torchbft doctor`"
+                self.fail(HaltError(what, where="ledger", code="cometbft-crash-loop", hint=hint))
                 return
-            backoff = FIRST_BACKOFF if quick <= 1 else min(2 * backoff, MAX_BACKOFF)
-            self._notice(f"CometBFT failed: {why}; starting it again in {backoff:g} s")
+            backoff = MIN_BACKOFF if early_failures <= 1 else min(2 * backoff, MAX_BACKOFF)
+            self._notice(f"CometBFT failed: {reason}; restarting in {backoff:g} s")
             await asyncio.sleep(backoff)
             self.restarts += 1
             try:
                 await self._spawn()
-            except Exception as error:  # a full disk, a binary that went away
-                self._fault.set_result(f"it cannot be started ({error})")
+            except Exception as error:  # such as a full disk or a deleted binary
+                self._failure.set_result(f"cannot start it ({error})")
 
     def fail(self, error: HaltError) -> None:
-        """Tell the owner that starting the engine again would not help."""
+        """Report a permanent failure to the owner through ``failed``."""
         if not self.failed.done():
             self.failed.set_exception(error)
 
-    def _give_up(self, why: str) -> None:
-        self.fail(
-            HaltError(
-                f"CometBFT failed {MAX_QUICK_DEATHS + 1} times in a row: {why}",
-                where="ledger",
-                hint="its last lines are in this peer's log; torchbft doctor looks for causes",
-            )
-        )
-
     async def _spawn(self) -> None:
-        self._fault = self._loop.create_future()
+        self._failure = self._loop.create_future()
         self._started = self._loop.time()
         command = await self._prepare()
-        leash = [sys.executable, "-I", "-S", str(LEASH), str(os.getpid())]
+        wrapper = [sys.executable, "-I", "-S", str(PDEATHSIG_SCRIPT), str(os.getpid())]
         self._child = await asyncio.create_subprocess_exec(
-            *leash,
+            *wrapper,
             *command,
             cwd=self._cwd,
-            # Variables named CMT_… would change its configuration behind our back.
+            # Inherited CMT_* variables would silently override the configuration.
             env={"HOME": str(self._cwd), "PATH": os.environ.get("PATH", os.defpath)},
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             limit=MAX_LINE_BYTES,
-            start_new_session=True,  # Control-C reaches the node, which stops its engine
+            start_new_session=True,  # Ctrl-C reaches only the node, which stops its child
         )
-        self._follower = asyncio.create_task(self._follow(self._child))
+        self._log_reader = asyncio.create_task(self._forward_log(self._child))
 
-    async def _until_it_fails(self) -> str:
-        """Why the engine that was started is no good any more."""
+    async def _wait_for_failure(self) -> str:
+        """Wait until the current process fails, and return the reason."""
         child = self._child
-        if child is None or self._fault.done():
-            return await self._fault
+        if child is None or self._failure.done():
+            return await self._failure
         ended: asyncio.Future[Any] = asyncio.ensure_future(child.wait())
-        first: set[asyncio.Future[Any]] = {ended, self._fault}
+        first: set[asyncio.Future[Any]] = {ended, self._failure}
         try:
             await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
         finally:
             ended.cancel()
-        if self._fault.done():
-            return self._fault.result()
-        return f"it ended with exit code {child.returncode}, which nobody asked for"
+        if self._failure.done():
+            return self._failure.result()
+        return f"unexpected exit code {child.returncode}"
 
-    async def _end(self) -> None:
-        """Ask the engine to end, then kill it. Returns when it is gone."""
+    async def _terminate(self) -> None:
+        """Send SIGTERM, then SIGKILL if necessary, and wait until the process has exited."""
         child = self._child
         if child is None:
             return
@@ -184,54 +185,55 @@ class EngineProcess:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(grace):
                         await child.wait()
-        await asyncio.shield(self._follower)  # whoever ends the engine meanwhile waits for it, too
+        await asyncio.shield(self._log_reader)  # shared with a concurrent stop()
         self._child = None
 
-    async def _follow(self, child: asyncio.subprocess.Process) -> None:
-        """Its log into ours, until it ends."""
+    async def _forward_log(self, child: asyncio.subprocess.Process) -> None:
+        """Forward the child's output until it closes, and watch it for failures."""
         assert child.stdout is not None
-        async for line in lines_of(child.stdout):
+        async for line in _read_lines(child.stdout):
             if self._stopping:
                 continue
-            text = readable(line)
-            self._write(text)
+            text = format_log_line(line)
+            self._log(text)
             if is_failure(line):
                 self.restart(text)
 
-    def _write(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         now = self._loop.time()
-        if now > self._span_ends:
-            if self._left_out:
-                self._notice(f"CometBFT: {self._left_out} lines more")
-            self._allowed, self._left_out, self._span_ends = LINES, 0, now + LINES_SECONDS
-        if self._allowed:
-            self._allowed -= 1
+        if now > self._window_end:
+            if self._suppressed:
+                self._notice(f"CometBFT: {self._suppressed} lines suppressed")
+            self._log_budget, self._suppressed = LOG_BURST, 0
+            self._window_end = now + LOG_WINDOW_SECONDS
+        if self._log_budget:
+            self._log_budget -= 1
             self._notice(f"CometBFT: {text}")
         else:
-            self._left_out += 1
+            self._suppressed += 1
 
 
-async def lines_of(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """The lines of a stream, but for those longer than its limit, of which nothing is taken."""
-    whole = True
+async def _read_lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    """Yield a stream's lines, skipping all of any line that exceeds its limit."""
+    is_complete = True
     while True:
         try:
             line = await stream.readuntil()
         except asyncio.LimitOverrunError as error:
             await stream.readexactly(error.consumed)
-            whole = False
+            is_complete = False
             continue
         except asyncio.IncompleteReadError as error:
-            if error.partial and whole:
+            if error.partial and is_complete:
                 yield error.partial
             return
-        if whole:
+        if is_complete:
             yield line
-        whole = True
+        is_complete = True
 
 
-def _fields(line: bytes) -> dict[str, Any] | None:
-    """What a line of JSON says; None for any other."""
+def _parse_log_line(line: bytes) -> dict[str, Any] | None:
+    """Return the fields of a structured log line, or None for any other line."""
     try:
         fields = msgspec.json.decode(line, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -240,23 +242,27 @@ def _fields(line: bytes) -> dict[str, Any] | None:
 
 
 def is_failure(line: bytes) -> bool:
-    """Whether the engine says of itself that it failed. Members choose words that it repeats, so
-    only where it speaks itself counts."""
-    fields = _fields(line)
+    """Whether a log line reports a failure. Text quoted from other peers does not count."""
+    fields = _parse_log_line(line)
     if fields is None:
         return line.decode("utf-8", "replace").startswith(PANIC)
     return FAILURE.match(str(fields["_msg"])) is not None
 
 
-def readable(line: bytes) -> str:
-    """One line of its log as one of ours: JSON becomes ``module: message (key=value …)``."""
-    fields = _fields(line)
+def format_log_line(line: bytes) -> str:
+    """Convert a log line to bounded, printable text.
+
+    Example:
+        >>> format_log_line(b'{"level": "error", "module": "p2p", "_msg": "no route", "id": 1}')
+        'error in p2p: no route (id=1)'
+    """
+    fields = _parse_log_line(line)
     if fields is None:
         text = line.decode("utf-8", "replace").rstrip()
     else:
         level, message, module = (fields.pop(k, "main") for k in ("level", "_msg", "module"))
         fields.pop("ts", None)
-        more = " ".join(f"{key}={value}" for key, value in sorted(fields.items()))
-        text = f"{level} in {module}: {message}" + (f" ({more})" if more else "")
-    printable = "".join(letter if letter.isprintable() else " " for letter in text)
+        extra = " ".join(f"{key}={value}" for key, value in sorted(fields.items()))
+        text = f"{level} in {module}: {message}" + (f" ({extra})" if extra else "")
+    printable = "".join(char if char.isprintable() else " " for char in text)
     return printable[:MAX_TEXT]

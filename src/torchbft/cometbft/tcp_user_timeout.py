@@ -1,12 +1,12 @@
-"""Has the kernel give up an engine's connections to members that do not acknowledge anything.
+"""Sets ``TCP_USER_TIMEOUT`` on CometBFT's sockets, so that network partitions heal quickly.
 
-After a cut TCP sends again at twice the interval each time, for a quarter of an hour: a cut of a
-minute heals up to a minute late, and meanwhile the engine counts members as connected that it
-cannot hear, so that nobody dials them. CometBFT sets no bound to that (its own pings take up to
-105 s), so the node sets one on the sockets of its child. It needs the rights of a debugger over the
-child, which a process has over its children nearly everywhere but in containers
-(docs/engines.md).
-Source: RFC 5482; Linux's ``tcp(7)`` and ``pidfd_getfd(2)``.
+During a partition, TCP retransmits with exponential backoff for about 15 minutes. A partition of
+one minute then heals up to a minute late, and meanwhile CometBFT considers the unreachable peers
+connected and does not redial them. CometBFT sets no timeout itself, and its pings take up to 105 s,
+so the node sets one on its child's sockets.
+
+That needs ptrace permission over the child, which containers often deny (see
+docs/guides/cometbft.md). References: RFC 5482, ``tcp(7)`` and ``pidfd_getfd(2)``.
 """
 
 from __future__ import annotations
@@ -18,27 +18,31 @@ import sys
 from functools import cache
 from pathlib import Path
 
-UNHEARD_SECONDS = 10
-"""Six attempts to send the same: with a fifth of all packets lost one in a thousand fails."""
+USER_TIMEOUT_SECONDS = 10
+"""Allows six transmissions. With 20% packet loss, about one segment in a thousand fails them all.
+"""
 PIDFD_GETFD = 438
-"""The number of the system call, which Python has no function for."""
+"""The system call number. Python has no wrapper for it."""
 
 
-def bound_silence(pid: int, seconds: int = UNHEARD_SECONDS) -> int:
-    """Have all TCP connections that a child process has now fail once what it sent stays without an
-    acknowledgement for so long. How many those were; raises OSError where the system refuses."""
+def set_child_tcp_user_timeout(pid: int, seconds: int = USER_TIMEOUT_SECONDS) -> int:
+    """Set the timeout on all current TCP connections of a child process, and return their number.
+
+    Raises:
+        OSError: Access was denied, or the process or a socket is gone.
+    """
     if sys.platform != "linux":
         return 0
-    process, count = os.pidfd_open(pid), 0
+    pidfd, count = os.pidfd_open(pid), 0
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             if os.readlink(entry).startswith("socket:"):
-                with socket.socket(fileno=_shared(process, int(entry.name))) as shared:
-                    if shared.proto == socket.IPPROTO_TCP:  # not the one that listens: multipath
+                with socket.socket(fileno=_duplicate_descriptor(pidfd, int(entry.name))) as shared:
+                    if shared.proto == socket.IPPROTO_TCP:  # the listener uses MPTCP
                         shared.setsockopt(shared.proto, socket.TCP_USER_TIMEOUT, 1000 * seconds)
                         count += 1
     finally:
-        os.close(process)
+        os.close(pidfd)
     return count
 
 
@@ -47,9 +51,9 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _shared(process: int, number: int) -> int:
-    """A descriptor of ours for an open socket of the process. Raises OSError."""
-    made = int(_libc().syscall(PIDFD_GETFD, process, number, 0))
-    if made < 0:
+def _duplicate_descriptor(pidfd: int, number: int) -> int:
+    """Duplicate another process's file descriptor into this one. Raises OSError."""
+    descriptor = int(_libc().syscall(PIDFD_GETFD, pidfd, number, 0))
+    if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return made
+    return descriptor

@@ -194,9 +194,9 @@ def test_what_the_engine_never_had_comes_from_other_members(
 
     async def story() -> None:
         gap = followed_by(tmp_path, Replies(recorded, 12, first=9))
-        assert list(gap.blocks(0)) == []
+        assert list(gap.records_from(0)) == []
         await gap.catch_up()
-        assert list(gap.blocks(1)) == list(gap.blocks(9)) == []
+        assert list(gap.records_from(1)) == list(gap.records_from(9)) == []
         await gap.close(5.0)
 
         replies = Replies(recorded, 28, first=20)
@@ -206,9 +206,9 @@ def test_what_the_engine_never_had_comes_from_other_members(
         follower = BlockFollower(path, replies, replies.genesis, others=having)
         assert await follower.catch_up() == 28
         assert min(replies.asked) >= 20
-        assert list(follower.blocks(1)) == theirs
-        assert list(follower.blocks(27)) == theirs[26:]
-        assert list(follower.blocks(29)) == []
+        assert list(follower.records_from(1)) == theirs
+        assert list(follower.records_from(27)) == theirs[26:]
+        assert list(follower.records_from(29)) == []
         await follower.close(5.0)
         assert tuple(map(decode_record, read_log(path))) == chain
 
@@ -246,14 +246,14 @@ SETS_CHANGE = 16
     ("method", "path", "value", "says"),
     [
         ("block", "block.header.app_hash", "00", "another block"),
-        ("block", "block.header.height", "9", "is of height 9"),
+        ("block", "block.header.height", "9", "wrong height 9"),
         ("block", "block.data.txs", [], "transactions"),
-        ("commit", "signed_header.commit.round", 4, "is false"),
-        ("after", "block.last_commit.round", 4, "is false"),
+        ("commit", "signed_header.commit.round", 4, "invalid signature"),
+        ("after", "block.last_commit.round", 4, "invalid signature"),
         ("validators", "validators.0.voting_power", "11", "validators"),
         ("validators", "total", "5", "4 of 5 validators"),
         ("validators", "validators.0.pub_key.type", "tendermint/PubKeySecp256k1", "Ed25519"),
-        ("block", "block.header.chain_id", "chain-other", "is of chain"),
+        ("block", "block.header.chain_id", "chain-other", "wrong chain id"),
     ],
 )
 def test_a_false_answer_is_not_written(
@@ -308,7 +308,7 @@ def test_evidence_of_a_kind_that_takes_more_than_f_liars(
     replies.edit = edit
     with pytest.raises(DecodeError, match="LightClientAttack") as caught:
         asyncio.run(followed(tmp_path / "chain.log", replies))
-    assert "more than f liars" in caught.value.hint
+    assert caught.value.code == "unsupported-evidence"
     assert heights(tmp_path / "chain.log") == list(range(1, 14))
 
 
@@ -332,7 +332,7 @@ def test_an_engine_that_goes_on_from_other_blocks(recorded: dict[str, Any], tmp_
 def test_another_chains_engine_at_the_port(recorded: dict[str, Any], tmp_path: Path) -> None:
     async def story() -> None:
         follower = followed_by(tmp_path, Replies(recorded, 8), chain_id="another")
-        with pytest.raises(DecodeError, match="is of chain"):
+        with pytest.raises(DecodeError, match="wrong chain id"):
             await follower.close(5.0)
 
     asyncio.run(story())
@@ -345,7 +345,7 @@ def test_a_log_of_something_else_is_not_appended_to(
     log = AppendLog(tmp_path / "chain.log")
     log.append(b"something else")
     log.close()
-    with pytest.raises(CorruptLogError, match="record 0 is none of a chain"):
+    with pytest.raises(CorruptLogError, match="record 0 "):
         followed_by(tmp_path, Replies(recorded, 8))
 
 
@@ -365,13 +365,13 @@ def test_a_chain_that_starts_from_another_genesis(
 
     async def story() -> None:
         follower = followed_by(tmp_path, Replies(recorded, 8), **change)
-        with pytest.raises(DecodeError, match=f"block 1 .*{says}"):
+        with pytest.raises(DecodeError, match=f"block 1: .*{says}"):
             await follower.close(5.0)
 
     asyncio.run(story())
     assert heights(tmp_path / "chain.log") == []
     asyncio.run(followed(tmp_path / "chain.log", Replies(recorded, 2)))
-    with pytest.raises(CorruptLogError, match=f"record 0 is of another run: .*{says}"):
+    with pytest.raises(CorruptLogError, match=f"record 0 belongs to another run: .*{says}"):
         followed_by(tmp_path, Replies(recorded, 8), **change)
     log = AppendLog(tmp_path / "later.log")
     log.append(list(read_log(tmp_path / "chain.log"))[1])

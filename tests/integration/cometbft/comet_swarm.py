@@ -1,4 +1,4 @@
-"""CometBFT engines of a run on loopback, each as a node would run it."""
+"""Real CometBFT engines of one run on loopback."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import closing
 from pathlib import Path
-from socket import socket
 from typing import Any
 
 import pytest
@@ -33,13 +31,13 @@ from torchbft.protocols.cometbft.hashes import sign_bytes
 from torchbft.protocols.cometbft.messages import BlockId, SignedMsgType
 
 SECONDS = 120.0
-"""Bound of any wait on a busy machine; on an idle one nothing here takes ten."""
+"""Timeout in seconds for any wait. An idle machine needs less than ten."""
 PAUSE = 0.05
 TOOLS = ("ip", "tc", "unshare", "mount")
 
 
 def missing_binary() -> str:
-    """Why these tests cannot run; empty if they can."""
+    """Return why CometBFT is unavailable, or an empty string."""
     try:
         find_binary()
     except ConfigError as error:
@@ -47,8 +45,8 @@ def missing_binary() -> str:
     return ""
 
 
-def refused(command: list[str], what: str) -> str:
-    """Why the system does not allow this; empty if it does."""
+def skip_reason(command: list[str], what: str) -> str:
+    """Return why this system cannot run the command, or an empty string."""
     if sys.platform != "linux" or os.getuid() != 0:
         return f"{what} needs Linux and root"
     if missing := [tool for tool in command if tool in TOOLS and shutil.which(tool) is None]:
@@ -57,12 +55,11 @@ def refused(command: list[str], what: str) -> str:
     return "" if tried.returncode == 0 else f"{what}: {tried.stderr.strip()}"
 
 
-def told(story: str, *arguments: object, apart: list[str]) -> dict[str, Any]:
-    """Run a story (a file beside this one) apart from the system, by ``unshare``; its last line is
-    JSON."""
-    script = str(Path(__file__).with_name(story))
+def run_isolated(scenario: str, *arguments: object, namespaces: list[str]) -> dict[str, Any]:
+    """Run a script from this directory in new namespaces, and return its last line as JSON."""
+    script = str(Path(__file__).with_name(scenario))
     ran = subprocess.run(
-        ["unshare", *apart, sys.executable, script, *map(str, arguments)],
+        ["unshare", *namespaces, sys.executable, script, *map(str, arguments)],
         capture_output=True,
         text=True,
         timeout=4 * SECONDS,
@@ -76,8 +73,8 @@ def told(story: str, *arguments: object, apart: list[str]) -> dict[str, Any]:
 needs_cometbft = pytest.mark.skipif(bool(missing_binary()), reason=missing_binary())
 
 
-async def until(reached: Callable[[], Awaitable[Any]], what: str, heard: object = "") -> None:
-    """Wait until an engine answers so that ``reached`` is true; ``heard`` is told if it is not."""
+async def until(reached: Callable[[], Awaitable[Any]], what: str, context: object = "") -> None:
+    """Poll until ``reached`` is true, ignoring RPC errors. ``context`` is shown on timeout."""
     end = time.monotonic() + SECONDS
     while True:
         try:
@@ -85,15 +82,15 @@ async def until(reached: Callable[[], Awaitable[Any]], what: str, heard: object 
                 return
         except RpcError:
             pass
-        assert time.monotonic() < end, f"{what}: {heard}"
+        assert time.monotonic() < end, f"{what}: {context}"
         await asyncio.sleep(PAUSE)
 
 
 class Swarm:
-    """Engines of ``count`` members with CometBFT's own key-value application."""
+    """The engines of ``count`` members, running CometBFT's built-in key-value application."""
 
-    def __init__(self, folder: Path, count: int = 4) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, count: int = 4) -> None:
+        self.directory = directory
         self.names = [PeerId(f"peer-{number}") for number in range(count)]
         self.identity = {name: SigningKey.generate() for name in self.names}
         self.voting = {name: SigningKey.generate() for name in self.names}
@@ -115,31 +112,31 @@ class Swarm:
             ledger=Ledger(kind="cometbft"),
         )
         self.run.check()
-        self.told: dict[PeerId, list[str]] = {name: [] for name in self.names}
+        self.notices: dict[PeerId, list[str]] = {name: [] for name in self.names}
         self.engines: dict[PeerId, CometBftEngine] = {}
 
     def engine(self, name: PeerId, **options: Any) -> CometBftEngine:
-        """A member's engine, not started. The last one of each member is kept."""
+        """Create a member's engine without starting it. It replaces the previous one."""
         made = CometBftEngine(
             self.run,
             name,
-            self.folder / name,
+            self.directory / name,
             identity=self.identity[name],
             voting=self.voting[name],
-            notice=self.told[name].append,
+            notice=self.notices[name].append,
             **{"application": "kvstore", **options},
         )
         self.engines[name] = made
         return made
 
     async def start(self, *names: PeerId) -> None:
-        """Start these members' engines, or all, and wait until they order transactions."""
+        """Start these members' engines, or all, and wait until they accept transactions."""
         for name in names or self.names:
             await self.engine(name).start()
         for name in names or self.names:
-            await until(lambda name=name: self.in_step(name), f"{name} is not in step")  # type: ignore[misc]
+            await until(lambda name=name: self.is_synced(name), f"{name} is not synced")  # type: ignore[misc]
 
-    async def in_step(self, name: PeerId) -> bool:
+    async def is_synced(self, name: PeerId) -> bool:
         engine = self.engines[name]
         assert not engine.process.failed.done()
         return bool(await engine.rpc.connected()) and not await engine.rpc.catching_up()
@@ -148,7 +145,7 @@ class Swarm:
         return await self.engines[name].rpc.height()
 
     async def order(self, tx: bytes, at: PeerId) -> int:
-        """Have a transaction ordered; returns the height that holds it there."""
+        """Submit a transaction and return the height of the block that contains it."""
         before = await self.height(at)
         answer = await self.engines[at].rpc.submit(tx)
         assert answer.code == 0, answer
@@ -157,7 +154,7 @@ class Swarm:
         return held[0]
 
     async def _held(self, name: PeerId, after: int, tx: bytes, held: list[int]) -> bool:
-        """Note the height of the block with a transaction; empty ones may stand before it."""
+        """Record the height of the block with ``tx``. Empty blocks may precede it."""
         wanted, rpc = base64.b64encode(tx).decode(), self.engines[name].rpc
         for height in range(after + 1, await rpc.height() + 1):
             block = await rpc.block(Height(height))
@@ -173,7 +170,7 @@ class Swarm:
             await until(
                 lambda name=name: self._grown(name, height - 1),  # type: ignore[misc]
                 f"{name} is not at {height}",
-                self.told[name],
+                self.notices[name],
             )
 
     async def stop(self) -> None:
@@ -181,8 +178,8 @@ class Swarm:
             await engine.stop()
 
 
-async def signs_again(swarm: Swarm, name: PeerId) -> None:
-    """A member's signature is in a commit from now on."""
+async def wait_for_signature(swarm: Swarm, name: PeerId) -> None:
+    """Make blocks until a commit contains the member's signature."""
     address = hashlib.sha256(swarm.voting[name].public).hexdigest()[:40].upper()
     rpc = swarm.engines[swarm.names[0]].rpc
 
@@ -191,12 +188,11 @@ async def signs_again(swarm: Swarm, name: PeerId) -> None:
         commit = (await rpc.commit(Height(height)))["signed_header"]["commit"]
         return address in {each["validator_address"] for each in commit["signatures"]}
 
-    await until(seen, f"{name} does not sign", swarm.told[name])
+    await until(seen, f"{name} does not sign", swarm.notices[name])
 
 
-def two_votes(key: SigningKey, block: dict[str, Any]) -> dict[str, Any]:
-    """Two prevotes of a key's holder at a block's height, as evidence in the engine's JSON. The
-    holder is one of four with power 10."""
+def double_vote_evidence(key: SigningKey, block: dict[str, Any]) -> dict[str, Any]:
+    """Return JSON evidence of two conflicting prevotes by one of four validators."""
     header = block["header"]
 
     def vote(letter: int) -> dict[str, Any]:
@@ -216,11 +212,3 @@ def two_votes(key: SigningKey, block: dict[str, Any]) -> dict[str, Any]:
     value = {"vote_a": vote(1), "vote_b": vote(2), "TotalVotingPower": "40",
              "ValidatorPower": "10", "Timestamp": header["time"]}  # fmt: skip
     return {"type": "tendermint/DuplicateVoteEvidence", "value": value}
-
-
-def held_port() -> closing[socket]:
-    """A port of loopback that somebody listens on."""
-    sock = socket()
-    sock.bind(("127.0.0.1", 0))
-    sock.listen()
-    return closing(sock)

@@ -1,4 +1,4 @@
-"""Lets the tests of this folder import ``comet_swarm``, and ``node_swarm`` of the unit tests."""
+"""Lets the tests in this directory import their helper modules."""
 
 import sys
 from pathlib import Path

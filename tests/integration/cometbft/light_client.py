@@ -1,7 +1,7 @@
-"""The engine's own light client, asked about chains that we made: ``cometbft light``.
+"""Runs CometBFT's own light client (``cometbft light``) against chains that a test built.
 
-``Provider`` answers the RPC calls that it makes, from records; ``verdict`` starts it with a trusted
-first header and asks it for a later one, which it verifies header by header.
+``Provider`` serves its RPC calls from records. ``verdict`` starts it with a trusted first header
+and requests a later one, which it verifies sequentially.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ def as_id(id_: BlockId | None) -> dict[str, Any]:
 
 
 def as_header(header: BlockHeader) -> dict[str, Any]:
-    told: dict[str, Any] = {
+    fields: dict[str, Any] = {
         name: value.hex().upper()
         for name in BlockHeader.__struct_fields__
         if isinstance(value := getattr(header, name), bytes)
     }
-    told["proposer_address"] = told.pop("proposer")
-    return told | {
+    fields["proposer_address"] = fields.pop("proposer")
+    return fields | {
         "version": {"block": str(header.block_version), "app": str(header.app_version)},
         "chain_id": header.chain_id,
         "height": str(header.height),
@@ -99,7 +99,7 @@ def as_validators(record: ChainRecord) -> dict[str, Any]:
 
 
 class Provider(ThreadingHTTPServer):
-    """Answers ``commit`` and ``validators`` of these records, as a full node's RPC would."""
+    """Serves ``commit`` and ``validators`` for these records, like a full node."""
 
     daemon_threads = True
 
@@ -128,16 +128,16 @@ class _Handler(BaseHTTPRequestHandler):
     server: Provider
 
     def do_POST(self) -> None:
-        asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        result = self.server.result(asked["method"], asked["params"])
-        body = json.dumps({"jsonrpc": "2.0", "id": asked["id"], "result": result}).encode()
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        result = self.server.result(request["method"], request["params"])
+        body = json.dumps({"jsonrpc": "2.0", "id": request["id"], "result": result}).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def do_GET(self) -> None:
-        """The client opens a websocket for events, of which there are none here."""
+        """Accept the websocket that the client opens for events. None are sent."""
         key = self.headers["Sec-WebSocket-Key"].encode() + WEBSOCKET_MAGIC
         self.send_response(101)
         self.send_header("Upgrade", "websocket")
@@ -153,7 +153,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def _answer(process: subprocess.Popen[bytes], url: str) -> dict[str, Any]:
-    """What the light client says, once it is up. It gives refusals as errors of the call."""
+    """Return the light client's response once it is up. A rejection is an RPC error."""
     end = time.monotonic() + SECONDS
     while True:
         try:
@@ -166,9 +166,11 @@ def _answer(process: subprocess.Popen[bytes], url: str) -> dict[str, Any]:
             time.sleep(0.05)
 
 
-def verdict(records: Sequence[ChainRecord], folder: Path, height: int) -> str:
-    """Why the engine's light client, trusting the first of these records, refuses the header of a
-    height; empty if it takes it. ``folder`` must be a new one."""
+def verdict(records: Sequence[ChainRecord], directory: Path, height: int) -> str:
+    """Return why the light client rejects the header at ``height``, or an empty string.
+
+    It trusts the first record. ``directory`` must be new.
+    """
     (port,) = free_ports(1)
     with ExitStack() as stack:
         primary, witness = (stack.enter_context(Provider(records)) for _ in range(2))
@@ -176,7 +178,7 @@ def verdict(records: Sequence[ChainRecord], folder: Path, height: int) -> str:
             str(find_binary()), "light", records[0].header.chain_id, "--sequential",
             "--primary", primary.address, "--witnesses", witness.address,
             "--height", "1", "--hash", header_hash(records[0].header).hex(),
-            "--trusting-period", CENTURY, "--home-dir", str(folder),
+            "--trusting-period", CENTURY, "--home-dir", str(directory),
             "--laddr", f"tcp://127.0.0.1:{port}",
         ]  # fmt: skip
         process = subprocess.Popen(
@@ -184,9 +186,9 @@ def verdict(records: Sequence[ChainRecord], folder: Path, height: int) -> str:
             stderr=subprocess.DEVNULL,
         )  # fmt: skip
         try:
-            told = _answer(process, f"http://127.0.0.1:{port}/commit?height={height}")
+            fields = _answer(process, f"http://127.0.0.1:{port}/commit?height={height}")
         finally:
             process.kill()
             process.wait()
-    error = told.get("error")
+    error = fields.get("error")
     return f"{error['message']}: {error['data']}" if error else ""

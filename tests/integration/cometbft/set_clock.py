@@ -1,10 +1,9 @@
-"""Sets the clock of one running engine, and of nobody else on the machine.
+"""Shifts the wall clock of one running CometBFT child, without affecting other processes.
 
-Linux has namespaces for clocks that only run forward, none for the time of day, and a Go program
-asks no library that could be replaced. It asks the kernel's code in its own memory, whose address
-stands in a variable. That is turned to a few instructions which ask there as before and then take
-so many seconds off the time of day; they lie over code that runs at the start alone.
-Source: Go's ``runtime/time_linux_amd64.s``; the System V ABI for x86-64.
+Linux time namespaces do not cover the wall clock, and Go calls no library that could be replaced.
+It calls the vDSO through a pointer variable. That pointer is redirected to a few instructions which
+call the vDSO and subtract an offset; they overwrite code that runs only at startup. See Go's
+``runtime/time_linux_amd64.s`` and the System V ABI for x86-64.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from pathlib import Path
 
 CLOCK, AT_START = b"runtime.vdsoClockgettimeSym", b"runtime.rt0_go.abi0"
 SYMBOLS = 2
-"""Type of an ELF section."""
+"""The ELF section type of the symbol table."""
 
 
-def no_clock() -> str:
-    """Why no engine's clock can be set here; empty if it can."""
+def unsupported_reason() -> str:
+    """Return why the clock cannot be set on this platform, or an empty string."""
     if sys.platform != "linux" or platform.machine() != "x86_64":
-        return "an engine's clock can be set on Linux on x86-64 alone"
+        return "setting an engine's clock needs Linux on x86-64"
     return ""
 
 
 @cache
-def places(binary: str) -> dict[bytes, int]:
-    """Where the two symbols stand in memory; Go's programs are not moved."""
+def symbol_addresses(binary: str) -> dict[bytes, int]:
+    """Return the addresses of the two symbols. Go binaries are not relocated."""
     data = Path(binary).read_bytes()
     (table,) = struct.unpack_from("<Q", data, 0x28)
     size, count = struct.unpack_from("<HH", data, 0x3A)
@@ -47,20 +46,19 @@ def places(binary: str) -> dict[bytes, int]:
 
 
 def set_back(pid: int, seconds: int) -> None:
-    """Have a process believe that it is so much earlier; 0 gives it the true time again. Raises
-    OSError where the system refuses."""
-    at = places(os.readlink(f"/proc/{pid}/exe"))
+    """Set a process's wall clock back by ``seconds``, or restore it with 0. Raises OSError."""
+    at = symbol_addresses(os.readlink(f"/proc/{pid}/exe"))
     with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
         memory.seek(at[CLOCK])
-        (asked,) = struct.unpack("<Q", memory.read(8))
-        if asked == at[AT_START]:
-            memory.seek(asked + 8)
-            (asked,) = struct.unpack("<Q", memory.read(8))
+        (original,) = struct.unpack("<Q", memory.read(8))
+        if original == at[AT_START]:
+            memory.seek(original + 8)
+            (original,) = struct.unpack("<Q", memory.read(8))
         code = (
-            b"\x57\x56\x48\x83\xec\x08"  # keep which clock and where to, and align the stack
-            + b"\x48\xb8" + struct.pack("<Q", asked) + b"\xff\xd0"  # ask
-            + b"\x48\x83\xc4\x08\x5e\x5f\x85\xff\x75\x07"  # another clock stays as it is
-            + b"\x48\x81\x2e" + struct.pack("<I", seconds) + b"\xc3"  # the time of day does not
+            b"\x57\x56\x48\x83\xec\x08"  # save the arguments and align the stack
+            + b"\x48\xb8" + struct.pack("<Q", original) + b"\xff\xd0"  # call the original
+            + b"\x48\x83\xc4\x08\x5e\x5f\x85\xff\x75\x07"  # leave other clocks unchanged
+            + b"\x48\x81\x2e" + struct.pack("<I", seconds) + b"\xc3"  # shift the wall clock
         )  # fmt: skip
         memory.seek(at[AT_START])
         memory.write(code)

@@ -1,4 +1,4 @@
-"""Our checks and the engine's light client on the same chains: one verdict, or ours stricter."""
+"""Our chain checks agree with CometBFT's light client, or are stricter."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -15,11 +15,16 @@ from torchbft.protocols.cometbft.hashes import consensus_hash
 from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, CommitSig, Timestamp
 from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
 CHAIN_ID = "light-chain"
 AT = 3
-"""The height at which a chain is special; the first is trusted, and one more follows."""
+"""The height that each case modifies. Block 1 is trusted, and one more block follows."""
 Make = Callable[[], list[ChainRecord]]
 replace = msgspec.structs.replace
 
@@ -33,14 +38,14 @@ def maker_of(members: int) -> ChainBuilder:
 
 
 def made(members: int = 4, **at: object) -> list[ChainRecord]:
-    """Four blocks, of which the third is made as ``at`` says."""
+    """Return four blocks, the third of which is built with these options."""
     maker = maker_of(members)
     for height in range(1, AT + 2):
         maker.block([b"tx%d" % height], **(at if height == AT else {}))  # type: ignore[arg-type]
     return maker.records
 
 
-def crafty() -> list[ChainRecord]:
+def zip215_signatures() -> list[ChainRecord]:
     maker = maker_of(4)
     maker.sign[maker.validators[0].public] = crafted_signature
     for height in range(1, AT + 2):
@@ -48,8 +53,8 @@ def crafty() -> list[ChainRecord]:
     return maker.records
 
 
-def strangers() -> list[ChainRecord]:
-    """A third block by validators that the second did not announce."""
+def unannounced_validators() -> list[ChainRecord]:
+    """Return a chain whose third block has validators that the second did not announce."""
     records, other = made(), maker_of(7)
     other.records = records[: AT - 1]
     other.block()
@@ -57,8 +62,10 @@ def strangers() -> list[ChainRecord]:
     return other.records
 
 
-def places(edit: Callable[[list[CommitSig], list[ChainRecord]], None], **at: object) -> Make:
-    """The chain with its third commit edited."""
+def with_edited_commit(
+    edit: Callable[[list[CommitSig], list[ChainRecord]], None], **at: object
+) -> Make:
+    """Return a factory of a chain whose third commit is edited."""
 
     def make() -> list[ChainRecord]:
         records = made(**at)  # type: ignore[arg-type]
@@ -101,7 +108,7 @@ def another_header() -> list[ChainRecord]:
 
 
 def ours(records: list[ChainRecord]) -> str:
-    """The first thing that our checks find up to the special height; empty if there is none."""
+    """Return the first error that our checks find up to height ``AT``, or an empty string."""
     found = [record_error(record, CHAIN_ID) for record in records[:AT]]
     found += [link_error(before, record) for before, record in pairwise(records[:AT])]
     return next((wrong for wrong in found if wrong), "")
@@ -110,54 +117,56 @@ def ours(records: list[ChainRecord]) -> str:
 @pytest.mark.parametrize(
     "make",
     [
-        pytest.param(made, id="a true chain"),
+        pytest.param(made, id="a valid chain"),
         pytest.param(lambda: made(absent=[2]), id="an absent vote"),
         pytest.param(lambda: made(nil=[3]), id="a nil vote beside a quorum"),
-        pytest.param(crafty, id="signatures that OpenSSL refuses"),
+        pytest.param(zip215_signatures, id="signatures that OpenSSL rejects"),
     ],
 )
-def test_both_say_yes(make: Make, tmp_path: Path) -> None:
+def test_both_accept_a_valid_chain(make: Make, tmp_path: Path) -> None:
     records = make()
     assert verdict(records, tmp_path, AT) == ""
     assert ours(records) == ""
 
 
 @pytest.mark.parametrize(
-    ("make", "engine", "mine"),
+    ("make", "engine", "ours_says"),
     [
-        (lambda: made(6, absent=[1, 2]), "got 40, needed more than 40", "where 41 is needed"),
-        (places(falsify(0)), "wrong signature (#0)", "is false"),
-        (places(of_another_height), "wrong signature (#0)", "is false"),
-        (places(at_another_time), "wrong signature (#0)", "is false"),
-        (places(swapped), "address mismatch at index 0", "stands in the place of"),
+        (lambda: made(6, absent=[1, 2]), "got 40, needed more than 40", "41"),
+        (with_edited_commit(falsify(0)), "wrong signature (#0)", "invalid signature"),
+        (with_edited_commit(of_another_height), "wrong signature (#0)", "invalid signature"),
+        (with_edited_commit(at_another_time), "wrong signature (#0)", "invalid signature"),
+        (with_edited_commit(swapped), "address mismatch at index 0", "is at the index of"),
         (another_header, "commit signs block", "the commit is for another block"),
-        (strangers, "next validators", "not those that the block before it announced"),
+        (unannounced_validators, "next validators", "previous block announced"),
     ],
     ids=[
         "exactly two thirds",
-        "a false signature",
+        "an invalid signature",
         "a signature of another height",
         "a vote at another time",
-        "votes in each other's places",
+        "swapped votes",
         "another header",
-        "validators that nobody announced",
+        "unannounced validators",
     ],
 )
-def test_both_say_no_and_why(make: Make, engine: str, mine: str, tmp_path: Path) -> None:
+def test_both_reject_an_invalid_chain_for_the_same_reason(
+    make: Make, engine: str, ours_says: str, tmp_path: Path
+) -> None:
     records = make()
     assert engine in verdict(records, tmp_path, AT)
-    assert mine in ours(records)
+    assert ours_says in ours(records)
 
 
 @pytest.mark.parametrize(
     "make",
     [
-        pytest.param(places(falsify(3)), id="a false signature beyond two thirds"),
-        pytest.param(places(falsify(0), nil=[0]), id="a false nil vote"),
+        pytest.param(with_edited_commit(falsify(3)), id="an invalid signature beyond two thirds"),
+        pytest.param(with_edited_commit(falsify(0), nil=[0]), id="an invalid nil vote"),
     ],
 )
-def test_ours_is_stricter(make: Make, tmp_path: Path) -> None:
-    """The engine's full nodes are as strict: they take no block with such a commit in it."""
+def test_our_checks_are_stricter(make: Make, tmp_path: Path) -> None:
+    """CometBFT's full nodes are equally strict: they reject a block with such a commit."""
     records = make()
     assert verdict(records, tmp_path, AT) == ""
-    assert ours(records).endswith("is false")
+    assert "invalid signature" in ours(records)

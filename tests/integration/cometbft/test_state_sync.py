@@ -1,4 +1,4 @@
-"""Peers without a chain begin from a snapshot of the others, and all may restart in any order."""
+"""Peers without a chain start from a snapshot, and all peers can restart in any order."""
 
 from __future__ import annotations
 
@@ -15,22 +15,27 @@ from comet_swarm import needs_cometbft
 from node_swarm import LocalSwarm, honest, run_swarm
 from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.cometbft.sync import state_sync as joining
-from torchbft.node import shutdown as ending
-from torchbft.primitives import telemetry as trace
+from torchbft.cometbft.sync import state_sync
+from torchbft.node import shutdown
+from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
 from torchbft.verify.run import verify
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
 A, B, C, D = (PeerId(f"peer-{letter}") for letter in "abcd")
 SECONDS = 240.0
-"""Bound of the whole run on a busy machine; on an idle one it takes twenty."""
+"""Timeout in seconds. An idle machine needs about twenty."""
 ROUNDS = 10_000
-"""More than there is time for: the test ends the run."""
+"""More than will run: the test stops the run itself."""
 TRAINING_SECONDS = 0.2
-"""An engine listens for snapshots for 5 s: rounds without training would be long gone by then."""
+"""Snapshot discovery takes 5 s. Without this delay, the offered rounds would expire first."""
 SEED = 11
 
 
@@ -44,30 +49,30 @@ def last_round(swarm: LocalSwarm, name: PeerId) -> int:
 
 
 def contributes(swarm: LocalSwarm, name: PeerId, after: int) -> bool:
-    """Whether a peer's work was accepted in a later round, of which the peer holds the model."""
-    accepted = [n for n, told in swarm.rounds(A).items() if n > after and name in told.accepted]
+    """Whether the peer's update was accepted in a later round whose model it holds."""
+    accepted = [n for n, ended in swarm.rounds(A).items() if n > after and name in ended.accepted]
     return any(n in swarm.rounds(name) and swarm.rounds(name)[n].root for n in accepted)
 
 
 def roots(swarm: LocalSwarm) -> dict[int, set[str]]:
     found: dict[int, set[str]] = defaultdict(set)
     for name in swarm.names:
-        for number, told in swarm.rounds(name).items():
-            found[number] |= {told.root} if told.root else set()
+        for number, ended in swarm.rounds(name).items():
+            found[number] |= {ended.root} if ended.root else set()
     return found
 
 
 async def first_block(swarm: LocalSwarm, name: PeerId) -> int:
-    """The first height that a peer's engine has."""
-    orderer: Any = swarm.hosts[name]._orderer
-    status = await orderer._engine.rpc.status()
+    """Return the first height that a peer's CometBFT has."""
+    adapter: Any = swarm.hosts[name]._orderer
+    status = await adapter._engine.rpc.status()
     return int(status["sync_info"]["earliest_block_height"])
 
 
-def test_one_that_comes_late_or_lost_its_chain_begins_from_a_snapshot_and_all_restart_in_any_order(
+def test_late_and_wiped_peers_state_sync_and_all_restart_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(joining, "FAR_AHEAD", 3)
+    monkeypatch.setattr(state_sync, "MIN_BLOCKS_BEHIND", 3)
     swarm = LocalSwarm(tmp_path, rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=SECONDS)
     random_ = random.Random(SEED)
     firsts: dict[PeerId, int] = {}
@@ -75,8 +80,8 @@ def test_one_that_comes_late_or_lost_its_chain_begins_from_a_snapshot_and_all_re
     def up(name: PeerId) -> None:
         swarm.up(name, payload=trained)
 
-    async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = SECONDS
+    async def scenario(swarm: LocalSwarm) -> None:
+        shutdown.LINGER_SECONDS = SECONDS
         for name in (A, B, C):
             up(name)
         await swarm.until(lambda: last_round(swarm, A) >= 0)
@@ -96,10 +101,10 @@ def test_one_that_comes_late_or_lost_its_chain_begins_from_a_snapshot_and_all_re
             await swarm.until(lambda name=name: contributes(swarm, name, before))  # type: ignore[misc]
         firsts[B] = await first_block(swarm, B)
 
-    run_swarm(swarm, story)
+    run_swarm(swarm, scenario)
     for name in (B, D):
-        assert "begins from a snapshot" in swarm.notices(name)
-        assert firsts[name] > 1, "it never had the blocks before"
+        assert "starting state sync" in swarm.notices(name)
+        assert firsts[name] > 1, "it never had the earlier blocks"
         alone = tmp_path / f"{name} alone"
         (alone / "peers").mkdir(parents=True)
         (alone / "peers" / name).symlink_to(tmp_path / name)
@@ -109,7 +114,7 @@ def test_one_that_comes_late_or_lost_its_chain_begins_from_a_snapshot_and_all_re
         assert len(verdict.rounds) >= min(len(swarm.rounds(A)), len(swarm.rounds(name)))
     found = roots(swarm)
     assert all(len(each) <= 1 for each in found.values())
-    assert not any(each.named for n in swarm.names for each in swarm.records(n, trace.Accused))
+    assert not any(each.named for n in swarm.names for each in swarm.records(n, telemetry.Accused))
 
 
 CALLS = (
@@ -118,24 +123,24 @@ CALLS = (
 )
 
 
-def test_an_application_that_fails_at_each_call_of_a_snapshot_keeps_nobody_out(
+def test_an_application_failure_at_any_snapshot_call_is_survived(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once each, at whichever member the call comes to first: its engine ends, and begins anew."""
-    monkeypatch.setattr(joining, "FAR_AHEAD", 3)
-    monkeypatch.setattr(joining, "ATTEMPTS", 10)
+    """Each call fails once, at the first member that receives it, whose engine then restarts."""
+    monkeypatch.setattr(state_sync, "MIN_BLOCKS_BEHIND", 3)
+    monkeypatch.setattr(state_sync, "MAX_ATTEMPTS", 10)
     swarm = LocalSwarm(tmp_path, rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=SECONDS)
     left, answer = list(CALLS), AbciHandlers.answer
 
-    async def failing(calls: AbciHandlers, request: pb.Request) -> pb.Response:
+    async def failing(handlers: AbciHandlers, request: pb.Request) -> pb.Response:
         kind = str(request.WhichOneof("value"))
         if kind in left and swarm.rounds(A):
             left.remove(kind)
             raise RuntimeError(f"{kind} fails")
-        return await answer(calls, request)
+        return await answer(handlers, request)
 
-    async def story(swarm: LocalSwarm) -> None:
-        ending.LINGER_SECONDS = SECONDS
+    async def scenario(swarm: LocalSwarm) -> None:
+        shutdown.LINGER_SECONDS = SECONDS
         monkeypatch.setattr(AbciHandlers, "answer", failing)
         for name in (A, B, C):
             swarm.up(name, payload=trained)
@@ -144,7 +149,7 @@ def test_an_application_that_fails_at_each_call_of_a_snapshot_keeps_nobody_out(
         await swarm.until(lambda: contributes(swarm, D, after=0))
         assert await first_block(swarm, D) > 1
 
-    run_swarm(swarm, story)
+    run_swarm(swarm, scenario)
     assert left == []
     assert all(len(each) <= 1 for each in roots(swarm).values())
     said = "".join(map(swarm.notices, swarm.names))

@@ -1,4 +1,4 @@
-"""An application of a few lines before a real engine, which fails once at each call it is told."""
+"""A minimal ABCI application that fails once at each of the given calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ACCEPT = 1
 
 
 class TinyApplication:
-    """Its state is a digest of all transactions; only ``commit`` keeps what a block did."""
+    """Its state is a digest of all transactions. Only ``commit`` makes a block take effect."""
 
     def __init__(self, failing: tuple[str, ...] = ()) -> None:
         self.failing = list(failing)
@@ -36,19 +36,19 @@ class TinyApplication:
             app_version=1, last_block_height=self.height, last_block_app_hash=self.digest
         )
 
-    def prepare_proposal(self, asked: pb.RequestPrepareProposal) -> pb.ResponsePrepareProposal:
-        return pb.ResponsePrepareProposal(txs=asked.txs)
+    def prepare_proposal(self, request: pb.RequestPrepareProposal) -> pb.ResponsePrepareProposal:
+        return pb.ResponsePrepareProposal(txs=request.txs)
 
     def process_proposal(self, _: pb.RequestProcessProposal) -> pb.ResponseVerdict:
         return pb.ResponseVerdict(result=ACCEPT)
 
-    def finalize_block(self, asked: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
+    def finalize_block(self, request: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
         digest = self.digest
-        for tx in asked.txs:
+        for tx in request.txs:
             digest = hashlib.sha256(digest + tx).digest()
-        self._next = (asked.height, digest, list(asked.txs))
+        self._next = (request.height, digest, list(request.txs))
         return pb.ResponseFinalizeBlock(
-            tx_results=[pb.ExecTxResult() for _ in asked.txs], app_hash=digest
+            tx_results=[pb.ExecTxResult() for _ in request.txs], app_hash=digest
         )
 
     def commit(self, _: pb.Empty) -> pb.ResponseCommit:

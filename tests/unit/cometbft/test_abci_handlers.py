@@ -1,4 +1,4 @@
-"""What the engine's calls do beyond the application's own: waiting, filtering, snapshots."""
+"""What the ABCI handlers add to the application: proposal wait, peer filter and snapshots."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from fake_engine import LIMIT, Chain, Connection, Node, Site
+from fake_engine import LIMIT, AppServer, Chain, Connection, Node
 from round_world import World
-from torchbft.cometbft.abci import handlers as calls
+from torchbft.cometbft.abci import handlers
 from torchbft.cometbft.abci.handlers import DUPLICATE_VOTE
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour, TxResult, ValidatorUpdate
@@ -19,11 +19,11 @@ from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 
 FOREVER = 10.0 * LIMIT
-"""A wait that ends no test in time."""
+"""A wait longer than any test's timeout."""
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(story(), 2 * LIMIT))  # type: ignore[arg-type]
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 2 * LIMIT))  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -31,13 +31,13 @@ def world() -> World:
     return World(4)
 
 
-def at(world: World, folder: Path, wait: float) -> Site:
-    return Site(world.genesis, folder / "site", wait)
+def app_server(world: World, directory: Path, wait: float) -> AppServer:
+    return AppServer(world.genesis, directory / "app", wait)
 
 
-async def alone(site: Site) -> Node:
-    await site.up()
-    node = Node(site)
+async def start_node(app: AppServer) -> Node:
+    await app.up()
+    node = Node(app)
     await node.up([])
     return node
 
@@ -52,77 +52,73 @@ async def check(node: Node, tx: bytes) -> int:
     return int(answer.code)
 
 
-# --- the bounded wait (ROUND.md 19) ---------------------------------------------------------------
+# The proposal wait
 
 
-def test_a_proposal_waits_for_what_the_phase_expects_and_no_longer(
-    world: World, tmp_path: Path
-) -> None:
-    site = at(world, tmp_path, FOREVER)
+def test_a_proposal_waits_until_the_phase_is_complete(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, FOREVER)
     readies = [world.ready(name) for name in world.names]
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         await check(node, readies[0])
         consensus = node.connections["consensus"]
         consensus.send(proposal(readies[0]))
         for tx in readies[1:]:
-            assert site.told == []
-            await check(node, tx)  # the other connections go on meanwhile
+            assert app.fed == []
+            await check(node, tx)  # the other connections are served meanwhile
         assert list((await consensus.receive()).prepare_proposal.txs) == readies
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_what_comes_over_the_control_channel_ends_the_wait_as_well(
-    world: World, tmp_path: Path
-) -> None:
-    site = at(world, tmp_path, FOREVER)
+def test_transactions_from_the_control_channel_end_the_wait(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, FOREVER)
     readies = [world.ready(name) for name in world.names]
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         await check(node, readies[0])
         consensus = node.connections["consensus"]
         consensus.send(proposal(readies[0]))
         await check(node, readies[1])
         for tx in readies[2:]:
-            assert site.application.check_tx(tx).code == 0
-        site.calls.arrived()
+            assert app.application.check_tx(tx).code == 0
+        app.handlers.on_tx_admitted()
         assert list((await consensus.receive()).prepare_proposal.txs) == readies
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_nothing_pending_is_not_waited_for(world: World, tmp_path: Path) -> None:
-    """The engine's empty block after a round must not cost the wait of the next window."""
-    site = at(world, tmp_path, FOREVER)
+def test_an_empty_proposal_does_not_wait(world: World, tmp_path: Path) -> None:
+    """The empty block after a round must not use up the next phase's wait."""
+    app = app_server(world, tmp_path, FOREVER)
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         consensus = node.connections["consensus"]
         consensus.send(proposal())
         assert list((await consensus.receive()).prepare_proposal.txs) == []
-        assert site.calls._wait._spent is None
-        await site.down()
+        assert app.handlers._wait._expired_window is None
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_the_wait_is_bounded_and_spent_once_per_window(world: World, tmp_path: Path) -> None:
-    site = at(world, tmp_path, 0.01)
+def test_the_wait_times_out_once_per_phase(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, 0.01)
     readies = [world.ready(name) for name in world.names]
     commits = [world.commit(name, 0) for name in world.names]
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         await check(node, readies[0])
         consensus = node.connections["consensus"]
         consensus.send(proposal(readies[0]))
         assert list((await consensus.receive()).prepare_proposal.txs) == readies[:1]
-        site.calls._wait._seconds = FOREVER
+        app.handlers._wait._seconds = FOREVER
         consensus.send(proposal(readies[0]))  # as after another proposer's round
         assert list((await consensus.receive()).prepare_proposal.txs) == readies[:1]
         await node.finalize(1, readies)
@@ -130,16 +126,16 @@ def test_the_wait_is_bounded_and_spent_once_per_window(world: World, tmp_path: P
         await check(node, commits[0])
         consensus.send(proposal(commits[0], height=2))
         assert await check(node, commits[1]) == 0
-        assert site.calls._wait._spent == (0, "ready")
+        assert app.handlers._wait._expired_window == (0, "ready")
         for tx in commits[2:]:
             await check(node, tx)
         assert list((await consensus.receive()).prepare_proposal.txs) == commits
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-# --- who may connect ------------------------------------------------------------------------------
+# Peer filter and queries
 
 
 @pytest.mark.parametrize(
@@ -147,7 +143,7 @@ def test_the_wait_is_bounded_and_spent_once_per_window(world: World, tmp_path: P
     [
         ("/p2p/filter/addr/127.0.0.1:26656", True),
         ("/p2p/filter/id/friend", True),
-        ("/p2p/filter/id/stranger", False),
+        ("/p2p/filter/id/outsider", False),
         ("/p2p/filter/id/", False),
         ("/p2p/filter/id/friend/x", False),
         ("/p2p/filter/", False),
@@ -155,41 +151,41 @@ def test_the_wait_is_bounded_and_spent_once_per_window(world: World, tmp_path: P
     ],
 )
 def test_only_members_may_connect(world: World, tmp_path: Path, path: str, admitted: bool) -> None:
-    site = at(world, tmp_path, 0.0)
+    app = app_server(world, tmp_path, 0.0)
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         answer = await node.ask("query", "query", pb.RequestQuery(path=path))
         assert (answer.code == 0) == admitted
         assert bool(answer.log) != admitted
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_queries_are_the_applications(world: World, tmp_path: Path) -> None:
-    site = at(world, tmp_path, 0.0)
+def test_queries_reach_the_application(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, 0.0)
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         answer = await node.ask("query", "query", pb.RequestQuery(path="height"))
         assert (answer.code, answer.value) == (0, b"0")
         answer = await node.ask("query", "query", pb.RequestQuery(path="nothing"))
         assert answer.code != 0
-        assert "state, height" in answer.log
-        assert not site.faults, "a question about nothing ends no engine"
-        await site.down()
+        assert "nothing" in answer.log
+        assert not app.faults, "an unknown query does not stop the engine"
+        await app.down()
 
-    run(story)
-
-
-# --- what a block tells ---------------------------------------------------------------------------
+    run(scenario)
 
 
-def test_a_double_vote_is_told_by_key_and_nothing_else_is(
+# Block results
+
+
+def test_only_double_votes_of_known_keys_are_reported(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site = at(world, tmp_path, 0.0)
+    app = app_server(world, tmp_path, 0.0)
     key = world.keys["peer-2"].public
     reported: list[Misbehaviour] = []
 
@@ -200,9 +196,9 @@ def test_a_double_vote_is_told_by_key_and_nothing_else_is(
     def of(kind: int, address: bytes) -> pb.Misbehavior:
         return pb.Misbehavior(type=kind, validator=pb.Validator(address=address), height=4)
 
-    async def story() -> None:
-        node = await alone(site)
-        monkeypatch.setattr(site.application, "finalize_block", finalize)
+    async def scenario() -> None:
+        node = await start_node(app)
+        monkeypatch.setattr(app.application, "finalize_block", finalize)
         call = pb.RequestFinalizeBlock(
             height=1,
             misbehavior=[
@@ -212,25 +208,25 @@ def test_a_double_vote_is_told_by_key_and_nothing_else_is(
             ],
         )
         await node.ask("consensus", "finalize_block", call)
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
     assert reported == [Misbehaviour(key, 4)]
 
 
-def test_results_and_new_validators_reach_the_engine_in_its_units(
+def test_results_and_validator_updates_use_cometbft_units(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site = at(world, tmp_path, 0.0)
+    app = app_server(world, tmp_path, 0.0)
     result = FinalizeResult(
         (TxResult(), TxResult(2, "late", b"digest")),
         b"h" * 32,
         (ValidatorUpdate(b"k" * 32, 3), ValidatorUpdate(b"l" * 32, 0)),
     )
 
-    async def story() -> None:
-        node = await alone(site)
-        monkeypatch.setattr(site.application, "finalize_block", lambda *_: result)
+    async def scenario() -> None:
+        node = await start_node(app)
+        monkeypatch.setattr(app.application, "finalize_block", lambda *_: result)
         answer = await node.finalize(1, [b"one", b"two"])
         assert [(each.code, each.data) for each in answer.tx_results] == [(0, b""), (2, b"digest")]
         assert [(v.pub_key.ed25519, v.power) for v in answer.validator_updates] == [
@@ -238,27 +234,27 @@ def test_results_and_new_validators_reach_the_engine_in_its_units(
             (b"l" * 32, 0),
         ]
         assert answer.app_hash == b"h" * 32
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_committed_block_is_told_with_its_size(world: World, tmp_path: Path) -> None:
-    site = at(world, tmp_path, 0.0)
+def test_a_committed_block_is_reported_with_its_size(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, 0.0)
     readies = [world.ready(name) for name in world.names]
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         for tx in readies:
             await check(node, tx)
         await node.finalize(1, readies)
         await node.ask("consensus", "commit")
         await node.finalize(2, [])
         await node.ask("consensus", "commit")
-        await site.down()
+        await app.down()
 
-    run(story)
-    first, second = site.told
+    run(scenario)
+    first, second = app.fed
     assert isinstance(first, CommitBlock)
     assert isinstance(second, CommitBlock)
     assert (first.txs, first.size) == (4, sum(map(len, readies)))
@@ -267,11 +263,11 @@ def test_a_committed_block_is_told_with_its_size(world: World, tmp_path: Path) -
     assert second == CommitBlock(0, 0, 0.0, ())
 
 
-# --- snapshots ------------------------------------------------------------------------------------
+# Snapshots
 
 
-async def rounds_of(chain: Chain, world: World) -> None:
-    """One round, so that a snapshot exists."""
+async def play_round(chain: Chain, world: World) -> None:
+    """Play one round, so that a snapshot exists."""
     groups: list[list[bytes]] = [
         [world.ready(name) for name in world.names],
         [world.commit(name, 0) for name in world.names],
@@ -282,21 +278,21 @@ async def rounds_of(chain: Chain, world: World) -> None:
         for tx in txs:
             await chain.submit(tx)
         await chain.order()
-        world.state = chain.nodes[0].site.application.state
+        world.state = chain.nodes[0].app.application.state
 
 
-def test_a_snapshot_is_offered_once_two_blocks_follow_and_brings_a_joiner_up(
+def test_a_snapshot_is_offered_after_two_more_blocks_and_restores_a_peer(
     world: World, tmp_path: Path
 ) -> None:
-    chain = Chain([at(world, tmp_path, 0.05)])
-    joiner = Site(world.genesis, tmp_path / "joiner")
+    chain = Chain([app_server(world, tmp_path, 0.05)])
+    joiner = AppServer(world.genesis, tmp_path / "joiner")
 
-    async def story() -> None:
+    async def scenario() -> None:
         await chain.start()
-        await rounds_of(chain, world)
+        await play_round(chain, world)
         (node,) = chain.nodes
         for height, count in ((4, 0), (5, 0), (6, 1)):
-            assert node.site.application.info().last_height == height
+            assert node.app.application.info().last_height == height
             listed = await node.ask("snapshot", "list_snapshots")
             assert len(listed.snapshots) == count
             await chain.order()
@@ -306,16 +302,16 @@ def test_a_snapshot_is_offered_once_two_blocks_follow_and_brings_a_joiner_up(
         link = await Connection.open(joiner.address)
         await _restore(node, link, snapshot, app_hash)
         assert joiner.application.info().last_height == snapshot.height == 4
-        assert joiner.told == [SnapshotRestored()]
+        assert joiner.fed == [SnapshotRestored()]
         await joiner.down()
         await joiner.up()  # before the next block: the snapshot must have been saved
         other = Node(joiner)
         await other.up(chain.blocks)
-        assert joiner.saved == node.site.saved
+        assert joiner.saved == node.app.saved
         await chain.stop()
         await joiner.down()
 
-    run(story)
+    run(scenario)
 
 
 async def _restore(node: Node, link: Connection, snapshot: Any, app_hash: bytes) -> None:
@@ -336,15 +332,15 @@ async def _restore(node: Node, link: Connection, snapshot: Any, app_hash: bytes)
     assert (await node.ask("snapshot", "load_snapshot_chunk", none)).chunk == b""
 
 
-def test_a_listed_snapshot_is_given_out_after_rounds_have_ended(
+def test_a_listed_snapshot_stays_available_after_later_rounds(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A joiner listens for 5 s before it asks for one; the application keeps two."""
-    chain = Chain([at(world, tmp_path, 0.05)])
+    """A syncing peer spends 5 s on discovery, and the application keeps only two snapshots."""
+    chain = Chain([app_server(world, tmp_path, 0.05)])
 
-    async def story() -> None:
+    async def scenario() -> None:
         await chain.start()
-        await rounds_of(chain, world)
+        await play_round(chain, world)
         (node,) = chain.nodes
         await chain.order()
         await chain.order()
@@ -352,31 +348,31 @@ def test_a_listed_snapshot_is_given_out_after_rounds_have_ended(
         wanted = pb.RequestLoadSnapshotChunk(height=snapshot.height, format=1, chunk=0)
         chunk = (await node.ask("snapshot", "load_snapshot_chunk", wanted)).chunk
         assert chunk
-        application: Any = node.site.application
+        application: Any = node.app.application
         application._snapshots.clear()
         assert (await node.ask("snapshot", "list_snapshots")).snapshots == []
         assert (await node.ask("snapshot", "load_snapshot_chunk", wanted)).chunk == chunk
-        monkeypatch.setattr(calls, "OFFER_SECONDS", -1.0)
+        monkeypatch.setattr(handlers, "OFFER_SECONDS", -1.0)
         await node.ask("snapshot", "list_snapshots")
         assert (await node.ask("snapshot", "load_snapshot_chunk", wanted)).chunk == b""
         await chain.stop()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_false_snapshot_is_rejected_and_changes_nothing(world: World, tmp_path: Path) -> None:
-    site = at(world, tmp_path, 0.0)
+def test_an_invalid_snapshot_is_rejected_and_changes_nothing(world: World, tmp_path: Path) -> None:
+    app = app_server(world, tmp_path, 0.0)
 
-    async def story() -> None:
-        node = await alone(site)
+    async def scenario() -> None:
+        node = await start_node(app)
         call = pb.RequestOfferSnapshot(
             snapshot=pb.Snapshot(height=4, format=1, chunks=1), app_hash=bytes(32)
         )
         assert (await node.ask("snapshot", "offer_snapshot", call)).result == 1
         chunk = pb.RequestApplySnapshotChunk(index=0, chunk=b"false")
         assert (await node.ask("snapshot", "apply_snapshot_chunk", chunk)).result == 5
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert site.application.info().last_height == 0
-    assert site.told == []
+    run(scenario)
+    assert app.application.info().last_height == 0
+    assert app.fed == []

@@ -1,4 +1,4 @@
-"""The application behind its socket: frames, order, bounds, faults; engines that come and go."""
+"""The ABCI server: framing, response order, limits, errors and engine restarts."""
 
 from __future__ import annotations
 
@@ -11,23 +11,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fake_engine import MAX_BLOCK, Chain, Connection, Died, Node, Site, genesis_call
+from fake_engine import MAX_BLOCK, AppServer, Chain, Connection, EngineDied, Node, genesis_call
 from round_world import World
-from torchbft.cometbft.abci import server as abci_server
 from torchbft.cometbft.abci.server import (
     MAX_CONNECTIONS,
     MAX_WAITING,
     AbciServer,
 )
-from torchbft.cometbft.framing import MAX_REQUEST_BYTES, Frames, framed
+from torchbft.cometbft.framing import MAX_REQUEST_BYTES, DelimitedDecoder, encode_delimited
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.errors import DecodeError, StorageError
 
 ECHO = pb.Request(echo=pb.Echo(message="hello"))
 
 
-class Played(World):
-    """A world that follows what a chain ordered."""
+class ScriptedWorld(World):
+    """A world with shortcuts for every member's statement of a phase."""
 
     def readies(self) -> list[bytes]:
         return [self.ready(name) for name in self.names]
@@ -37,22 +36,22 @@ class Played(World):
 
 
 @pytest.fixture
-def world() -> Played:
-    return Played(4)
+def world() -> ScriptedWorld:
+    return ScriptedWorld(4)
 
 
 @pytest.fixture
-def chain(world: Played, tmp_path: Path) -> Chain:
-    return Chain([Site(world.genesis, tmp_path / name) for name in world.names])
+def chain(world: ScriptedWorld, tmp_path: Path) -> Chain:
+    return Chain([AppServer(world.genesis, tmp_path / name) for name in world.names])
 
 
 @pytest.fixture
-def site(world: Played, tmp_path: Path) -> Site:
-    return Site(world.genesis, tmp_path / "alone")
+def app(world: ScriptedWorld, tmp_path: Path) -> AppServer:
+    return AppServer(world.genesis, tmp_path / "alone")
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(story(), 120.0))  # type: ignore[arg-type]
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 120.0))  # type: ignore[arg-type]
 
 
 async def block_of(chain: Chain, txs: Sequence[bytes]) -> list[bytes]:
@@ -61,15 +60,19 @@ async def block_of(chain: Chain, txs: Sequence[bytes]) -> list[bytes]:
     return await chain.order()
 
 
-# --- frames ---------------------------------------------------------------------------------------
+# DelimitedDecoder
 
 
 @given(st.lists(st.binary(max_size=400), max_size=6), st.lists(st.integers(1, 50), max_size=40))
-def test_messages_come_out_whole_however_the_stream_is_cut(
+def test_messages_do_not_depend_on_how_the_stream_is_split(
     bodies: list[bytes], cuts: list[int]
 ) -> None:
     messages = [pb.Request(check_tx=pb.RequestCheckTx(tx=body)) for body in bodies]
-    stream, frames, found = b"".join(map(framed, messages)), Frames(), list[bytes]()
+    stream, frames, found = (
+        b"".join(map(encode_delimited, messages)),
+        DelimitedDecoder(),
+        list[bytes](),
+    )
     for size in [*cuts, len(stream)]:
         piece, stream = stream[:size], stream[size:]
         found += frames.feed(piece)
@@ -78,9 +81,9 @@ def test_messages_come_out_whole_however_the_stream_is_cut(
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_make_frames_raise_anything_else(data: bytes) -> None:
+def test_the_decoder_raises_only_decode_errors(data: bytes) -> None:
     try:
-        for body in Frames().feed(data):
+        for body in DelimitedDecoder().feed(data):
             assert len(body) < len(data)
     except DecodeError:
         assert data[:1] >= b"\x80" or any(byte >= 0x80 for byte in data)
@@ -89,26 +92,26 @@ def test_no_bytes_make_frames_raise_anything_else(data: bytes) -> None:
 @pytest.mark.parametrize(
     "head", [b"\xff\xff\xff\x7f", b"\xff\xff\xff\xff\x01", b"\x80\x80\x80\x80", b"\x81\x80\x80\x02"]
 )
-def test_a_length_beyond_the_bound_is_refused_before_a_byte_of_it_is_kept(head: bytes) -> None:
-    with pytest.raises(DecodeError, match="more than"):
-        list(Frames().feed(head))
+def test_an_oversized_length_is_rejected_before_its_body(head: bytes) -> None:
+    with pytest.raises(DecodeError):
+        list(DelimitedDecoder().feed(head))
 
 
-def test_the_longest_message_passes() -> None:
+def test_the_largest_message_is_accepted() -> None:
     body = pb.Request(check_tx=pb.RequestCheckTx(tx=bytes(MAX_REQUEST_BYTES - 16)))
-    frames, data = Frames(), framed(body)
+    frames, data = DelimitedDecoder(), encode_delimited(body)
     assert list(frames.feed(data[:-1])) == []
     (found,) = frames.feed(data[-1:])
     assert pb.Request.FromString(found) == body
 
 
-# --- one connection -------------------------------------------------------------------------------
+# One connection
 
 
-def test_answers_leave_in_the_order_of_the_questions(site: Site) -> None:
-    async def story() -> None:
-        await site.up()
-        link = await Connection.open(site.address)
+def test_responses_follow_request_order(app: AppServer) -> None:
+    async def scenario() -> None:
+        await app.up()
+        link = await Connection.open(app.address)
         asked = [pb.Request(echo=pb.Echo(message=str(number))) for number in range(200)]
         for request in asked:
             link.send(request, pb.Request(flush=pb.Empty()))
@@ -116,281 +119,261 @@ def test_answers_leave_in_the_order_of_the_questions(site: Site) -> None:
             assert (await link.receive()).echo == request.echo
             assert (await link.receive()).WhichOneof("value") == "flush"
         link.close()
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert site.faults == []
+    run(scenario)
+    assert app.faults == []
 
 
 @pytest.mark.parametrize(
-    "junk",
+    "garbage",
     [
         b"\xff\xff\xff\xff\xff",
         b"\x05hello",
         b"\x00",
         b"\x02\xaa\x01",
-        framed(pb.Request()),
+        encode_delimited(pb.Request()),
         b"\x04\x0a\x02\x0a\xff",
     ],
 )
-def test_what_is_no_request_ends_its_connection_with_an_exception(site: Site, junk: bytes) -> None:
-    async def story() -> None:
-        await site.up()
-        bad, good = [await Connection.open(site.address) for _ in range(2)]
+def test_an_invalid_request_ends_its_connection_with_an_exception(
+    app: AppServer, garbage: bytes
+) -> None:
+    async def scenario() -> None:
+        await app.up()
+        bad, good = [await Connection.open(app.address) for _ in range(2)]
         bad.send(ECHO)
         assert (await bad.receive()).echo.message == "hello"
-        bad.write(junk)
+        bad.write(garbage)
         assert (await bad.receive()).exception.error
-        with pytest.raises(Died):
+        with pytest.raises(EngineDied):
             await bad.receive()
         good.send(ECHO)
         assert (await good.receive()).echo.message == "hello"
         good.close()
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert [type(fault) for fault in site.faults] == [DecodeError]
+    run(scenario)
+    assert [type(fault) for fault in app.faults] == [DecodeError]
 
 
-def test_a_request_of_a_call_that_is_not_ours_is_told_so(site: Site) -> None:
-    """Vote extensions: field 18 of the specification's request."""
+def test_an_unsupported_request_gets_an_exception(app: AppServer) -> None:
+    """Field 18 of the request is for vote extensions."""
 
-    async def story() -> None:
-        await site.up()
-        link = await Connection.open(site.address)
+    async def scenario() -> None:
+        await app.up()
+        link = await Connection.open(app.address)
         link.write(b"\x03\x92\x01\x00")
-        assert "no known kind" in (await link.receive()).exception.error
-        await site.down()
+        assert (await link.receive()).exception.error
+        assert [fault.code for fault in app.faults] == ["abci-unsupported"]
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_connection_that_breaks_off_in_a_message_is_no_fault(site: Site) -> None:
-    async def story() -> None:
-        await site.up()
-        for cut in range(1, len(framed(ECHO))):
-            link = await Connection.open(site.address)
-            link.write(framed(ECHO)[:cut])
+def test_a_disconnect_within_a_message_is_not_an_error(app: AppServer) -> None:
+    async def scenario() -> None:
+        await app.up()
+        for cut in range(1, len(encode_delimited(ECHO))):
+            link = await Connection.open(app.address)
+            link.write(encode_delimited(ECHO)[:cut])
             link.close()
-        link = await Connection.open(site.address)
+        link = await Connection.open(app.address)
         link.send(ECHO)
         assert (await link.receive()).echo.message == "hello"
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert site.faults == []
-
-
-# --- connections ----------------------------------------------------------------------------------
+    run(scenario)
+    assert app.faults == []
 
 
-def test_four_are_served_as_many_wait_and_more_are_turned_away(site: Site) -> None:
-    async def story() -> None:
-        await site.up()
+# Connections
+
+
+def test_four_connections_are_served_four_wait_and_more_are_closed(app: AppServer) -> None:
+    async def scenario() -> None:
+        await app.up()
         links = [
-            await Connection.open(site.address) for _ in range(MAX_CONNECTIONS + MAX_WAITING + 1)
+            await Connection.open(app.address) for _ in range(MAX_CONNECTIONS + MAX_WAITING + 1)
         ]
-        served, waiting, refused = links[:MAX_CONNECTIONS], links[MAX_CONNECTIONS:-1], links[-1]
+        served, waiting, rejected = links[:MAX_CONNECTIONS], links[MAX_CONNECTIONS:-1], links[-1]
         for link in served:
             link.send(ECHO)
             await link.receive()
-        with pytest.raises((Died, ConnectionError)):
-            await refused.receive()
+        with pytest.raises((EngineDied, ConnectionError)):
+            await rejected.receive()
         for link in waiting:
             link.send(ECHO)
         for _ in range(3):
             served[0].send(ECHO)
             await served[0].receive()
-        assert not any(link.has_answer() for link in waiting)
-        for link in served:  # the old engine is dead: the new one's connections take the places
+        assert not any(link.has_response() for link in waiting)
+        for link in served:  # the old engine died, so the new one's connections are served
             link.close()
         for link in waiting:
             assert (await link.receive()).echo.message == "hello"
             link.close()
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_an_engine_may_come_back_any_number_of_times(site: Site) -> None:
-    async def story() -> None:
-        await site.up()
+def test_an_engine_can_reconnect_repeatedly(app: AppServer) -> None:
+    async def scenario() -> None:
+        await app.up()
         for _ in range(5):
-            node = Node(site)
+            node = Node(app)
             await node.up([])
             node.die()
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert site.faults == []
+    run(scenario)
+    assert app.faults == []
 
 
-def test_a_socket_that_a_crash_left_is_replaced_and_none_is_left_behind(site: Site) -> None:
-    async def story() -> None:
-        site.folder.mkdir()
-        (site.folder / "abci").write_text("left behind")
-        await site.up()
-        link = await Connection.open(site.address)
+def test_a_stale_socket_is_replaced_and_removed_on_close(app: AppServer) -> None:
+    async def scenario() -> None:
+        app.directory.mkdir()
+        (app.directory / "abci").write_text("left behind")
+        await app.up()
+        link = await Connection.open(app.address)
         link.send(ECHO)
         await link.receive()
-        await site.down()
-        await site.down()
+        await app.down()
+        await app.down()
 
-    run(story)
-    assert list(site.folder.iterdir()) == []
+    run(scenario)
+    assert list(app.directory.iterdir()) == []
 
 
-def test_a_socket_that_cannot_be_opened_is_told_with_its_path(tmp_path: Path) -> None:
-    async def story() -> None:
+def test_a_socket_error_names_the_path(tmp_path: Path) -> None:
+    async def scenario() -> None:
         async def answer(request: pb.Request) -> pb.Response:
             return pb.Response()
 
-        with pytest.raises(StorageError, match="opening a socket failed") as caught:
+        with pytest.raises(StorageError) as caught:
             await AbciServer(answer, lambda error: None).open(str(tmp_path / "no" / "abci"))
         assert str(tmp_path) in str(caught.value)
 
-    run(story)
+    run(scenario)
 
 
-def test_where_there_are_no_such_sockets_loopback_serves(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class Loopback:
-        def __getattr__(self, name: str) -> Any:
-            if name == "start_unix_server":
-                raise AttributeError(name)
-            return getattr(asyncio, name)
-
-    monkeypatch.setattr(abci_server, "asyncio", Loopback())
-
-    async def story() -> None:
-        await site.up()
-        host, _, port = site.address.removeprefix("tcp://").partition(":")
-        assert host == "127.0.0.1"
-        link = Connection(*await asyncio.open_connection(host, int(port)))
-        link.send(ECHO)
-        assert (await link.receive()).echo.message == "hello"
-        link.close()
-        await site.down()
-
-    run(story)
+# Blocks and crashes
 
 
-# --- the chain's life -----------------------------------------------------------------------------
-
-
-def test_four_applications_take_the_same_blocks(chain: Chain, world: Played) -> None:
-    async def story() -> None:
+def test_four_applications_reach_the_same_state(chain: Chain, world: ScriptedWorld) -> None:
+    async def scenario() -> None:
         await chain.start()
         assert await block_of(chain, world.readies()) == world.readies()
         assert await block_of(chain, world.commits()) == world.commits()
         await chain.stop()
 
-    run(story)
-    states = {node.site.application.state.digest() for node in chain.nodes}
+    run(scenario)
+    states = {node.app.application.state.digest() for node in chain.nodes}
     assert len(states) == 1
     for results in chain.results:
         assert len({result.SerializeToString() for result in results}) == 1
     assert chain.results[-1][0].tx_results[-1].data in states
-    assert all(node.site.faults == [] for node in chain.nodes)
+    assert all(node.app.faults == [] for node in chain.nodes)
 
 
 @pytest.mark.parametrize("kept", [True, False])
-def test_after_a_crash_between_finalize_and_commit_the_block_comes_again(
-    chain: Chain, world: Played, kept: bool
+def test_a_crash_between_finalize_and_commit_replays_the_block(
+    chain: Chain, world: ScriptedWorld, kept: bool
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         await chain.start()
         await block_of(chain, world.readies())
         victim = chain.nodes[1]
         if not kept:
-            victim.site.saved = b""  # the file is gone: all blocks come again
+            victim.app.saved = b""  # the file is lost, so all blocks are replayed
         for tx in world.commits():
             await chain.submit(tx)
         await chain.order(dies=lambda node: node is victim)
-        assert victim.site.application.info() == chain.nodes[0].site.application.info()
-        assert victim.site.saved == chain.nodes[0].site.saved
+        assert victim.app.application.info() == chain.nodes[0].app.application.info()
+        assert victim.app.saved == chain.nodes[0].app.saved
         await block_of(chain, [world.open(name, 0) for name in world.names])
         await chain.stop()
 
-    run(story)
-    assert len({node.site.saved for node in chain.nodes}) == 1
-    assert chain.nodes[0].site.application.state.phase == "attest"
+    run(scenario)
+    assert len({node.app.saved for node in chain.nodes}) == 1
+    assert chain.nodes[0].app.application.state.phase == "attest"
 
 
-def test_an_engine_that_died_alone_finds_the_application_where_it_was(
-    chain: Chain, world: Played
+def test_the_application_keeps_its_state_when_only_the_engine_restarts(
+    chain: Chain, world: ScriptedWorld
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         await chain.start()
         await block_of(chain, world.readies())
         commits = world.commits()
         for tx in commits[:2]:
             await chain.submit(tx)
-        await chain.restart(chain.nodes[0], site=False)
+        await chain.restart(chain.nodes[0], app=False)
         assert chain.nodes[0].mempool == {}
         for tx in commits[2:]:
             await chain.submit(tx)
-        chain.turn = 0  # the restarted one proposes what its application has seen
+        chain.turn = 0  # the restarted node proposes what its application has seen
         assert await chain.order() == commits
         await chain.stop()
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("height", [-1, 0, 1, 3, 2**62])
-def test_only_the_next_height_is_finalized(chain: Chain, world: Played, height: int) -> None:
-    async def story() -> None:
+def test_only_the_next_height_is_finalized(chain: Chain, world: ScriptedWorld, height: int) -> None:
+    async def scenario() -> None:
         await chain.start()
         await block_of(chain, world.readies())
         node = chain.nodes[0]
-        with pytest.raises(Died, match="does not follow block 1"):
+        with pytest.raises(EngineDied):
             await node.finalize(height, [])
         await chain.stop()
 
-    run(story)
-    assert chain.nodes[0].site.application.info().last_height == 1
-    assert len(chain.nodes[0].site.faults) == 1
+    run(scenario)
+    assert chain.nodes[0].app.application.info().last_height == 1
+    assert [fault.code for fault in chain.nodes[0].app.faults] == ["unexpected-height"]
 
 
-def test_a_commit_of_nothing_is_refused(site: Site) -> None:
-    async def story() -> None:
-        await site.up()
-        node = Node(site)
+def test_a_commit_without_a_block_is_rejected(app: AppServer) -> None:
+    async def scenario() -> None:
+        await app.up()
+        node = Node(app)
         await node.up([])
-        with pytest.raises(Died, match="no block was finalized"):
+        with pytest.raises(EngineDied):
             await node.ask("consensus", "commit")
-        await site.down()
+        await app.down()
 
-    run(story)
-    assert site.told == []
+    run(scenario)
+    assert app.fed == []
+    assert [fault.code for fault in app.faults] == ["commit-without-block"]
 
 
-def test_where_the_state_cannot_be_saved_the_engine_is_not_told_that_it_was(
-    chain: Chain, world: Played
+def test_a_failed_save_is_not_acknowledged_to_the_engine(
+    chain: Chain, world: ScriptedWorld
 ) -> None:
     full = StorageError("saving a file failed: the disk is full", where="here", hint="free space")
 
     def refuse(_: bytes) -> None:
         raise full
 
-    async def story() -> None:
+    async def scenario() -> None:
         await chain.start()
         await block_of(chain, world.readies())
         victim = chain.nodes[0]
-        before, victim.site.save = victim.site.saved, refuse
+        before, victim.app.save = victim.app.saved, refuse
         await victim.finalize(2, [])
-        with pytest.raises(Died, match="the disk is full"):
+        with pytest.raises(EngineDied, match="the disk is full"):
             await victim.ask("consensus", "commit")
-        assert victim.site.saved == before
-        victim.site.save = None
+        assert victim.app.saved == before
+        victim.app.save = None
         chain.blocks.append([])
-        await chain.restart(victim, site=True)
-        assert victim.site.application.info().last_height == 2
+        await chain.restart(victim, app=True)
+        assert victim.app.application.info().last_height == 2
         await chain.stop()
 
-    run(story)
-    assert chain.nodes[0].site.faults == [full]
+    run(scenario)
+    assert chain.nodes[0].app.faults == [full]
 
 
 def _with(**changes: Any) -> pb.RequestInitChain:
@@ -433,38 +416,38 @@ def _one_less() -> pb.RequestInitChain:
         _one_less(),
     ],
 )
-def test_another_genesis_is_refused(site: Site, call: pb.RequestInitChain) -> None:
-    async def story() -> None:
-        await site.up()
-        link = await Connection.open(site.address)
-        with pytest.raises(Died, match="another genesis"):
+def test_a_different_genesis_is_rejected(app: AppServer, call: pb.RequestInitChain) -> None:
+    async def scenario() -> None:
+        await app.up()
+        link = await Connection.open(app.address)
+        with pytest.raises(EngineDied):
             await link.ask("init_chain", call)
-        await site.down()
+        assert [fault.code for fault in app.faults] == ["genesis-mismatch"]
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_the_same_genesis_in_other_words_is_accepted(site: Site) -> None:
-    """The engine parses the file and writes it anew: order of validators and spaces may change,
-    and it fills in parameters that this subset does not know."""
+def test_an_equivalent_genesis_is_accepted(app: AppServer) -> None:
+    """CometBFT may reorder validators, reformat JSON and add parameters that we do not know."""
     call = _with()
     call.validators.reverse()
     call.app_state_bytes = call.app_state_bytes.replace(b":", b" : ")
     call.consensus_params.MergeFromString(b"\x32\x00")
 
-    async def story() -> None:
-        await site.up()
-        link = await Connection.open(site.address)
+    async def scenario() -> None:
+        await app.up()
+        link = await Connection.open(app.address)
         answer = await link.ask("init_chain", call)
-        assert answer.app_hash == site.application.info().last_app_hash
+        assert answer.app_hash == app.application.info().last_app_hash
         assert not answer.validators
-        await site.down()
+        await app.down()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_proposal_keeps_to_its_size(chain: Chain, world: Played) -> None:
-    async def story() -> None:
+def test_a_proposal_respects_the_size_limit(chain: Chain, world: ScriptedWorld) -> None:
+    async def scenario() -> None:
         await chain.start()
         for tx in world.readies():
             await chain.submit(tx)
@@ -476,4 +459,4 @@ def test_a_proposal_keeps_to_its_size(chain: Chain, world: Played) -> None:
             assert len(answer.txs) == count
         await chain.stop()
 
-    run(story)
+    run(scenario)

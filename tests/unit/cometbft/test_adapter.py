@@ -1,4 +1,4 @@
-"""What a node hands to its engine, when, and what it does while there is none."""
+"""The adapter: which transactions it submits to the engine, and its startup and shutdown order."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from fake_engine import PAUSE, Connection, Died, genesis_call, turns, until
+from fake_engine import PAUSE, Connection, EngineDied, genesis_call, turns, until
 from round_world import World
-from torchbft.cometbft import adapter as orderers
+from torchbft.cometbft import adapter
 from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.adapter import CometBftAdapter
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.cometbft.rpc.client import RpcError, Submitted
+from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.errors import ConfigError, DecodeError, TorchbftError
 from torchbft.primitives.ids import Height
 from torchbft.protocols.peer import CommitBlock, EngineStarted
@@ -22,40 +22,40 @@ from torchbft.protocols.round.application import RoundApplication
 
 
 class StubEngine:
-    """Notes what it is given; answers as it is told to."""
+    """Records calls and returns a configurable result."""
 
-    def __init__(self, folder: Path) -> None:
-        self.abci_socket = str(folder / "abci")
+    def __init__(self, directory: Path) -> None:
+        self.abci_socket = str(directory / "abci")
         self.rpc = self.process = self
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.submitted: list[bytes] = []
-        self.life: list[str] = []
-        self.answer: TorchbftError | Submitted = Submitted(0, "")
-        self.asks: Callable[[bytes], Awaitable[None]] | None = None
+        self.lifecycle: list[str] = []
+        self.answer: TorchbftError | SubmitResult = SubmitResult(0, "")
+        self.on_submit: Callable[[bytes], Awaitable[None]] | None = None
         self.up = True
 
     async def start(self) -> None:
-        assert Path(self.abci_socket).exists(), "the application is served first"
-        self.life.append("start")
+        assert Path(self.abci_socket).exists(), "the ABCI server starts first"
+        self.lifecycle.append("start")
 
     async def ready(self) -> None:
         if not self.up:
-            raise RpcError("the engine does not answer", where="status")
+            raise RpcError("no response", where="status")
 
     async def stop(self) -> None:
-        assert Path(self.abci_socket).exists(), "and to the end"
-        self.life.append("stop")
+        assert Path(self.abci_socket).exists(), "the ABCI server stops last"
+        self.lifecycle.append("stop")
 
     def remove_sockets(self) -> None:
         assert not Path(self.abci_socket).exists()
-        self.life.append("clear")
+        self.lifecycle.append("clear")
 
-    async def submit(self, tx: bytes) -> Submitted:
+    async def submit(self, tx: bytes) -> SubmitResult:
         self.submitted.append(tx)
         if isinstance(self.answer, TorchbftError):
             raise self.answer
-        if self.asks is not None:
-            await self.asks(tx)
+        if self.on_submit is not None:
+            await self.on_submit(tx)
         return self.answer
 
 
@@ -76,47 +76,46 @@ class StubFollower:
             raise self.error
 
 
-class Bench:
-    """An orderer over stubs, and four members' statements."""
+class Harness:
+    """An adapter over stubs, with the statements of four members."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.world = World(4)
-        self.abci_socket = RoundApplication(self.world.genesis)
-        self.engine, self.follower = StubEngine(folder), StubFollower()
+        self.application = RoundApplication(self.world.genesis)
+        self.engine, self.follower = StubEngine(directory), StubFollower()
         self.fed: list[object] = []
         self.notices: list[str] = []
-        self.calls = AbciHandlers(
+        self.handlers = AbciHandlers(
             self.application,
             genesis_call(self.world.genesis),
             frozenset,
-            wait=0.0,
-            tell=self._tell,
-            seat_power=10,
+            proposal_wait=0.0,
+            feed=self._feed,
         )
-        self.orderer = CometBftAdapter(
+        self.adapter = CometBftAdapter(
             self.engine,
-            self.calls,
+            self.handlers,
             self.fed.append,
             self.notices.append,
             self.follower,  # type: ignore[arg-type]
         )
-        self.engine.asks = self.looked_at
+        self.engine.on_submit = self.check_txs
         self.readies = [self.world.ready(name) for name in self.world.names]
 
-    def _tell(self, event: object) -> None:
+    def _feed(self, event: object) -> None:
         if isinstance(event, CommitBlock):
             self.application.commit()
 
     def order(self, *txs: bytes) -> None:
         for tx in txs:
             self.application.check_tx(tx)
-            self.orderer.on_tx_admitted()
+            self.adapter.on_tx_admitted()
 
     async def ask(self, kind: str, message: object = None) -> None:
-        await self.calls.answer(pb.Request(**{kind: message or pb.Empty()}))  # type: ignore[arg-type]
+        await self.handlers.answer(pb.Request(**{kind: message or pb.Empty()}))  # type: ignore[arg-type]
 
-    async def looked_at(self, *txs: bytes) -> None:
-        """The engine has these and asks about them."""
+    async def check_txs(self, *txs: bytes) -> None:
+        """Have the engine call ``check_tx`` for these transactions."""
         for tx in txs:
             await self.ask("check_tx", pb.RequestCheckTx(tx=tx))
 
@@ -126,291 +125,297 @@ class Bench:
         await self.ask("commit")
 
 
-async def settled(bench: Bench) -> None:
-    await until(lambda: not bench.calls.look.is_set() and not bench.calls.lacking())
+async def drained(harness: Harness) -> None:
+    await until(
+        lambda: (
+            not harness.handlers.mempool_changed.is_set() and not harness.handlers.txs_to_submit()
+        )
+    )
 
 
 @pytest.fixture
-def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Runs a story about an orderer that was started."""
-    for name in ("RETRY_SECONDS", "FOLLOW_SECONDS"):
-        monkeypatch.setattr(orderers, name, PAUSE)
+def run_adapter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that runs a scenario against a started adapter."""
+    for name in ("RETRY_SECONDS", "FOLLOW_DELAY_SECONDS"):
+        monkeypatch.setattr(adapter, name, PAUSE)
 
-    def run(story: Callable[[Bench], Awaitable[None]]) -> None:
-        async def told() -> None:
-            made = Bench(tmp_path)
-            await made.orderer.start()
+    def run(scenario: Callable[[Harness], Awaitable[None]]) -> None:
+        async def main() -> None:
+            harness = Harness(tmp_path)
+            await harness.adapter.start()
             try:
-                await story(made)
+                await scenario(harness)
             finally:
-                await made.orderer.stop()
-            assert made.engine.life == ["start", "stop", "clear"]
+                await harness.adapter.stop()
+            assert harness.engine.lifecycle == ["start", "stop", "clear"]
 
-        asyncio.run(told())
+        asyncio.run(main())
 
     return run
 
 
-Run = Callable[[Callable[[Bench], Awaitable[None]]], None]
+Run = Callable[[Callable[[Harness], Awaitable[None]]], None]
 
 
-def test_the_engine_gets_one_transaction_to_begin_a_block_with(bench: Run) -> None:
-    """Its proposal asks the application for the rest."""
+def test_one_transaction_is_submitted_to_start_a_block(run_adapter: Run) -> None:
+    """The proposal gets the others from the application."""
 
-    async def story(here: Bench) -> None:
-        here.order(*here.readies)
-        await settled(here)
-        assert here.engine.submitted == here.readies[:1]
-        await here.block(*here.readies)
-        commit = here.world.commit("peer-0", 0)
-        here.order(commit)
-        await settled(here)
-        assert here.engine.submitted == [here.readies[0], commit]
+    async def scenario(harness: Harness) -> None:
+        harness.order(*harness.readies)
+        await drained(harness)
+        assert harness.engine.submitted == harness.readies[:1]
+        await harness.block(*harness.readies)
+        commit = harness.world.commit("peer-0", 0)
+        harness.order(commit)
+        await drained(harness)
+        assert harness.engine.submitted == [harness.readies[0], commit]
 
-    bench(story)
-
-
-def test_an_engine_that_asked_about_a_transaction_needs_none(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        await here.looked_at(here.readies[2])
-        here.order(*here.readies)
-        await settled(here)
-        assert here.engine.submitted == []
-
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_what_is_on_the_ledger_is_not_handed_over(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        await here.block(*here.readies)
-        here.order(*here.readies)
-        await settled(here)
-        assert here.engine.submitted == []
+def test_nothing_is_submitted_if_the_engine_has_checked_a_transaction(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.check_txs(harness.readies[2])
+        harness.order(*harness.readies)
+        await drained(harness)
+        assert harness.engine.submitted == []
 
-    bench(story)
-
-
-def test_after_a_block_the_engine_gets_one_of_what_it_left_out(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        here.order(*here.readies)
-        await settled(here)
-        await here.block(here.readies[0])
-        await settled(here)
-        assert here.engine.submitted == here.readies[:2]
-
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_a_mempool_that_still_has_what_a_block_left_out_needs_none(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        here.order(*here.readies)
-        await settled(here)
-        await here.looked_at(here.readies[1])
-        await here.block(here.readies[0])
-        await here.looked_at(here.readies[1])  # again, as after each block
-        await settled(here)
-        assert here.engine.submitted == here.readies[:1]
+def test_finalized_transactions_are_not_submitted(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.block(*harness.readies)
+        harness.order(*harness.readies)
+        await drained(harness)
+        assert harness.engine.submitted == []
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_while_the_engine_is_down_transactions_wait_for_it(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        here.engine.answer = RpcError("the engine does not answer", where="submit")
-        here.order(here.readies[0])
-        await until(lambda: len(here.engine.submitted) > 2)
-        here.engine.answer = Submitted(0, "")
-        await settled(here)
-        assert set(here.engine.submitted) == {here.readies[0]}
+def test_a_leftover_transaction_is_submitted_after_a_block(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.order(*harness.readies)
+        await drained(harness)
+        await harness.block(harness.readies[0])
+        await drained(harness)
+        assert harness.engine.submitted == harness.readies[:2]
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_the_log_of_the_chain_follows_at_once_where_a_round_is_settled(
-    bench: Run, monkeypatch: pytest.MonkeyPatch
+def test_nothing_is_submitted_if_the_mempool_kept_a_leftover(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.order(*harness.readies)
+        await drained(harness)
+        await harness.check_txs(harness.readies[1])
+        await harness.block(harness.readies[0])
+        await harness.check_txs(harness.readies[1])  # again, as after each block
+        await drained(harness)
+        assert harness.engine.submitted == harness.readies[:1]
+
+    run_adapter(scenario)
+
+
+def test_submission_is_retried_while_the_engine_is_down(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.engine.answer = RpcError("no response", where="submit")
+        harness.order(harness.readies[0])
+        await until(lambda: len(harness.engine.submitted) > 2)
+        harness.engine.answer = SubmitResult(0, "")
+        await drained(harness)
+        assert set(harness.engine.submitted) == {harness.readies[0]}
+
+    run_adapter(scenario)
+
+
+def test_the_chain_log_is_extended_immediately_when_a_round_is_decided(
+    run_adapter: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A state is saved then, which nothing else proves."""
+    """A state is saved at that point, and only the chain log proves it."""
 
-    async def story(here: Bench) -> None:
-        monkeypatch.setattr(orderers, "FOLLOW_SECONDS", 1e6)
-        names = here.world.names
-        await here.block(*here.readies)
-        await here.block(*(here.world.commit(name, 0) for name in names))
-        await here.block(*(here.world.open(name, 0) for name in names))
-        assert here.application.state.phase == "attest"
-        await until(lambda: here.calls.committed.is_set())
+    async def scenario(harness: Harness) -> None:
+        monkeypatch.setattr(adapter, "FOLLOW_DELAY_SECONDS", 1e6)
+        names = harness.world.names
+        await harness.block(*harness.readies)
+        await harness.block(*(harness.world.commit(name, 0) for name in names))
+        await harness.block(*(harness.world.open(name, 0) for name in names))
+        assert harness.application.state.phase == "attest"
+        await until(lambda: harness.handlers.committed.is_set())
         turns = iter(range(50))
         await until(lambda: next(turns) == 49)
-        assert here.follower.calls == []
-        await here.block(*(here.world.attest(name, 0) for name in names))
-        await until(lambda: here.follower.calls == ["catch_up"])
+        assert harness.follower.calls == []
+        await harness.block(*(harness.world.attest(name, 0) for name in names))
+        await until(lambda: harness.follower.calls == ["catch_up"])
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_an_engine_that_is_down_is_not_asked_without_a_pause(
-    bench: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def story(here: Bench) -> None:
-        monkeypatch.setattr(orderers, "RETRY_SECONDS", 1e6)
-        here.engine.answer = RpcError("the engine does not answer", where="submit")
-        here.order(here.readies[0])
+def test_retries_are_delayed(run_adapter: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(harness: Harness) -> None:
+        monkeypatch.setattr(adapter, "RETRY_SECONDS", 1e6)
+        harness.engine.answer = RpcError("no response", where="submit")
+        harness.order(harness.readies[0])
         looks = iter(range(50))
         await until(lambda: next(looks) == 49)
-        assert len(here.engine.submitted) == 1
+        assert len(harness.engine.submitted) == 1
 
-    bench(story)
+    run_adapter(scenario)
 
 
 @pytest.mark.parametrize(
     "answer",
-    [RpcError("too large", where="submit", rpc_code=-32603), Submitted(1, "a false witness")],
+    [RpcError("too large", where="submit", rpc_code=-32603), SubmitResult(1, "invalid")],
 )
-def test_another_one_is_tried_where_the_engine_refuses(
-    bench: Run, answer: TorchbftError | Submitted
+def test_another_transaction_is_tried_after_a_rejection(
+    run_adapter: Run, answer: TorchbftError | SubmitResult
 ) -> None:
-    async def story(here: Bench) -> None:
-        here.engine.asks, here.engine.answer = None, answer
-        here.order(*here.readies)
-        await until(lambda: len(set(here.engine.submitted)) == 4)
-        here.engine.answer = Submitted(0, "")
-        await settled(here)
+    async def scenario(harness: Harness) -> None:
+        harness.engine.on_submit, harness.engine.answer = None, answer
+        harness.order(*harness.readies)
+        await until(lambda: len(set(harness.engine.submitted)) == 4)
+        harness.engine.answer = SubmitResult(0, "")
+        await drained(harness)
 
-    bench(story)
-
-
-def test_one_that_the_engine_has_is_enough(bench: Run) -> None:
-    """It then does not ask about it."""
-
-    async def story(here: Bench) -> None:
-        here.engine.asks, here.engine.answer = None, Submitted(0, "known", known=True)
-        here.order(*here.readies)
-        await settled(here)
-        assert here.engine.submitted == here.readies[:1]
-
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_each_engine_that_shakes_hands_and_answers_is_told_once(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        assert here.fed == []
-        link = await Connection.open(f"unix://{here.engine.application}")
+def test_a_duplicate_counts_as_submitted(run_adapter: Run) -> None:
+    """The engine does not call ``check_tx`` for it again."""
+
+    async def scenario(harness: Harness) -> None:
+        harness.engine.on_submit, harness.engine.answer = None, SubmitResult(0, "duplicate")
+        harness.order(*harness.readies)
+        await drained(harness)
+        assert harness.engine.submitted == harness.readies[:1]
+
+    run_adapter(scenario)
+
+
+def test_each_engine_start_is_reported_once(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        assert harness.fed == []
+        link = await Connection.open(harness.engine.abci_socket)
         await link.ask("info")
-        await until(lambda: here.fed == [EngineStarted()])
-        here.engine.up = False
+        await until(lambda: harness.fed == [EngineStarted()])
+        harness.engine.up = False
         await link.ask("info")
-        await until(lambda: not here.calls.greeted.is_set())
-        here.engine.up = True
+        await until(lambda: not harness.handlers.connected.is_set())
+        harness.engine.up = True
         await link.ask("info")
-        await until(lambda: len(here.fed) == 2)
+        await until(lambda: len(harness.fed) == 2)
         link.close()
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_an_engine_that_shakes_hands_has_forgotten_everything(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        await here.looked_at(*here.readies)
-        await here.ask("info")
-        here.order(here.readies[0])
-        await settled(here)
-        assert here.engine.submitted == [here.readies[0]]
+def test_a_handshake_resets_the_tracked_mempool(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.check_txs(*harness.readies)
+        await harness.ask("info")
+        harness.order(harness.readies[0])
+        await drained(harness)
+        assert harness.engine.submitted == [harness.readies[0]]
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_the_log_of_the_chain_follows_blocks_and_is_closed_before_the_engine(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        await here.block()
-        await until(lambda: "catch_up" in here.follower.calls)
-        await here.block()
-        await until(lambda: here.follower.calls.count("catch_up") == 2)
-        stop = here.engine.stop
+def test_the_chain_log_follows_blocks_and_closes_before_the_engine_stops(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        await harness.block()
+        await until(lambda: "catch_up" in harness.follower.calls)
+        await harness.block()
+        await until(lambda: harness.follower.calls.count("catch_up") == 2)
+        stop = harness.engine.stop
 
         async def stopping() -> None:
-            assert here.follower.calls[-1] == "close"
+            assert harness.follower.calls[-1] == "close"
             await stop()
 
-        here.engine.stop = stopping  # type: ignore[method-assign]
+        harness.engine.stop = stopping  # type: ignore[method-assign]
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_an_engine_lives_until_its_last_blocks_are_fetched_from_a_peer_that_stops(
-    bench: Run,
+def test_a_stopping_peer_keeps_its_engine_alive_until_the_last_blocks_are_fetched(
+    run_adapter: Run,
 ) -> None:
-    """Such a peer commits no block; an engine that hears so ends at once."""
+    """The peer commits no more blocks, and the error would make the engine exit immediately."""
 
-    async def story(here: Bench) -> None:
-        told: list[object] = []
-        here.calls._tell = told.append
-        another = await Connection.open(f"unix://{here.engine.application}")
-        link = await Connection.open(f"unix://{here.engine.application}")
+    async def scenario(harness: Harness) -> None:
+        fed: list[object] = []
+        harness.handlers._feed = fed.append
+        another = await Connection.open(harness.engine.abci_socket)
+        link = await Connection.open(harness.engine.abci_socket)
         height = Height(1)
-        await link.ask("finalize_block", pb.RequestFinalizeBlock(height=height, txs=here.readies))
+        await link.ask(
+            "finalize_block", pb.RequestFinalizeBlock(height=height, txs=harness.readies)
+        )
         asked = asyncio.ensure_future(link.ask("commit"))
-        close, stop = here.follower.close, here.engine.stop
+        close, stop = harness.follower.close, harness.engine.stop
 
         async def closing(seconds: float) -> None:
-            await until(lambda: bool(told))
-            await another.ask("info")  # by now there would be an answer
+            await until(lambda: bool(fed))
+            await another.ask("info")  # the commit would have returned by now
             assert not asked.done()
             await close(seconds)
 
         async def stopping() -> None:
-            with pytest.raises(Died, match="not committed"):
+            with pytest.raises(EngineDied, match="not committed"):
                 await asked
             link.close()
             another.close()
             await stop()
 
-        here.follower.close = closing  # type: ignore[method-assign]
-        here.engine.stop = stopping  # type: ignore[method-assign]
+        harness.follower.close = closing  # type: ignore[method-assign]
+        harness.engine.stop = stopping  # type: ignore[method-assign]
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_a_chain_that_does_not_hold_is_told_once_and_stops_nothing(bench: Run) -> None:
-    async def story(here: Bench) -> None:
-        here.follower.error = DecodeError("block 1 is of height 2", where="chain.log", hint="look")
+def test_an_invalid_chain_is_logged_once_and_blocks_nothing(run_adapter: Run) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.follower.error = DecodeError(
+            "block 1 is of height 2", where="chain.log", hint="look"
+        )
         for count in range(1, 4):
-            await here.block()
-            await until(lambda count=count: len(here.follower.calls) >= count)  # type: ignore[misc]
-        here.order(*here.readies)
-        await until(lambda: bool(here.engine.submitted))
-        assert len(here.notices) == 1
-        assert "block 1 is of height 2" in here.notices[0]
+            await harness.block()
+            await until(lambda count=count: len(harness.follower.calls) >= count)  # type: ignore[misc]
+        harness.order(*harness.readies)
+        await until(lambda: bool(harness.engine.submitted))
+        assert len(harness.notices) == 1
+        assert "block 1 is of height 2" in harness.notices[0]
 
-    bench(story)
+    run_adapter(scenario)
 
 
-def test_an_engine_that_does_not_start_is_an_error_and_leaves_no_socket(tmp_path: Path) -> None:
-    async def story() -> None:
-        here = Bench(tmp_path)
+def test_a_failed_start_raises_and_leaves_no_socket(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        harness = Harness(tmp_path)
 
         async def missing() -> None:
             raise ConfigError("CometBFT is not installed", hint="make cometbft")
 
-        here.engine.start = missing  # type: ignore[method-assign]
+        harness.engine.start = missing  # type: ignore[method-assign]
         with pytest.raises(ConfigError, match="not installed"):
-            await here.orderer.start()
-        await here.orderer.stop()
+            await harness.adapter.start()
+        await harness.adapter.stop()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_orderer_stops_in_whatever_turn_of_the_loop_a_round_is_settled(tmp_path: Path) -> None:
-    async def told(later: int) -> None:
-        here = Bench(tmp_path)
-        await here.orderer.start()
-        here.calls.committed.set()
-        await turns()  # by now the next look waits for the end of the round
-        here.calls.settled.set()
+def test_stop_completes_whenever_a_round_is_decided(tmp_path: Path) -> None:
+    async def main(later: int) -> None:
+        harness = Harness(tmp_path)
+        await harness.adapter.start()
+        harness.handlers.committed.set()
+        await turns()  # the follower now waits for the round to be decided
+        harness.handlers.round_decided.set()
         await turns(later)
         async with asyncio.timeout(5):
-            await here.orderer.stop()
-        assert here.engine.life == ["start", "stop", "clear"]
+            await harness.adapter.stop()
+        assert harness.engine.lifecycle == ["start", "stop", "clear"]
 
     for later in range(8):
-        asyncio.run(told(later))
+        asyncio.run(main(later))

@@ -1,4 +1,4 @@
-"""Which CometBFT is run, and what is said when it is not the right one."""
+"""Finding the CometBFT binary and checking its version."""
 
 from __future__ import annotations
 
@@ -7,26 +7,22 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from torchbft.cometbft import binary
-from torchbft.cometbft.binary import COMETBFT_VERSION, MODULE, find_binary, module_of
+from torchbft.cometbft.binary import COMETBFT_VERSION, MODULE, find_binary, read_main_module
 from torchbft.primitives.errors import ConfigError
+from torchbft.protocols.cometbft.varint import encode_varint
 
 ROOT = Path(__file__).resolve().parents[3]
-
-
-def varint(number: int) -> bytes:
-    out = b""
-    while number > 0x7F:
-        out, number = out + bytes([number & 0x7F | 0x80]), number >> 7
-    return out + bytes([number])
+UNREADABLE = "cometbft-unreadable"
 
 
 def go_program(module: str = MODULE, version: str = COMETBFT_VERSION, flags: int = 2) -> bytes:
-    """A file with the build information of a Go program in its middle."""
+    """Return a file that embeds the build information of a Go program."""
     lines = f"path\tx/cmd\nmod\t{module}\t{version}\th1:abc=\ndep\tother/mod\tv1.0.0\th1:def=\n"
     text = b"\x30" * 16 + lines.encode() + b"\xf9" * 16
     head = b"\xff Go buildinf:" + bytes([8, flags]) + bytes(16)
-    strings = varint(7) + b"go1.26." + varint(len(text)) + text
+    strings = encode_varint(7) + b"go1.26." + encode_varint(len(text)) + text
     return b"\x7fELF".ljust(4096, b"\0") + head + strings + bytes(100)
 
 
@@ -39,63 +35,64 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_module_version_is_read_from_the_file_itself(program: Path) -> None:
-    assert module_of(program) == (MODULE, "v0.40.0")
+def test_the_version_is_read_from_the_build_information(program: Path) -> None:
+    assert read_main_module(program) == (MODULE, "v0.40.0")
     assert find_binary() == program
 
 
-def test_the_pinned_version_is_that_of_the_makefile() -> None:
+def test_the_pinned_version_matches_the_makefile() -> None:
     found = re.search(r"^COMETBFT_VERSION := (.*)$", (ROOT / "Makefile").read_text(), re.M)
     assert found is not None
     assert found[1] == COMETBFT_VERSION
 
 
 @pytest.mark.parametrize(
-    ("content", "names"),
+    ("content", "code", "value"),
     [
-        (go_program(version="v0.38.17"), r"built of .*cometbft v0\.38\.17, this torchbft needs"),
-        (go_program(module="example.org/fork"), r"built of example\.org/fork v0\.40\.0"),
-        (go_program(version="(devel)"), r"\(devel\)"),
-        (go_program(flags=0), "no build information"),
-        (b"#!/bin/sh\necho v0.40.0\n", "no build information"),
-        (b"", "no Go program"),
-        (b"\0" + go_program(), "no build information"),
-        (go_program()[:4140], "damaged build information"),
-        (go_program().replace(b"\nmod\t", b"\nmad\t"), "names no module"),
-        (go_program().replace(varint(7) + b"go1", b"\xff\xff\xff\xff\xff\xff"), "damaged"),
-        (go_program().replace(varint(7) + b"go1", b"\xff\xff\xff\x7f"), "damaged"),
+        (go_program(version="v0.38.17"), "cometbft-version", "v0.38.17"),
+        (go_program(module="example.org/fork"), "cometbft-version", "example.org/fork"),
+        (go_program(version="(devel)"), "cometbft-version", "(devel)"),
+        (go_program(flags=0), UNREADABLE, ""),
+        (b"#!/bin/sh\necho v0.40.0\n", UNREADABLE, ""),
+        (b"", UNREADABLE, ""),
+        (b"\0" + go_program(), UNREADABLE, ""),
+        (go_program()[:4140], UNREADABLE, ""),
+        (go_program().replace(b"\nmod\t", b"\nmad\t"), UNREADABLE, ""),
+        (go_program().replace(encode_varint(7) + b"go1", b"\xff" * 6), UNREADABLE, ""),
+        (go_program().replace(encode_varint(7) + b"go1", b"\xff\xff\xff\x7f"), UNREADABLE, ""),
     ],
 )
-def test_another_program_is_refused_with_what_to_run(
-    program: Path, content: bytes, names: str
+def test_a_wrong_binary_is_rejected_with_an_install_hint(
+    program: Path, content: bytes, code: str, value: str
 ) -> None:
     program.write_bytes(content)
-    with pytest.raises(ConfigError, match=names) as caught:
+    with raises(ConfigError, code) as caught:
         find_binary()
     assert "make cometbft" in caught.value.hint
     assert str(program) in str(caught.value)
+    assert value in str(caught.value)
 
 
-def test_a_missing_binary_is_one_line_with_what_to_run(
+def test_a_missing_binary_is_reported_with_an_install_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(binary.BINARY_ENV_VAR, raising=False)
     monkeypatch.setattr(binary, "TOOLS", tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(ConfigError, match="not installed") as caught:
+    with raises(ConfigError, "cometbft-missing") as caught:
         find_binary()
     assert "\n" not in f"{caught.value} {caught.value.hint}"
     assert "make cometbft" in caught.value.hint
 
 
-def test_where_it_is_looked_for(
+def test_the_search_order_is_variable_tools_path(
     program: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tools, path = tmp_path / "tools", tmp_path / "bin"
-    for folder in (tools, path):
-        folder.mkdir()
-        (folder / "cometbft").write_bytes(go_program())
-        (folder / "cometbft").chmod(0o755)
+    for directory in (tools, path):
+        directory.mkdir()
+        (directory / "cometbft").write_bytes(go_program())
+        (directory / "cometbft").chmod(0o755)
     monkeypatch.setattr(binary, "TOOLS", tools)
     monkeypatch.setenv("PATH", str(path))
     assert find_binary() == program
@@ -105,10 +102,10 @@ def test_where_it_is_looked_for(
     assert find_binary() == path / "cometbft"
 
 
-def test_a_named_binary_that_is_not_there_or_may_not_run(program: Path) -> None:
+def test_a_named_binary_must_exist_and_be_executable(program: Path) -> None:
     program.chmod(0o644)
-    with pytest.raises(ConfigError, match="may not be executed"):
+    with raises(ConfigError, "cometbft-not-executable"):
         binary.check_version(program)
     program.unlink()
-    with pytest.raises(ConfigError, match="No such file"):
+    with raises(ConfigError, "cometbft-unreadable"):
         find_binary()

@@ -1,4 +1,4 @@
-"""A member's voting keys in turn: which signs a height, whatever dies in between."""
+"""Key rotation: exactly one of a member's keys signs each height, across any crash."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from checks import raises
 from comet_run import CHAIN, NAMES, VOTING, proposal, vote
-from torchbft.cometbft.privval.key_schedule import TERMS, KeySchedule
+from torchbft.cometbft.privval.key_schedule import SCHEDULE_FILE, KeySchedule
 from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE
 from torchbft.cometbft.proto import privval_pb2 as pb
@@ -22,122 +23,128 @@ from torchbft.storage import fsync as durable
 FIRST = VOTING[NAMES[0]]
 SECOND, THIRD, FOREIGN = (SigningKey.derive(bytes(32), name) for name in ("2", "3", "foreign"))
 BLOCK = 7
-"""It rotates FIRST to SECOND, which votes from the height after next."""
+"""This block rotates FIRST to SECOND, which signs from two heights later."""
 CHANGE = (ValidatorUpdate(FIRST.public, 0), ValidatorUpdate(SECOND.public, 1))
 
 
 class Member:
-    """A member's folder, and the height that its application has committed."""
+    """A member's key schedule, and the height that its application has committed."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.height = folder / "cometbft", BLOCK - 1
-        self.folder.mkdir()
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.height = directory / "cometbft", BLOCK - 1
+        self.directory.mkdir()
         self.keys = [SECOND]
-        SignState.create(state_path(self.folder, FIRST.public), FIRST.public, CHAIN)
-        self.terms = self.open()
+        SignState.create(state_path(self.directory, FIRST.public), FIRST.public, CHAIN)
+        self.schedule = self.open()
 
     def open(self) -> KeySchedule:
-        self.terms = KeySchedule(self.folder, CHAIN, FIRST, lambda: self.keys, lambda: self.height)
-        return self.terms
+        self.schedule = KeySchedule(
+            self.directory, CHAIN, FIRST, lambda: self.keys, lambda: self.height
+        )
+        return self.schedule
 
     def restarted(self) -> KeySchedule:
-        self.terms.close()
+        self.schedule.close()
         return self.open()
 
-    def asked(self) -> bytes:
-        """The key that the engine is told."""
+    def public_key(self) -> bytes:
+        """Return the key that CometBFT is given."""
         request = pb.Message(pub_key_request=pb.PubKeyRequest(chain_id=CHAIN))
-        return self.terms.answer(request).pub_key_response.pub_key.ed25519
+        return self.schedule.answer(request).pub_key_response.pub_key.ed25519
 
     def signer(self, request: pb.Message) -> bytes | str:
-        """Whose signature a request gets, or why it gets none."""
-        answer = self.terms.answer(request)
+        """Return the key that signs a request, or the error message."""
+        answer = self.schedule.answer(request)
         vote_, proposal_ = answer.signed_vote_response, answer.signed_proposal_response
-        told = vote_.error.description or proposal_.error.description
-        assert bool(told) != bool(vote_.vote.signature or proposal_.proposal.signature)
-        asked = (
+        error = vote_.error.description or proposal_.error.description
+        assert bool(error) != bool(vote_.vote.signature or proposal_.proposal.signature)
+        height = (
             request.sign_vote_request.vote.height or request.sign_proposal_request.proposal.height
         )
-        return str(told) or self.terms.at(asked).state.last.public
+        return str(error) or self.schedule.signer_at(height).state.last.public
 
 
 @pytest.fixture
 def member(tmp_path: Path) -> Iterator[Member]:
     made = Member(tmp_path)
     yield made
-    made.terms.close()
+    made.schedule.close()
 
 
-def by(key: SigningKey, request: pb.Message) -> pb.Message:
-    """A request of an engine that takes this for its key."""
+def cast_by(key: SigningKey, request: pb.Message) -> pb.Message:
+    """Mark a vote request as coming from an engine that believes it has this key."""
     request.sign_vote_request.vote.validator_address = address_of(key.public)
     return request
 
 
-def test_a_rotated_key_signs_from_the_height_on_where_it_is_in_force(member: Member) -> None:
-    assert member.asked() == FIRST.public
-    assert member.signer(by(FIRST, vote(PREVOTE, BLOCK))) == FIRST.public
-    member.terms.follow(BLOCK, CHANGE)
+def test_a_rotated_key_signs_from_the_height_at_which_it_takes_effect(member: Member) -> None:
+    assert member.public_key() == FIRST.public
+    assert member.signer(cast_by(FIRST, vote(PREVOTE, BLOCK))) == FIRST.public
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
     for member.height in (BLOCK - 1, BLOCK):
-        assert member.asked() == FIRST.public
-    assert member.signer(by(FIRST, vote(PRECOMMIT, BLOCK + 1))) == FIRST.public
+        assert member.public_key() == FIRST.public
+    assert member.signer(cast_by(FIRST, vote(PRECOMMIT, BLOCK + 1))) == FIRST.public
     member.height = BLOCK + 1
-    assert member.asked() == member.terms.told == SECOND.public
-    assert member.signer(by(SECOND, vote(PREVOTE, BLOCK + 2))) == SECOND.public
+    assert member.public_key() == member.schedule.reported_key == SECOND.public
+    assert member.signer(cast_by(SECOND, vote(PREVOTE, BLOCK + 2))) == SECOND.public
     assert member.signer(proposal(BLOCK + 3)) == SECOND.public
-    assert "is before" in str(member.signer(proposal(BLOCK + 1))), "the old key knows its own slots"
-    assert not member.terms.waiting()
+    assert "precedes" in str(member.signer(proposal(BLOCK + 1))), (
+        "the old key keeps its signing state"
+    )
+    assert not member.schedule.pending_keys()
 
 
 def test_no_height_is_signed_by_two_keys(member: Member) -> None:
-    """Not even one below the new key's first, or for an engine that has not asked again."""
-    member.terms.follow(BLOCK, CHANGE)
-    assert member.terms.at(BLOCK + 2).state.last.slot == (BLOCK + 1, 0, 3)
+    """That holds even for an engine that has not asked for the new key yet."""
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    assert member.schedule.signer_at(BLOCK + 2).state.last.slot == (BLOCK + 1, 0, 3)
     for height, wrong in ((BLOCK + 1, SECOND), (BLOCK + 2, FIRST), (BLOCK + 3, FIRST)):
-        assert "votes with another key" in str(member.signer(by(wrong, vote(PREVOTE, height))))
-        assert member.terms.at(height).state.last.sequence == 0, "the slot is not used up"
+        assert "different key" in str(member.signer(cast_by(wrong, vote(PREVOTE, height))))
+        assert member.schedule.signer_at(height).state.last.sequence == 0, "the slot is not used up"
 
 
-def test_blocks_that_come_again_change_nothing(member: Member) -> None:
-    member.terms.follow(BLOCK, CHANGE)
-    terms, height = member.terms.terms, BLOCK + 5
+def test_replayed_blocks_change_nothing(member: Member) -> None:
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    terms, height = member.schedule.terms, BLOCK + 5
     assert member.signer(vote(PREVOTE, height)) == SECOND.public
     for again in (BLOCK, BLOCK + 90):
-        member.restarted().follow(again, CHANGE)
-        assert member.terms.terms == terms
-        assert "is before" in str(member.signer(vote(PREVOTE, height - 1)))
+        member.restarted().on_validator_updates(again, CHANGE)
+        assert member.schedule.terms == terms
+        assert "precedes" in str(member.signer(vote(PREVOTE, height - 1)))
 
 
-def test_keys_of_others_and_keys_that_are_not_there_begin_nothing(member: Member) -> None:
+def test_foreign_and_missing_keys_start_no_term(member: Member) -> None:
     member.keys = []
-    member.terms.follow(BLOCK, (*CHANGE, ValidatorUpdate(FOREIGN.public, 1)))
-    assert [term.public for term in member.terms.terms] == [FIRST.public]
+    member.schedule.on_validator_updates(BLOCK, (*CHANGE, ValidatorUpdate(FOREIGN.public, 1)))
+    assert [term.public for term in member.schedule.terms] == [FIRST.public]
     member.keys = [SECOND]
-    member.terms.follow(BLOCK, [ValidatorUpdate(SECOND.public, 0)])
-    assert member.terms.waiting() == [SECOND.public], "power 0 begins nothing"
-    member.terms.follow(BLOCK + 9, [ValidatorUpdate(SECOND.public, 1)])
-    assert member.terms.at(BLOCK + 10).state.last.public == FIRST.public
-    assert member.terms.at(BLOCK + 11).state.last.public == SECOND.public
+    member.schedule.on_validator_updates(BLOCK, [ValidatorUpdate(SECOND.public, 0)])
+    assert member.schedule.pending_keys() == [SECOND.public], "power 0 starts no term"
+    member.schedule.on_validator_updates(BLOCK + 9, [ValidatorUpdate(SECOND.public, 1)])
+    assert member.schedule.signer_at(BLOCK + 10).state.last.public == FIRST.public
+    assert member.schedule.signer_at(BLOCK + 11).state.last.public == SECOND.public
 
 
-def test_several_rotations(member: Member) -> None:
+def test_several_rotations_are_scheduled_in_order(member: Member) -> None:
     member.keys = [SECOND, THIRD]
-    member.terms.follow(BLOCK, CHANGE)
-    member.terms.follow(BLOCK + 4, [ValidatorUpdate(THIRD.public, 1)])
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    member.schedule.on_validator_updates(BLOCK + 4, [ValidatorUpdate(THIRD.public, 1)])
     member.restarted()
-    found = [member.terms.at(height).state.last.public for height in range(BLOCK, BLOCK + 8)]
+    found = [
+        member.schedule.signer_at(height).state.last.public for height in range(BLOCK, BLOCK + 8)
+    ]
     assert found == 2 * [FIRST.public] + 4 * [SECOND.public] + 2 * [THIRD.public]
 
 
-# --- crashes and loss -----------------------------------------------------------------------------
+# Crashes and loss
 
 
 class Crash(BaseException):
-    """The process dies here."""
+    """Simulates the process dying."""
 
 
 def dying_at(step: int, monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
-    """Die at the n-th effect on the disk; gives how many there were."""
+    """Crash at the n-th disk operation. Return a function that counts the operations."""
     counts = [0]
 
     def counted(real: Callable[..., object]) -> Callable[..., object]:
@@ -154,32 +161,32 @@ def dying_at(step: int, monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
     return lambda: counts[0]
 
 
-def test_whatever_survives_a_crash_one_key_signs_a_height(
+def test_one_key_signs_each_height_after_a_crash_at_any_point(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The block is decided and not committed: the engine hands it over again."""
+    """The block is decided but not committed, so CometBFT replays it."""
     step, died = 0, True
     while died:
         step, died = step + 1, False
-        folder = tmp_path / str(step)
-        folder.mkdir()
-        member = Member(folder)
+        directory = tmp_path / str(step)
+        directory.mkdir()
+        member = Member(directory)
         with monkeypatch.context() as patched:
             dying_at(step, patched)
             try:
-                member.terms.follow(BLOCK, CHANGE)
+                member.schedule.on_validator_updates(BLOCK, CHANGE)
             except Crash:
                 died = True
         member.restarted()
-        assert member.asked() == FIRST.public
-        assert member.signer(by(FIRST, vote(PRECOMMIT, BLOCK))) == FIRST.public
-        member.restarted().follow(BLOCK, CHANGE)
+        assert member.public_key() == FIRST.public
+        assert member.signer(cast_by(FIRST, vote(PRECOMMIT, BLOCK))) == FIRST.public
+        member.restarted().on_validator_updates(BLOCK, CHANGE)
         member.height = BLOCK + 1
-        assert member.asked() == SECOND.public
-        assert member.signer(by(SECOND, vote(PREVOTE, BLOCK + 2))) == SECOND.public
-        assert member.terms.at(BLOCK + 1).state.last.slot == (BLOCK, 0, 3)
-        member.terms.close()
-    assert step > 8, "state and terms: each a file, its sync, its name, its folder's sync"
+        assert member.public_key() == SECOND.public
+        assert member.signer(cast_by(SECOND, vote(PREVOTE, BLOCK + 2))) == SECOND.public
+        assert member.schedule.signer_at(BLOCK + 1).state.last.slot == (BLOCK, 0, 3)
+        member.schedule.close()
+    assert step > 8, "two files, each with open, sync, rename and directory sync"
 
 
 def test_the_term_is_durable_before_the_block_is_committed(
@@ -188,69 +195,70 @@ def test_the_term_is_durable_before_the_block_is_committed(
     steps: list[str] = []
     sync = durable.sync_directory
     monkeypatch.setattr(
-        durable, "sync_directory", lambda folder: steps.append("sync") or sync(folder)
+        durable, "sync_directory", lambda directory: steps.append("sync") or sync(directory)
     )
-    member.terms.follow(BLOCK, CHANGE)
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
     assert steps == ["sync", "sync"]
 
 
-def test_without_its_folder_a_key_that_had_a_term_is_not_begun_anew(member: Member) -> None:
-    """The file of the terms lies beside the keys: the engine fetches the block of the rotation
-    again, and what the key signed since is lost."""
-    member.terms.follow(BLOCK, CHANGE)
-    for path in member.folder.iterdir():
+def test_a_used_key_is_not_reinitialized_after_the_home_is_lost(member: Member) -> None:
+    """CometBFT replays the rotation, but the record of what the key signed since is gone."""
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    for path in member.directory.iterdir():
         path.unlink()
     member.height = 0
-    member.restarted().follow(BLOCK, CHANGE)
-    assert member.terms.waiting() == []
+    member.restarted().on_validator_updates(BLOCK, CHANGE)
+    assert member.schedule.pending_keys() == []
     for height in (1, BLOCK + 2):
-        assert "lost" in str(member.signer(vote(PREVOTE, height)))
+        assert "missing" in str(member.signer(vote(PREVOTE, height)))
 
 
-def test_below_a_snapshot_a_key_that_never_signed_here_signs_nothing(member: Member) -> None:
+def test_a_fresh_key_signs_nothing_below_a_snapshot(member: Member) -> None:
     member.keys = [SECOND, THIRD]
-    member.terms.pass_over(BLOCK + 90)
-    member.terms.follow(BLOCK, CHANGE)
-    member.terms.follow(BLOCK + 100, [ValidatorUpdate(THIRD.public, 1)])
+    member.schedule.raise_floor(BLOCK + 90)
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    member.schedule.on_validator_updates(BLOCK + 100, [ValidatorUpdate(THIRD.public, 1)])
     for height in (BLOCK, BLOCK + 90):
         assert f"{BLOCK + 90}" in str(member.signer(vote(PREVOTE, height)))
     assert member.signer(vote(PREVOTE, BLOCK + 91)) == SECOND.public
-    assert member.terms.at(BLOCK + 102).state.last.slot == (BLOCK + 101, 0, 3)
-    member.terms.pass_over(BLOCK + 200)
-    assert member.signer(vote(PREVOTE, BLOCK + 92)) == SECOND.public, "it knows its past"
+    assert member.schedule.signer_at(BLOCK + 102).state.last.slot == (BLOCK + 101, 0, 3)
+    member.schedule.raise_floor(BLOCK + 200)
+    assert member.signer(vote(PREVOTE, BLOCK + 92)) == SECOND.public, (
+        "a key with a history is unaffected"
+    )
 
 
-def test_a_lost_state_or_key_signs_nothing_and_says_what_to_do(member: Member) -> None:
-    member.terms.follow(BLOCK, CHANGE)
-    state_path(member.folder, SECOND.public).unlink()
+def test_a_missing_sign_state_or_key_signs_nothing(member: Member) -> None:
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    state_path(member.directory, SECOND.public).unlink()
     member.restarted()
-    assert "lost" in str(member.signer(vote(PREVOTE, BLOCK + 2)))
-    assert member.asked() == FIRST.public, "what is due is told all the same"
+    assert "missing" in str(member.signer(vote(PREVOTE, BLOCK + 2)))
+    assert member.public_key() == FIRST.public, "the current key is still reported"
     member.keys = []
-    assert "lost" in str(member.signer(vote(PREVOTE, BLOCK + 2)))
+    assert "missing" in str(member.signer(vote(PREVOTE, BLOCK + 2)))
     assert member.signer(vote(PREVOTE, BLOCK)) == FIRST.public
 
 
 @pytest.mark.parametrize("content", [b"", b"x" * 80])
-def test_a_damaged_file_is_said(member: Member, content: bytes) -> None:
-    (member.folder.parent / TERMS).write_bytes(content)
-    with pytest.raises(StorageError, match="damaged"):
+def test_a_damaged_schedule_file_is_reported(member: Member, content: bytes) -> None:
+    (member.directory.parent / SCHEDULE_FILE).write_bytes(content)
+    with pytest.raises(StorageError, match=SCHEDULE_FILE):
         member.restarted()
 
 
-def test_a_file_of_another_run_is_refused(member: Member) -> None:
-    member.terms.follow(BLOCK, CHANGE)
-    with pytest.raises(StorageError, match="another run's"):
-        KeySchedule(member.folder, "0" * 40, FIRST)
+def test_a_schedule_file_of_another_run_is_rejected(member: Member) -> None:
+    member.schedule.on_validator_updates(BLOCK, CHANGE)
+    with raises(StorageError, "wrong-run"):
+        KeySchedule(member.directory, "0" * 40, FIRST)
 
 
-def test_other_requests_are_answered_whatever_is_lost(member: Member) -> None:
-    state_path(member.folder, FIRST.public).unlink()
-    ping = member.terms.answer(pb.Message(ping_request=pb.Ping()))
+def test_other_requests_work_without_a_sign_state(member: Member) -> None:
+    state_path(member.directory, FIRST.public).unlink()
+    ping = member.schedule.answer(pb.Message(ping_request=pb.Ping()))
     assert ping.WhichOneof("sum") == "ping_response"
     with pytest.raises(DecodeError):
-        member.terms.answer(pb.Message())
+        member.schedule.answer(pb.Message())
     foreign = pb.Message(pub_key_request=pb.PubKeyRequest(chain_id="other"))
-    assert "another chain" in member.terms.answer(foreign).pub_key_response.error.description
+    assert "chain ID" in member.schedule.answer(foreign).pub_key_response.error.description
     for height in (-5, 0, 2**62 + 1):
         assert isinstance(member.signer(vote(PREVOTE, height)), str)

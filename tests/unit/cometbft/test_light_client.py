@@ -1,4 +1,4 @@
-"""A member without an engine follows the validators' chain, and believes no single member."""
+"""A member without CometBFT follows the validators' chain and trusts no single source."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
-import pytest
 
+from checks import raises
 from comet_run import NAMES, RUN, VOTING
 from fake_engine import until
 from torchbft.cometbft.genesis import chain_genesis
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
-from torchbft.cometbft.sync.light_client import LightClient, NoEngine
-from torchbft.cometbft.sync.rpc_relay import Forwarder
-from torchbft.cometbft.sync.state_sync import Members
+from torchbft.cometbft.sync.light_client import LightClient, NullRpcClient
+from torchbft.cometbft.sync.rpc_relay import RpcRelay
+from torchbft.cometbft.sync.state_sync import ChainPeers
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
@@ -27,20 +27,20 @@ A, B, C, D = NAMES
 
 
 class Net:
-    """Four members' forwarders: three have the chain's log, the last one is the light client's."""
+    """The relays of four members. Three have a chain log, and the fourth runs the light client."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.application = create_application(RUN)
         genesis = chain_genesis(RUN, self.application.info().last_app_hash)
         self.maker = ChainBuilder(genesis, VOTING.values())
         self.logs: dict[PeerId, list[bytes]] = {name: [] for name in (A, B, C)}
         self.nodes = {
-            name: Forwarder(NoEngine(), self._from(name), self._log(name)) for name in NAMES
+            name: RpcRelay(NullRpcClient(), self._from(name), self._log(name)) for name in NAMES
         }
-        members = Members(self.nodes[D], lambda: (A, B, C), lambda: NAMES)
+        members = ChainPeers(self.nodes[D], lambda: (A, B, C), lambda: NAMES)
         self.commits = True
         self.follower = BlockFollower(
-            folder / CHAIN_LOG, NoEngine(), genesis, others=members.blocks
+            directory / CHAIN_LOG, NullRpcClient(), genesis, others=members.blocks
         )
         self.client = LightClient(self.application, self._feed, self.follower, self.nodes[D])
 
@@ -49,7 +49,7 @@ class Net:
 
     def _from(self, sender: PeerId) -> Callable[[PeerId, bytes], None]:
         def send(to: PeerId, message: bytes) -> None:
-            asyncio.get_running_loop().call_soon(self.nodes[to].received, sender, message)
+            asyncio.get_running_loop().call_soon(self.nodes[to].on_message, sender, message)
 
         return send
 
@@ -58,55 +58,55 @@ class Net:
             self.application.commit()
 
     def block(self, *having: PeerId, **header: object) -> None:
-        """One more block, which these members have."""
+        """Append a block to the logs of these members, or of all three."""
         record = encode(self.maker.block(**header))  # type: ignore[arg-type]
         for name in having or (A, B, C):
             self.logs[name].append(record)
-            self.nodes[name].grown()
+            self.nodes[name].on_log_extended()
 
     @property
     def height(self) -> int:
         return self.application.info().last_height
 
 
-def run(folder: Path, story: Callable[[Net], Awaitable[None]]) -> None:
-    async def told() -> None:
-        net = Net(folder)
+def run(directory: Path, scenario: Callable[[Net], Awaitable[None]]) -> None:
+    async def main() -> None:
+        net = Net(directory)
         await net.client.start()
         try:
-            await story(net)
+            await scenario(net)
         finally:
             await net.client.stop()
             await net.client.stop()
 
-    asyncio.run(told())
+    asyncio.run(main())
 
 
-def test_it_follows_block_by_block_and_goes_on_from_its_log(tmp_path: Path) -> None:
+def test_the_client_follows_new_blocks_and_resumes_from_its_log(tmp_path: Path) -> None:
     made: list[ChainBuilder] = []
 
-    async def story(net: Net) -> None:
+    async def scenario(net: Net) -> None:
         for _ in range(3):
             net.block()
         await until(lambda: net.height == 3)
-        await until(lambda: any(node.awaited for node in net.nodes.values()))
+        await until(lambda: any(node.has_waiters for node in net.nodes.values()))
         net.block()
         await until(lambda: net.height == 4)
         made.append(net.maker)
 
     async def again(net: Net) -> None:
-        """Nobody else is there."""
+        """No other member has any blocks."""
         await until(lambda: net.height == 4)
-        assert list(net.follower.blocks(1)) == [encode(record) for record in made[0].records]
+        assert list(net.follower.records_from(1)) == [encode(record) for record in made[0].records]
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
     run(tmp_path, again)
 
 
-def test_who_gives_a_false_chain_is_not_believed(tmp_path: Path) -> None:
-    """One of four may lie; of the two that are asked at a time one tells the truth."""
+def test_a_forged_chain_is_ignored(tmp_path: Path) -> None:
+    """One of the two members that are asked at a time is honest."""
 
-    async def story(net: Net) -> None:
+    async def scenario(net: Net) -> None:
         net.block()
         net.block()
         for index, data in enumerate(net.logs[A]):
@@ -115,23 +115,23 @@ def test_who_gives_a_false_chain_is_not_believed(tmp_path: Path) -> None:
             net.logs[A][index] = encode(record)
         await until(lambda: net.height == 2)
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_a_ledger_that_differs_from_the_quorums_halts_the_peer(tmp_path: Path) -> None:
-    async def story(net: Net) -> None:
+def test_a_diverged_application_state_halts_the_peer(tmp_path: Path) -> None:
+    async def scenario(net: Net) -> None:
         net.block()
         net.block(app_hash=bytes(32))
         await until(net.client.failed.done)
-        with pytest.raises(HaltError, match="another state of the ledger"):
+        with raises(HaltError, "app-hash-mismatch"):
             net.client.failed.result()
         assert net.height == 1
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_a_peer_that_is_stopping_takes_no_more_blocks(tmp_path: Path) -> None:
-    async def story(net: Net) -> None:
+def test_a_stopping_peer_applies_no_more_blocks(tmp_path: Path) -> None:
+    async def scenario(net: Net) -> None:
         net.commits = False
         net.block()
         task = net.client._task
@@ -140,12 +140,12 @@ def test_a_peer_that_is_stopping_takes_no_more_blocks(tmp_path: Path) -> None:
         assert net.height == 0
         assert not net.client.failed.done()
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_there_is_no_engine_to_ask() -> None:
+def test_the_null_rpc_client_always_fails() -> None:
     async def ask() -> None:
-        with pytest.raises(RpcError, match="runs no engine"):
-            await NoEngine().status()
+        with raises(RpcError, "rpc-unavailable"):
+            await NullRpcClient().status()
 
     asyncio.run(ask())

@@ -1,4 +1,4 @@
-"""The engine's process: brought back when it fails, followed, and never left behind."""
+"""The process supervisor: restarts, log forwarding, and no orphaned children."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from typing import Any
 
 import pytest
 
+from checks import raises
 from fake_engine import turns
-from torchbft.cometbft import process as processes
-from torchbft.cometbft.process import EngineProcess, is_failure, readable
+from torchbft.cometbft import process as supervisor
+from torchbft.cometbft.process import EngineProcess, format_log_line, is_failure
 from torchbft.primitives.errors import HaltError
 
 LIMIT = 60.0
-"""Seconds for what takes a tenth of one on an idle machine."""
+"""Timeout in seconds. It is generous even for a busy machine."""
 LIVES = "import signal; print('up', flush=True); signal.pause()"
 STUBBORN = (
     "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
@@ -29,8 +30,8 @@ STUBBORN = (
 )
 
 
-class Heard:
-    """Notices of a process, which can be waited for."""
+class Notices:
+    """Collects notices and lets a test wait for one."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -40,7 +41,7 @@ class Heard:
         self.lines.append(line)
         self._more.set()
 
-    async def heard(self, words: str, times: int = 1) -> None:
+    async def wait_for(self, words: str, times: int = 1) -> None:
         async with asyncio.timeout(LIMIT):
             while sum(words in line for line in self.lines) < times:
                 self._more.clear()
@@ -54,68 +55,68 @@ def alive(pid: int) -> bool:
         return False
 
 
-def watched(
-    folder: Path,
+def supervise(
+    directory: Path,
     programs: list[str],
-    work: Callable[[EngineProcess, Heard], Awaitable[Any]],
+    scenario: Callable[[EngineProcess, Notices], Awaitable[Any]],
 ) -> list[str]:
-    """Run ``work`` on a process that runs these programs one after the other, the last for good."""
-    told: list[str] = []
+    """Run a scenario while the supervisor runs these programs in turn, repeating the last."""
+    lines: list[str] = []
 
     async def main() -> None:
-        heard = Heard()
+        notices = Notices()
         waiting = list(programs)
 
         async def prepare() -> list[str]:
             script = waiting.pop(0) if len(waiting) > 1 else waiting[0]
             return [sys.executable, "-c", script]
 
-        process = EngineProcess(prepare, folder, heard)
+        process = EngineProcess(prepare, directory, notices)
         try:
             await process.start()
-            await work(process, heard)
+            await scenario(process, notices)
         finally:
             pid = process.pid
             await process.stop()
             assert pid is None or not alive(pid)
-            told.extend(heard.lines)
+            lines.extend(notices.lines)
 
     asyncio.run(main())
-    return told
+    return lines
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "FIRST_BACKOFF", 0.001)
-    monkeypatch.setattr(processes, "MAX_BACKOFF", 0.004)
+    monkeypatch.setattr(supervisor, "MIN_BACKOFF", 0.001)
+    monkeypatch.setattr(supervisor, "MAX_BACKOFF", 0.004)
 
 
-def test_it_runs_until_it_is_stopped(tmp_path: Path) -> None:
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("CometBFT: up")
+def test_the_process_runs_until_stopped(tmp_path: Path) -> None:
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("CometBFT: up")
         assert process.pid is not None
         assert process.uptime > 0
 
-    lines = watched(tmp_path, [LIVES], work)
-    assert lines == ["CometBFT: up"], "what was asked for is not told as a failure"
+    lines = supervise(tmp_path, [LIVES], scenario)
+    assert lines == ["CometBFT: up"], "a requested stop is not a failure"
 
 
-def test_an_engine_with_which_the_chain_grows_is_started_again_however_often_it_dies(
+def test_restarts_continue_while_the_chain_grows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "MAX_QUICK_DEATHS", 2)
+    monkeypatch.setattr(supervisor, "MAX_EARLY_FAILURES", 2)
     heights = iter(range(1000))
 
     async def main() -> None:
-        heard = Heard()
+        notices = Notices()
 
         async def prepare() -> list[str]:
             return [sys.executable, "-c", ""]
 
-        process = EngineProcess(prepare, tmp_path, heard, lambda: next(heights))
+        process = EngineProcess(prepare, tmp_path, notices, lambda: next(heights))
         await process.start()
         try:
-            await heard.heard("starting it again", times=6)
+            await notices.wait_for("restarting in", times=6)
             assert not process.failed.done()
         finally:
             await process.stop()
@@ -123,17 +124,17 @@ def test_an_engine_with_which_the_chain_grows_is_started_again_however_often_it_
     asyncio.run(main())
 
 
-def test_one_that_does_not_listen_is_killed(
+def test_a_process_that_ignores_sigterm_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "STOP_GRACE", 0.01)
-    watched(tmp_path, [STUBBORN], lambda _, heard: heard.heard("up"))
+    monkeypatch.setattr(supervisor, "STOP_GRACE", 0.01)
+    supervise(tmp_path, [STUBBORN], lambda _, notices: notices.wait_for("up"))
 
 
 @pytest.mark.parametrize(
-    ("failing", "why"),
+    ("failing", "reason"),
     [
-        ("import sys; sys.exit(0)", "exit code 0, which nobody asked for"),
+        ("import sys; sys.exit(0)", "exit code 0"),
         ("import sys; sys.exit(3)", "exit code 3"),
         ("import os; os.kill(os.getpid(), 9)", "exit code -9"),
         (
@@ -150,58 +151,62 @@ def test_one_that_does_not_listen_is_killed(
         ),
     ],
 )
-def test_any_end_that_was_not_asked_for_and_a_consensus_failure_are_crashes(
-    tmp_path: Path, failing: str, why: str
+def test_any_unrequested_exit_or_logged_failure_causes_a_restart(
+    tmp_path: Path, failing: str, reason: str
 ) -> None:
-    """Exit code 0 is what the death of the application gives; a failed consensus lives on."""
+    """CometBFT exits with 0 when its application dies, and lives on after a consensus failure."""
 
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("CometBFT: up")
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("CometBFT: up")
         assert process.restarts == 1
 
-    lines = watched(tmp_path, [failing, LIVES], work)
-    assert any(why in line and "starting it again" in line for line in lines)
+    lines = supervise(tmp_path, [failing, LIVES], scenario)
+    assert any(reason in line and "restarting in" in line for line in lines)
 
 
-def test_its_owner_may_find_it_failed(tmp_path: Path) -> None:
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("CometBFT: up")
+def test_the_owner_can_request_a_restart(tmp_path: Path) -> None:
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("CometBFT: up")
         first = process.pid
-        process.restart("it stays unconnected")
-        await heard.heard("CometBFT: up", times=2)
+        process.restart("lost its peers")
+        await notices.wait_for("CometBFT: up", times=2)
         assert process.pid != first
         assert first is not None
         assert not alive(first)
 
-    assert any("it stays unconnected" in line for line in watched(tmp_path, [LIVES], work))
+    assert any("lost its peers" in line for line in supervise(tmp_path, [LIVES], scenario))
 
 
-def test_one_that_never_lives_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "MAX_QUICK_DEATHS", 2)
+def test_a_crash_loop_halts_the_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supervisor, "MAX_EARLY_FAILURES", 2)
 
-    async def work(process: EngineProcess, heard: Heard) -> None:
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
         async with asyncio.timeout(LIMIT):
-            with pytest.raises(HaltError, match=r"3 times in a row.*exit code 7"):
+            with raises(HaltError, "cometbft-crash-loop") as caught:
                 await process.failed
+        assert "3 times" in str(caught.value)
+        assert "exit code 7" in str(caught.value)
         assert process.pid is None
 
-    watched(tmp_path, ["import sys; sys.exit(7)"], work)
+    supervise(tmp_path, ["import sys; sys.exit(7)"], scenario)
 
 
-def test_a_long_life_starts_the_count_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "MAX_QUICK_DEATHS", 1)
-    monkeypatch.setattr(processes, "QUICK_DEATH", -1.0)
+def test_a_stable_run_resets_the_failure_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "MAX_EARLY_FAILURES", 1)
+    monkeypatch.setattr(supervisor, "STABLE_SECONDS", -1.0)
 
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("starting it again", times=4)
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("restarting in", times=4)
         assert not process.failed.done()
 
-    watched(tmp_path, ["raise SystemExit(1)"], work)
+    supervise(tmp_path, ["raise SystemExit(1)"], scenario)
 
 
-def test_a_start_that_cannot_be_prepared_is_told_and_tried_again(tmp_path: Path) -> None:
+def test_a_failed_restart_is_logged_and_retried(tmp_path: Path) -> None:
     async def main() -> list[str]:
-        heard, calls = Heard(), 0
+        notices, calls = Notices(), 0
 
         async def prepare() -> list[str]:
             nonlocal calls
@@ -210,16 +215,16 @@ def test_a_start_that_cannot_be_prepared_is_told_and_tried_again(tmp_path: Path)
                 raise OSError(28, "No space left on device")
             return [sys.executable, "-c", LIVES if calls > 2 else "raise SystemExit(1)"]
 
-        process = EngineProcess(prepare, tmp_path, heard)
+        process = EngineProcess(prepare, tmp_path, notices)
         await process.start()
-        await heard.heard("CometBFT: up")
+        await notices.wait_for("CometBFT: up")
         await process.stop()
-        return heard.lines
+        return notices.lines
 
-    assert any("cannot be started" in line for line in asyncio.run(main()))
+    assert any("cannot start" in line for line in asyncio.run(main()))
 
 
-def test_what_keeps_it_from_a_first_start_is_raised(tmp_path: Path) -> None:
+def test_a_failed_first_start_raises(tmp_path: Path) -> None:
     async def main() -> None:
         async def prepare() -> list[str]:
             raise HaltError("no")
@@ -232,79 +237,77 @@ def test_what_keeps_it_from_a_first_start_is_raised(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_it_is_stopped_while_the_last_words_of_a_life_are_awaited(tmp_path: Path) -> None:
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("up")
-        said = asyncio.Event()
-        process._follower = asyncio.create_task(said.wait())  # type: ignore[assignment]
-        process.restart("it is told so")
+def test_stop_works_while_the_old_log_is_draining(tmp_path: Path) -> None:
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("up")
+        drained = asyncio.Event()
+        process._log_reader = asyncio.create_task(drained.wait())  # type: ignore[assignment]
+        process.restart("requested")
         child = process._child
         assert child is not None
         await child.wait()
-        await turns()  # until its keeper waits for the rest of the log
+        await turns()  # until the supervisor waits for the rest of the log
         stopped = asyncio.create_task(process.stop())
         await turns()
-        said.set()
+        drained.set()
         await stopped
 
-    watched(tmp_path, [LIVES], work)
+    supervise(tmp_path, [LIVES], scenario)
 
 
-def test_stopping_between_two_lives_starts_none(tmp_path: Path) -> None:
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("starting it again")
+def test_stop_between_restarts_starts_no_process(tmp_path: Path) -> None:
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("restarting in")
 
-    watched(tmp_path, ["raise SystemExit(1)"], work)
+    supervise(tmp_path, ["raise SystemExit(1)"], scenario)
 
 
-def test_a_flood_of_lines_is_bounded_and_counted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(processes, "LINES", 5)
-    monkeypatch.setattr(processes, "LINES_SECONDS", 0.0)
+def test_a_flood_of_log_lines_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supervisor, "LOG_BURST", 5)
+    monkeypatch.setattr(supervisor, "LOG_WINDOW_SECONDS", 0.0)
     flood = (
-        f"import signal; [print('x' * {processes.MAX_LINE_BYTES * 2}) for _ in range(3)];"
+        f"import signal; [print('x' * {supervisor.MAX_LINE_BYTES * 2}) for _ in range(3)];"
         "[print('line', i) for i in range(200)]; print('panic: end', flush=True); signal.pause()"
     )
 
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("panic: end")
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("panic: end")
 
-    lines = watched(tmp_path, [flood, LIVES], work)
-    assert all(len(line) < 2 * processes.MAX_TEXT for line in lines)
+    lines = supervise(tmp_path, [flood, LIVES], scenario)
+    assert all(len(line) < 2 * supervisor.MAX_TEXT for line in lines)
 
 
-WORDS = "panic: CONSENSUS FAILURE!!! proxy connection terminated. Did the application crash?"
+QUOTED = "panic: CONSENSUS FAILURE!!! proxy connection terminated. Did the application crash?"
 
 
 @pytest.mark.parametrize(
-    "said",
+    "fields",
     [
-        {"_msg": "Peer sent us invalid block", "msg": f'block:<chain_id:"{WORDS}" >'},
-        {"_msg": f"Invalid evidence: no. Evidence: {WORDS}"},
-        {"_msg": "Error dialing peer", "err": WORDS},
+        {"_msg": "Peer sent us invalid block", "msg": f'block:<chain_id:"{QUOTED}" >'},
+        {"_msg": f"Invalid evidence: no. Evidence: {QUOTED}"},
+        {"_msg": "Error dialing peer", "err": QUOTED},
     ],
 )
-def test_what_a_member_makes_the_engine_repeat_is_no_failure_of_it(said: dict[str, str]) -> None:
-    line = json.dumps({"level": "error", "module": "p2p", **said}).encode() + b"\n"
-    assert WORDS in readable(line)
+def test_failure_text_quoted_from_a_peer_is_ignored(fields: dict[str, str]) -> None:
+    line = json.dumps({"level": "error", "module": "p2p", **fields}).encode() + b"\n"
+    assert QUOTED in format_log_line(line)
     assert not is_failure(line)
-    assert not is_failure(b"  " + WORDS.encode())
+    assert not is_failure(b"  " + QUOTED.encode())
 
 
-def test_the_end_of_a_line_that_is_too_long_is_no_line(tmp_path: Path) -> None:
-    """Else a member who makes the engine repeat a block could write any line."""
+def test_the_tail_of_an_overlong_line_is_discarded(tmp_path: Path) -> None:
+    """Otherwise a peer that gets CometBFT to quote a block could forge any log line."""
     long = (
-        f"import signal, sys; [sys.stdout.write('x' * {processes.MAX_LINE_BYTES * 2}) and"
+        f"import signal, sys; [sys.stdout.write('x' * {supervisor.MAX_LINE_BYTES * 2}) and"
         " sys.stdout.flush() for _ in range(3)]; print('panic: ' * 9000, flush=True);"
         " print('after', flush=True); signal.pause()"
     )
 
-    async def work(process: EngineProcess, heard: Heard) -> None:
-        await heard.heard("CometBFT: after")
+    async def scenario(process: EngineProcess, notices: Notices) -> None:
+        await notices.wait_for("CometBFT: after")
         assert process.restarts == 0
 
-    assert watched(tmp_path, [long], work) == ["CometBFT: after"]
+    assert supervise(tmp_path, [long], scenario) == ["CometBFT: after"]
 
 
 @pytest.mark.parametrize(
@@ -319,14 +322,14 @@ def test_the_end_of_a_line_that_is_too_long_is_no_line(tmp_path: Path) -> None:
         (b'{"level":"error"}\n', '{"level":"error"}'),
         (b"[1]\n", "[1]"),
         (b"\xff\x1b[31m\n", "\ufffd [31m"),
-        (b"y" * 5000, "y" * processes.MAX_TEXT),
+        (b"y" * 5000, "y" * supervisor.MAX_TEXT),
     ],
 )
-def test_lines_become_readable_and_harmless(line: bytes, text: str) -> None:
-    assert readable(line) == text
+def test_log_lines_become_bounded_printable_text(line: bytes, text: str) -> None:
+    assert format_log_line(line) == text
 
 
-# --- the leash ------------------------------------------------------------------------------------
+# Dying with the parent
 
 PARENT = """
 import asyncio, sys
@@ -346,13 +349,15 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it takes half a second longer")
-def test_it_dies_with_a_parent_that_is_killed(tmp_path: Path) -> None:
+def test_the_child_dies_with_a_killed_parent(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", PARENT, str(tmp_path)], stdout=subprocess.PIPE
     ) as parent:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())
-        assert b"up" in parent.stdout.readline(), "before that the leash sees by itself"
+        assert b"up" in parent.stdout.readline(), (
+            "before this, the wrapper checks the parent itself"
+        )
         descriptor = os.pidfd_open(pid)
         try:
             assert alive(pid)
@@ -378,20 +383,28 @@ WAIT_FOR = textwrap.dedent(
 )
 
 
-def test_it_does_not_start_for_a_parent_that_is_gone() -> None:
-    """The parent may die before the child has asked to be told."""
-    leash = [sys.executable, "-I", "-S", str(processes.LEASH), "1", "/bin/sh", "-c", "exit 0"]
-    assert subprocess.run(leash, timeout=LIMIT, check=False).returncode == 1
+def test_the_wrapper_does_not_exec_if_its_parent_is_gone() -> None:
+    """The parent can die before the child has called prctl."""
+    command = [
+        sys.executable,
+        "-I",
+        "-S",
+        str(supervisor.PDEATHSIG_SCRIPT),
+        "1",
+        "/bin/sh",
+        "-c",
+        "exit 0",
+    ]
+    assert subprocess.run(command, timeout=LIMIT, check=False).returncode == 1
 
 
-def test_the_other_leash_ends_the_program_with_its_parent(tmp_path: Path) -> None:
-    """Where the kernel gives no such promise, the leash stays and watches."""
-    code = "import pdeathsig, os, sys; sys.exit(pdeathsig.watch(int(sys.argv[1]), sys.argv[2:]))"
-    folder = processes.LEASH.parent
+def test_the_fallback_watcher_kills_the_child_with_its_parent(tmp_path: Path) -> None:
+    code = "import pdeathsig, sys; sys.exit(pdeathsig.watch(int(sys.argv[1]), sys.argv[2:]))"
+    directory = supervisor.PDEATHSIG_SCRIPT.parent
 
     def run(parent: int, *command: str) -> int:
         arguments = [sys.executable, "-c", code, str(parent), *command]
-        return subprocess.run(arguments, cwd=folder, timeout=LIMIT, check=False).returncode
+        return subprocess.run(arguments, cwd=directory, timeout=LIMIT, check=False).returncode
 
     assert run(os.getpid(), "/bin/sh", "-c", "exit 5") == 5
     assert run(1, "/bin/sleep", "600") in (-signal.SIGKILL, 256 - signal.SIGKILL)

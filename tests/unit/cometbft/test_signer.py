@@ -1,4 +1,4 @@
-"""What a voting key signs for CometBFT: one thing a height, round and step, whatever dies."""
+"""The privval signer signs at most one message per height, round and step, across any crash."""
 
 from __future__ import annotations
 
@@ -12,11 +12,18 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from checks import raises
 from comet_run import CHAIN, NAMES, VOTING, proposal, vote
-from torchbft.cometbft.framing import framed
-from torchbft.cometbft.privval import signer as signing
+from torchbft.cometbft.framing import encode_delimited
 from torchbft.cometbft.privval.sign_state import FILE_BYTES, SLOT_BYTES, SLOTS, SignState
-from torchbft.cometbft.privval.signer import PRECOMMIT, PREVOTE, PrivvalSigner
+from torchbft.cometbft.privval.signer import (
+    PRECOMMIT,
+    PREVOTE,
+    STEPS,
+    PrivvalSigner,
+    canonical_proposal,
+    canonical_vote,
+)
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
 
@@ -37,7 +44,7 @@ def signer(path: Path) -> Iterator[PrivvalSigner]:
 
 
 def signed(signer: PrivvalSigner, request: pb.Message) -> pb.Vote | pb.Proposal | str:
-    """The signed vote or proposal, or why it was refused."""
+    """Return the signed vote or proposal, or the error message."""
     answer = signer.answer(request)
     vote_, proposal_ = answer.signed_vote_response, answer.signed_proposal_response
     if vote_.error.description or proposal_.error.description:
@@ -48,12 +55,12 @@ def signed(signer: PrivvalSigner, request: pb.Message) -> pb.Vote | pb.Proposal 
 
 
 def reopened(signer: PrivvalSigner) -> PrivvalSigner:
-    """The same after a restart."""
+    """Return the signer as it would be after a restart."""
     signer.state.close()
     return PrivvalSigner(CHAIN, KEY, SignState(signer.state.path, KEY.public, CHAIN))
 
 
-# --- the bytes under a signature ------------------------------------------------------------------
+# Canonical encoding
 
 # Written out from CometBFT's canonical.proto: tag, then value, field after field.
 _BLOCK = "0a20" + "01" * 32 + "1224" + "0801" + "1220" + "01" * 32
@@ -62,55 +69,57 @@ _PREVOTE = "0801" + "110500000000000000" + "190200000000000000" + "2248" + _BLOC
 _PROPOSAL = "0820" + "110500000000000000" + "20ffffffffffffffffff01" + "2a48" + _BLOCK
 
 
-def behind_length(body: str) -> bytes:
+def with_length_prefix(body: str) -> bytes:
     return bytes.fromhex(f"{len(body) // 2 & 0x7F | 0x80:02x}{len(body) // 2 >> 7:02x}" + body)
 
 
-def test_the_canonical_bytes_are_those_of_the_specification(signer: PrivvalSigner) -> None:
-    asked = signing.canonical_vote(vote(PREVOTE, 5, 2).sign_vote_request.vote, CHAIN)
-    assert framed(asked) == behind_length(_PREVOTE + "2a0408091005" + "32" + _CHAIN)
-    other = signing.canonical_proposal(proposal(5).sign_proposal_request.proposal, CHAIN)
-    assert framed(other) == behind_length(_PROPOSAL + "32020809" + "3a" + _CHAIN)
+def test_canonical_bytes_match_the_specification(signer: PrivvalSigner) -> None:
+    canonical = canonical_vote(vote(PREVOTE, 5, 2).sign_vote_request.vote, CHAIN)
+    assert encode_delimited(canonical) == with_length_prefix(
+        _PREVOTE + "2a0408091005" + "32" + _CHAIN
+    )
+    other = canonical_proposal(proposal(5).sign_proposal_request.proposal, CHAIN)
+    assert encode_delimited(other) == with_length_prefix(_PROPOSAL + "32020809" + "3a" + _CHAIN)
 
 
-def test_a_vote_for_no_block_has_no_block_id_and_a_time_even_if_it_is_zero() -> None:
+def test_a_nil_vote_has_no_block_id_and_always_a_timestamp() -> None:
     request = vote(PRECOMMIT, 5, of=None).sign_vote_request.vote
     request.ClearField("timestamp")
     body = "0802" + "110500000000000000" + "2a00" + "32" + _CHAIN
-    asked = signing.canonical_vote(request, CHAIN)
-    assert framed(asked) == bytes.fromhex(f"{len(body) // 2:02x}" + body)
+    canonical = canonical_vote(request, CHAIN)
+    assert encode_delimited(canonical) == bytes.fromhex(f"{len(body) // 2:02x}" + body)
 
 
-def test_the_signature_is_plain_ed25519_over_those_bytes(signer: PrivvalSigner) -> None:
+def test_the_signature_is_plain_ed25519_over_the_canonical_bytes(signer: PrivvalSigner) -> None:
     answer = signed(signer, vote(PREVOTE, 5))
     assert isinstance(answer, pb.Vote)
     public = Ed25519PublicKey.from_public_bytes(KEY.public)
-    public.verify(answer.signature, framed(signing.canonical_vote(answer, CHAIN)))
+    public.verify(answer.signature, encode_delimited(canonical_vote(answer, CHAIN)))
 
 
-def test_fields_that_are_unknown_to_us_are_not_signed(signer: PrivvalSigner) -> None:
+def test_unknown_fields_are_not_signed(signer: PrivvalSigner) -> None:
     request = vote(PREVOTE, 5).sign_vote_request.vote
     extra = pb.Vote.FromString(request.SerializeToString() + bytes.fromhex("fa7f0161"))
     nested = request.block_id.SerializeToString() + bytes.fromhex("fa7f0161")
     extra.block_id.ParseFromString(nested)
-    assert signing.canonical_vote(extra, CHAIN) == signing.canonical_vote(request, CHAIN)
-    plain = signing.canonical_vote(request, CHAIN).SerializeToString()
-    assert signing.canonical_vote(extra, CHAIN).SerializeToString() == plain
+    assert canonical_vote(extra, CHAIN) == canonical_vote(request, CHAIN)
+    plain = canonical_vote(request, CHAIN).SerializeToString()
+    assert canonical_vote(extra, CHAIN).SerializeToString() == plain
 
 
-def test_bytes_under_our_own_domain_are_never_signed_for_another_protocol() -> None:
-    with pytest.raises(MisuseError, match="under its domain"):
+def test_bytes_in_a_torchbft_domain_are_never_signed_as_foreign() -> None:
+    with pytest.raises(MisuseError):
         KEY.sign_foreign(b"torchbft/1/ledger/vote\0body")
 
 
-# --- the rules ------------------------------------------------------------------------------------
+# Double-sign protection
 
 
-def test_the_key_is_told_to_the_chain_that_it_is_for(signer: PrivvalSigner) -> None:
+def test_the_public_key_is_given_only_for_the_right_chain(signer: PrivvalSigner) -> None:
     request = pb.Message(pub_key_request=pb.PubKeyRequest(chain_id=CHAIN))
     assert signer.answer(request).pub_key_response.pub_key.ed25519 == KEY.public
     request.pub_key_request.chain_id = "other"
-    assert "another chain" in signer.answer(request).pub_key_response.error.description
+    assert "chain ID" in signer.answer(request).pub_key_response.error.description
     ping = signer.answer(pb.Message(ping_request=pb.Ping()))
     assert ping.WhichOneof("sum") == "ping_response"
 
@@ -133,7 +142,7 @@ def test_a_height_is_signed_step_by_step(signer: PrivvalSigner) -> None:
     ],
     ids=["height", "round", "step", "other-block", "no-block", "other-block-and-time"],
 )
-def test_nothing_earlier_and_nothing_else_is_signed(
+def test_earlier_and_conflicting_messages_are_rejected(
     signer: PrivvalSigner, later: pb.Message
 ) -> None:
     first = signed(signer, vote(PREVOTE, 5, 3))
@@ -154,7 +163,7 @@ def test_nothing_earlier_and_nothing_else_is_signed(
         lambda seconds: proposal(5, 3, pol_round=1, seconds=seconds),
     ],
 )
-def test_the_same_again_gets_the_signature_that_it_has(
+def test_a_repeated_request_gets_the_existing_signature(
     signer: PrivvalSigner, ask: Callable[[int], pb.Message]
 ) -> None:
     first = signed(signer, ask(9))
@@ -167,9 +176,9 @@ def test_the_same_again_gets_the_signature_that_it_has(
     again.state.close()
 
 
-def test_a_proposal_for_another_lock_is_another_proposal(signer: PrivvalSigner) -> None:
+def test_a_proposal_with_another_pol_round_conflicts(signer: PrivvalSigner) -> None:
     assert not isinstance(signed(signer, proposal(5, 3, pol_round=1)), str)
-    assert "another one is signed" in str(signed(signer, proposal(5, 3, pol_round=2)))
+    assert "conflicting" in str(signed(signer, proposal(5, 3, pol_round=2)))
 
 
 def edited(request: pb.Message, **fields: object) -> pb.Message:
@@ -188,99 +197,101 @@ def without_parts(request: pb.Message) -> pb.Message:
 
 
 @pytest.mark.parametrize(
-    ("request_", "why"),
+    ("request_", "reason"),
     [
-        (edited(vote(PREVOTE, 1), type=32), "no type of vote"),
-        (edited(vote(PREVOTE, 1), type=0), "no type of vote"),
+        (edited(vote(PREVOTE, 1), type=32), "vote type"),
+        (edited(vote(PREVOTE, 1), type=0), "vote type"),
         (edited(vote(PREVOTE, 1), height=0), "height 0"),
         (edited(vote(PREVOTE, 1), height=-1), "height -1"),
-        (edited(vote(PREVOTE, 1), height=2**62 + 1), "can be signed"),
+        (edited(vote(PREVOTE, 1), height=2**62 + 1), f"height {2**62 + 1}"),
         (edited(vote(PREVOTE, 1), round=-1), "round -1"),
-        (edited(vote(PRECOMMIT, 1), extension=b"x"), "no extension"),
-        (without_parts(vote(PREVOTE, 1)), "no block's"),
-        (edited(proposal(1), type=1), "no proposal"),
-        (edited(proposal(1), pol_round=0), "no earlier round"),
-        (edited(proposal(1, 2), pol_round=2), "no earlier round"),
-        (edited(proposal(1), pol_round=-2), "no earlier round"),
+        (edited(vote(PRECOMMIT, 1), extension=b"x"), "extensions"),
+        (without_parts(vote(PREVOTE, 1)), "invalid block ID"),
+        (edited(proposal(1), type=1), "invalid proposal"),
+        (edited(proposal(1), pol_round=0), "pol_round"),
+        (edited(proposal(1, 2), pol_round=2), "pol_round"),
+        (edited(proposal(1), pol_round=-2), "pol_round"),
     ],
 )
-def test_what_no_engine_of_ours_asks_for_is_refused_and_leaves_no_trace(
-    signer: PrivvalSigner, request_: pb.Message, why: str
+def test_invalid_requests_are_rejected_and_change_no_state(
+    signer: PrivvalSigner, request_: pb.Message, reason: str
 ) -> None:
-    assert why in str(signed(signer, request_))
+    assert reason in str(signed(signer, request_))
     assert signer.state.last.sequence == 0
 
 
-def test_odd_block_ids_and_times_are_refused(signer: PrivvalSigner) -> None:
+def test_invalid_block_ids_and_timestamps_are_rejected(signer: PrivvalSigner) -> None:
     short = vote(PREVOTE, 1)
     short.sign_vote_request.vote.block_id.hash = b"short"
-    assert "no block's" in str(signed(signer, short))
+    assert "invalid block ID" in str(signed(signer, short))
     odd = vote(PREVOTE, 1)
     odd.sign_vote_request.vote.timestamp.nanos = 10**9
-    assert "no second" in str(signed(signer, odd))
+    assert "timestamp" in str(signed(signer, odd))
     none = proposal(1)
     none.sign_proposal_request.proposal.ClearField("block_id")
-    assert "no proposal" in str(signed(signer, none))
+    assert "invalid proposal" in str(signed(signer, none))
 
 
-def test_another_chain_is_refused(signer: PrivvalSigner) -> None:
+def test_another_chain_is_rejected(signer: PrivvalSigner) -> None:
     request = vote(PREVOTE, 1)
     request.sign_vote_request.chain_id = "f" * 40
-    assert "another chain" in str(signed(signer, request))
+    assert "chain ID" in str(signed(signer, request))
 
 
 @pytest.mark.parametrize("request_", [pb.Message(), pb.Message(ping_response=pb.Ping())])
-def test_what_is_no_request_is_an_error(signer: PrivvalSigner, request_: pb.Message) -> None:
+def test_a_non_request_raises(signer: PrivvalSigner, request_: pb.Message) -> None:
     with pytest.raises(DecodeError):
         signer.answer(request_)
 
 
-# --- the state ------------------------------------------------------------------------------------
+# The signing state file
 
 
-def test_a_lost_state_is_never_made_anew(path: Path) -> None:
+def test_a_lost_sign_state_is_never_recreated(path: Path) -> None:
     path.unlink()
-    with pytest.raises(StorageError, match="lost") as caught:
+    with raises(StorageError, "sign-state-lost") as caught:
         SignState(path, KEY.public, CHAIN)
     assert "rotate" in caught.value.hint
 
 
-def test_a_state_is_made_once(path: Path) -> None:
-    with pytest.raises(StorageError, match="there already"):
+def test_a_sign_state_is_created_only_once(path: Path) -> None:
+    with raises(StorageError, "sign-state-exists"):
         SignState.create(path, KEY.public, CHAIN)
 
 
-def test_a_second_process_is_refused(signer: PrivvalSigner) -> None:
-    with pytest.raises(StorageError, match="another process"):
+def test_a_second_process_is_locked_out(signer: PrivvalSigner) -> None:
+    with raises(StorageError, "sign-state-locked"):
         SignState(signer.state.path, KEY.public, CHAIN)
 
 
 @pytest.mark.parametrize(("public", "chain"), [(b"x" * 32, CHAIN), (KEY.public, "0" * 40)])
-def test_a_state_of_another_key_or_chain_is_refused(path: Path, public: bytes, chain: str) -> None:
-    with pytest.raises(StorageError, match="another key or run"):
+def test_a_sign_state_of_another_key_or_chain_is_rejected(
+    path: Path, public: bytes, chain: str
+) -> None:
+    with raises(StorageError, "sign-state-mismatch"):
         SignState(path, public, chain)
 
 
-def test_a_key_that_never_signed_here_passes_over_heights_and_one_with_a_past_does_not(
+def test_the_floor_applies_only_to_a_key_that_never_signed(
     signer: PrivvalSigner,
 ) -> None:
-    signer.state.pass_over(7)
-    signer.state.pass_over(5)
+    signer.state.raise_floor(7)
+    signer.state.raise_floor(5)
     again = reopened(signer)
     assert "7" in str(signed(again, vote(PREVOTE, 7)))
     assert isinstance(signed(again, vote(PREVOTE, 8)), pb.Vote)
-    again.state.pass_over(100)
+    again.state.raise_floor(100)
     assert isinstance(signed(again, vote(PREVOTE, 9)), pb.Vote)
     again.state.close()
 
 
-def test_damage_of_all_slots_is_an_error_and_of_the_older_ones_is_not(
+def test_damage_to_old_slots_is_tolerated_but_not_to_all(
     signer: PrivvalSigner,
 ) -> None:
     for height in (1, 2, 3):
         signed(signer, vote(PREVOTE, height))
     data = bytearray(signer.state.path.read_bytes())
-    for slot in (0, SLOTS):  # those of the second signature
+    for slot in (0, SLOTS):  # the second signature's slot and its copy
         data[slot * SLOT_BYTES + 50] ^= 1
     signer.state.path.write_bytes(data)
     again = reopened(signer)
@@ -289,13 +300,12 @@ def test_damage_of_all_slots_is_an_error_and_of_the_older_ones_is_not(
     for slot in (1, 1 + SLOTS):
         data[slot * SLOT_BYTES + 50] ^= 1
     signer.state.path.write_bytes(data)
-    with pytest.raises(StorageError, match="damaged"):
+    with raises(StorageError, "sign-state-damaged"):
         SignState(signer.state.path, KEY.public, CHAIN)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_no_damaged_byte_brings_an_older_signature_back(signer: PrivvalSigner, count: int) -> None:
-    """Whichever it is: the slot of the newest signature stays signed."""
+def test_no_single_damaged_byte_rolls_the_state_back(signer: PrivvalSigner, count: int) -> None:
     for height in range(1, count + 1):
         signed(signer, vote(PREVOTE, height, of=1))
     newest, path = signer.state.last, signer.state.path
@@ -312,11 +322,11 @@ def test_no_damaged_byte_brings_an_older_signature_back(signer: PrivvalSigner, c
             os.pwrite(file.fileno(), whole[at : at + 1], at)
         os.pwrite(file.fileno(), b"~", count % SLOTS * SLOT_BYTES + 50)
     again = PrivvalSigner(CHAIN, KEY, SignState(path, KEY.public, CHAIN))
-    assert "another one is signed" in str(signed(again, vote(PREVOTE, count, of=2)))
+    assert "conflicting" in str(signed(again, vote(PREVOTE, count, of=2)))
     again.state.close()
 
 
-def test_a_file_of_before_there_were_copies_gets_them(signer: PrivvalSigner) -> None:
+def test_a_file_without_copies_gains_them(signer: PrivvalSigner) -> None:
     for height in (1, 2):
         signed(signer, vote(PREVOTE, height))
     path = signer.state.path
@@ -330,11 +340,11 @@ def test_a_file_of_before_there_were_copies_gets_them(signer: PrivvalSigner) -> 
     again.state.close()
 
 
-# --- crashes --------------------------------------------------------------------------------------
+# Crashes
 
 
 class Crash(BaseException):
-    """The process dies here."""
+    """Simulates the process dying."""
 
 
 EFFECTS = (
@@ -344,11 +354,11 @@ EFFECTS = (
     "after the write",
     "after the sync",
 )
-"""At the last one the signature is durable and has not left; every earlier one loses it or not."""
+"""At the last point the signature is durable but unreleased. Before that it may be lost."""
 
 
 class DyingDisk:
-    """Dies at one effect of the next signature, and says what of the file survives."""
+    """Crashes at one point while saving a signature. ``kept`` selects what reaches the disk."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, effect: str, kept: bool) -> None:
         self._effect, self._kept = effect, kept
@@ -377,7 +387,7 @@ class DyingDisk:
 @pytest.mark.parametrize("kept", [False, True])
 @pytest.mark.parametrize("effect", EFFECTS)
 @pytest.mark.parametrize("before", [0, 1, 2])
-def test_whatever_survives_a_crash_no_slot_gets_two_signatures(
+def test_no_slot_is_signed_twice_after_a_crash_at_any_point(
     signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch, effect: str, kept: bool, before: int
 ) -> None:
     for height in range(1, before + 1):
@@ -390,13 +400,13 @@ def test_whatever_survives_a_crash_no_slot_gets_two_signatures(
     for height in range(1, before + 1):
         assert isinstance(signed(again, vote(PREVOTE, height, of=2)), str)
     other, same = signed(again, vote(PREVOTE, 5, of=2)), signed(again, vote(PREVOTE, 5, of=1))
-    assert isinstance(other, str) != isinstance(same, str), "one of the two, and only one"
+    assert isinstance(other, str) != isinstance(same, str), "exactly one of the two is signed"
     if effect == "after the sync":
         assert isinstance(other, str)
     again.state.close()
 
 
-def test_a_signature_does_not_leave_before_it_is_durable(
+def test_a_signature_is_durable_before_it_is_released(
     signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
@@ -416,7 +426,7 @@ def test_a_signature_does_not_leave_before_it_is_durable(
     assert steps == ["write", "write", "sync"]
 
 
-def test_a_disk_that_refuses_stops_the_signer(
+def test_a_disk_error_stops_the_signer(
     signer: PrivvalSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:
@@ -447,7 +457,7 @@ REQUESTS = st.builds(
 
 @settings(max_examples=60, deadline=None)
 @given(steps=st.lists(st.tuples(REQUESTS, st.booleans()), max_size=25))
-def test_any_sequence_with_restarts_signs_one_thing_a_slot(
+def test_any_sequence_with_restarts_signs_one_message_per_slot(
     steps: list[tuple[pb.Message, bool]], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     path = tmp_path_factory.mktemp("signer") / "state"
@@ -458,7 +468,7 @@ def test_any_sequence_with_restarts_signs_one_thing_a_slot(
     for request, restart in steps:
         answer = signed(signer, request)
         if not isinstance(answer, str):
-            slot = (answer.height, answer.round, signing.STEPS[answer.type])
+            slot = (answer.height, answer.round, STEPS[answer.type])
             assert slot >= newest
             newest = slot
             assert seen.setdefault(slot, answer.signature) == answer.signature
@@ -466,8 +476,8 @@ def test_any_sequence_with_restarts_signs_one_thing_a_slot(
     signer.state.close()
 
 
-def test_the_file_is_frozen(tmp_path: Path) -> None:
-    """A version that could not read what an older one wrote would lose every key's state."""
+def test_the_file_format_is_frozen(tmp_path: Path) -> None:
+    """A version that could not read older files would lose every key's signing state."""
     SignState.create(tmp_path / "state", KEY.public, "c" * 40)
     state = SignState(tmp_path / "state", KEY.public, "c" * 40)
     state.save((5, 1, 2), b"signed", b"s" * 64)

@@ -1,4 +1,4 @@
-"""The bound on how long an engine's connections wait for who does not answer."""
+"""Setting ``TCP_USER_TIMEOUT`` on a child process's connections."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from torchbft.cometbft.tcp_user_timeout import UNHEARD_SECONDS, bound_silence
+from torchbft.cometbft.tcp_user_timeout import USER_TIMEOUT_SECONDS, set_child_tcp_user_timeout
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a system call of Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs pidfd_getfd")
 
 CHILD = """
 import socket, sys
@@ -27,7 +27,7 @@ print(*(each.getsockopt(*option) for each in (dialled, accepted)), flush=True)
 """
 
 
-def test_every_tcp_connection_of_a_child_is_bounded_and_nothing_else() -> None:
+def test_every_tcp_connection_of_a_child_gets_the_timeout() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         command = [sys.executable, "-c", CHILD, str(server.getsockname()[1])]
         with subprocess.Popen(
@@ -37,16 +37,16 @@ def test_every_tcp_connection_of_a_child_is_bounded_and_nothing_else() -> None:
             assert child.stdout is not None
             assert child.stdout.readline() == "connected\n"
             try:
-                count = bound_silence(child.pid)
+                count = set_child_tcp_user_timeout(child.pid)
             except PermissionError as error:
-                pytest.skip(f"no rights over a child's sockets here: {error}")
+                pytest.skip(f"no ptrace permission over a child: {error}")
             print(file=child.stdin, flush=True)
-            assert child.stdout.readline().split() == [str(1000 * UNHEARD_SECONDS)] * 2
-    assert count == 3, "both ends of its connection with itself among them"
+            assert child.stdout.readline().split() == [str(1000 * USER_TIMEOUT_SECONDS)] * 2
+    assert count == 3, "including both ends of its connection to itself"
 
 
-def test_a_process_that_is_gone_is_an_os_error() -> None:
+def test_an_exited_process_raises() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as child:
         child.wait()
-    with pytest.raises(OSError, match="No such process"):
-        bound_silence(child.pid)
+    with pytest.raises(ProcessLookupError):
+        set_child_tcp_user_timeout(child.pid)

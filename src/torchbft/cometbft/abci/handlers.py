@@ -1,9 +1,12 @@
-"""The calls of ABCI 2.0 as the engine makes them, and what the application answers.
+"""Translates CometBFT's ABCI 2.0 requests into calls on the round application.
 
-Nothing here decides: a question is taken apart, bounded and handed to ``abci.Application``. Two
-calls do more. ``prepare_proposal`` waits a little for the items that a phase expects (ROUND.md 19),
-while the other connections go on. ``commit`` goes to the peer's machine, which saves the state
-before it answers: only then may the engine forget the block.
+The handlers unpack and bound the requests; the application makes every decision. Two handlers do
+more:
+
+- ``prepare_proposal`` briefly waits for the transactions that the current phase expects, so that a
+  phase fits in one block. The other connections are served meanwhile.
+- ``commit`` goes through the peer's state machine, which saves the state before the response is
+  sent. Only then may CometBFT forget the block.
 """
 
 from __future__ import annotations
@@ -14,8 +17,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from google.protobuf.message import Message
-
+from torchbft.cometbft.genesis import VOTING_POWER_SCALE
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.abci import CODE_OK, Misbehaviour, Snapshot, ValidatorUpdate
 from torchbft.primitives.errors import HaltError, MisuseError
@@ -24,133 +26,146 @@ from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 
-CODE_REFUSED = 1
-"""A stranger that dials, or a question about nothing."""
+CODE_REJECTED = 1
+"""Response code for a non-member's connection or an unknown query."""
 
 ACCEPT, REJECT, REJECT_FORMAT = 1, 3, 4
 ACCEPT_PROPOSAL, REJECT_PROPOSAL = 1, 2
 REJECT_SNAPSHOT = 5
 DUPLICATE_VOTE = 1
-"""The one misbehaviour that is two signatures for one slot; others name nobody for certain."""
+"""The only misbehavior type that is used. The others do not identify a culprit with certainty."""
 
 SNAPSHOT_FORMAT = 1
 BLOCKS_AFTER_SNAPSHOT = 2
-"""A joiner needs the two blocks after a snapshot's, or the engine rejects it for good."""
+"""State sync needs the two blocks after a snapshot. Without them CometBFT rejects the snapshot
+permanently.
+"""
 
 OFFER_SECONDS = 60.0
-"""A snapshot that was listed is given out for so long, even if rounds end meanwhile: a joiner
-listens for 5 s before it asks for one, and again if that failed."""
+"""How long a listed snapshot stays available, even if more rounds end. A syncing peer spends 5 s on
+discovery before requesting one, and again after a failure.
+"""
 MAX_OFFERED = 8
-"""Snapshots held for joiners; the oldest gives way."""
+"""Snapshots kept for syncing peers. Beyond that, the oldest is evicted."""
 
-FILTER = "/p2p/filter/"
-"""The engine asks whether an address, then whether a node id may connect."""
+PEER_FILTER_PATH = "/p2p/filter/"
+"""Query path by which CometBFT asks whether an address, and then a node ID, may connect."""
 
-MAX_KNOWN = 4096
-"""Transactions of which is remembered that the engine has them: a mempool's worth."""
+MAX_TRACKED_TXS = 4096
+"""Limit on ``in_mempool``: about one full mempool."""
 
 
 class ProposalWait:
-    """The bounded wait for what a phase expects: once per window, only while something is pending,
-    so that an empty block is never late."""
+    """Delays a proposal until the phase's expected transactions are pending.
+
+    It times out at most once per phase, and never waits while nothing is pending, so an empty block
+    is not delayed.
+    """
 
     def __init__(self, application: RoundApplication, seconds: float) -> None:
         self._application, self._seconds = application, seconds
         self._arrived = asyncio.Event()
-        self._spent: tuple[int, str] | None = None
+        self._expired_window: tuple[int, str] | None = None
 
-    def arrived(self) -> None:
-        """A transaction was seen."""
+    def notify(self) -> None:
+        """Wake the waiter after a transaction arrived."""
         self._arrived.set()
 
     async def wait(self, txs: Sequence[bytes]) -> None:
-        """Until the pending ones are all that the phase waits for, or the time is up."""
+        """Wait until ``txs`` and the pending transactions complete the phase, or time out."""
         state, loop = self._application.state, asyncio.get_running_loop()
         window = (state.current.number, state.phase)
-        until = loop.time() + self._seconds
+        deadline = loop.time() + self._seconds
         while pending := [*txs, *self._application.pending()]:
-            if self._spent == window or is_proposal_complete(state, pending):
+            if self._expired_window == window or is_proposal_complete(state, pending):
                 return
             self._arrived.clear()
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await self._arrived.wait()
             except TimeoutError:
-                self._spent = window
+                self._expired_window = window
 
 
 class AbciHandlers:
-    """Answers requests; ``answer`` is what ``AbciServer`` serves.
+    """Handles ABCI requests. Pass ``answer`` to an ``AbciServer``.
 
-    genesis: the only ``init_chain`` that is accepted. members: node ids that may connect. wait:
-    seconds of ``prepare_proposal`` at most, less than half the engine's ``timeout_propose``.
-    tell: gives the peer's machine ``CommitBlock`` and ``SnapshotRestored``, and returns when their
-    effects are carried out. seat_power: the engine's power of one unit of ours. follow: hears of a
-    block's changes of validators before it is committed, and at each start of all that there are.
+    Args:
+        application: The round application.
+        genesis: The only ``init_chain`` request that is accepted.
+        member_ids: Returns the node IDs that may connect.
+        proposal_wait: The longest delay of ``prepare_proposal``, in seconds. It must be less than
+            half of CometBFT's ``timeout_propose``.
+        feed: Passes ``CommitBlock`` and ``SnapshotRestored`` to the peer's state machine, and
+            returns once their effects are done.
+        on_validator_updates: Called with a block's height and validator updates before it is
+            committed, and with the whole validator set when an engine connects or a snapshot is
+            restored.
+
+    Attributes:
+        connected: Set when an engine performs its handshake.
+        committed: Set by each block.
+        round_decided: Set by a block that decided or voided a round.
+        mempool_changed: Set when ``txs_to_submit`` may have become non-empty.
+        stopping: The owner sets it once it no longer needs the engine.
+        in_mempool: Transactions that the engine has checked or been given since the last block.
     """
 
     def __init__(
         self,
         application: RoundApplication,
         genesis: pb.RequestInitChain,
-        members: Callable[[], frozenset[str]],
+        member_ids: Callable[[], frozenset[str]],
         *,
-        wait: float,
-        tell: Callable[[object], None],
-        seat_power: int,
-        follow: Callable[[int, Sequence[ValidatorUpdate]], None] = lambda height, updates: None,
+        proposal_wait: float,
+        feed: Callable[[object], None],
+        on_validator_updates: Callable[[int, Sequence[ValidatorUpdate]], None] = lambda *_: None,
     ) -> None:
-        self._follow = follow
-        self._application, self._genesis, self._members = application, genesis, members
-        self._tell, self._seat_power = tell, seat_power
-        self._wait = ProposalWait(application, wait)
+        self._application, self._genesis, self._member_ids = application, genesis, member_ids
+        self._feed, self._on_validator_updates = feed, on_validator_updates
+        self._wait = ProposalWait(application, proposal_wait)
         self._block: CommitBlock | None = None
-        self._since: float | None = None
+        self._pending_since: float | None = None
         self._offered: dict[int, tuple[float, list[bytes]]] = {}
-        self.greeted = asyncio.Event()
-        """Set by each engine that shakes hands."""
+        self.connected = asyncio.Event()
         self.committed = asyncio.Event()
-        """Set by each block."""
-        self.settled = asyncio.Event()
-        """Set by a block that fixed or voided a round."""
-        self.look = asyncio.Event()
-        """Set when the engine may have nothing to begin a block with, while something waits."""
-        self.over = asyncio.Event()
-        """Set once nobody needs the engine's answers any more."""
-        self.known: set[bytes] = set()
-        """Transactions that the engine has asked about, or was given, since the last block."""
+        self.round_decided = asyncio.Event()
+        self.mempool_changed = asyncio.Event()
+        self.stopping = asyncio.Event()
+        self.in_mempool: set[bytes] = set()
 
-    def lacking(self) -> Sequence[bytes]:
-        """What waits for a block; nothing if the engine knows of any of it, and so begins one."""
-        waiting = self._application.pending()
-        return () if any(tx in self.known for tx in waiting) else waiting
+    def txs_to_submit(self) -> Sequence[bytes]:
+        """Return the pending transactions, unless the engine has one and will start a block."""
+        pending = self._application.pending()
+        return () if any(tx in self.in_mempool for tx in pending) else pending
 
-    def arrived(self) -> None:
-        """A transaction was admitted, whoever brought it."""
-        if self._since is None:
-            self._since = asyncio.get_running_loop().time()
-        self._wait.arrived()
+    def on_tx_admitted(self) -> None:
+        """Record that the application admitted a transaction from any source."""
+        if self._pending_since is None:
+            self._pending_since = asyncio.get_running_loop().time()
+        self._wait.notify()
 
     async def answer(self, request: pb.Request) -> pb.Response:
-        """The answer to one request. Raises TorchbftError where the engine must not go on."""
+        """Return the response to a request. Raises TorchbftError if the engine must stop."""
         kind = str(request.WhichOneof("value"))
-        question = getattr(request, kind)
         if kind == "prepare_proposal":
-            await self._wait.wait(question.txs)
-        elif kind == "commit" and not self._committed():
-            # Told so the engine ends, while the last blocks are still to be fetched from it.
-            await self.over.wait()
-            raise HaltError("this peer is stopping: the block was not committed", where="commit")
-        answered: Message = _ANSWERS[kind](self, question)
-        return pb.Response(**{kind: answered})  # type: ignore[arg-type]
+            await self._wait.wait(request.prepare_proposal.txs)
+        elif kind == "commit" and not self._try_commit():
+            # An error makes the engine exit, so hold it back until its last blocks are fetched.
+            await self.stopping.wait()
+            raise HaltError("not committed: this peer is stopping", where="commit", code="stopping")
+        body = getattr(request, kind)
+        if kind not in ("echo", "flush"):  # each other kind has a method of the same name
+            body = getattr(self, f"_{kind}")(body)
+        return pb.Response(**{kind: body})
 
-    # --- the chain --------------------------------------------------------------------------------
+    # Consensus and mempool
 
     def _info(self, _: pb.Empty) -> pb.ResponseInfo:
         info = self._application.info()
-        self._forget()
-        self.greeted.set()
-        self._tell_validators()
+        self._reset_mempool()
+        self.connected.set()
+        self._report_validators()
         return pb.ResponseInfo(
             data="torchbft",
             app_version=self._genesis.consensus_params.version.app,
@@ -158,61 +173,61 @@ class AbciHandlers:
             last_block_app_hash=info.last_app_hash,
         )
 
-    def _tell_validators(self) -> None:
-        """As they stand, whatever blocks were seen or not: a peer may have got a snapshot of them,
-        or one of its keys late."""
-        seats = self._application.state.current.validators
-        updates = [ValidatorUpdate(seat.voting, seat.power) for seat in seats]
-        self._follow(self._application.info().last_height, updates)
+    def _report_validators(self) -> None:
+        """Report the whole set, since updates are missed after a snapshot or if a key came late."""
+        members = self._application.state.current.validators
+        updates = [ValidatorUpdate(member.voting, member.power) for member in members]
+        self._on_validator_updates(self._application.info().last_height, updates)
 
-    def _init_chain(self, asked: pb.RequestInitChain) -> pb.ResponseInitChain:
-        if not same_genesis(asked, self._genesis):
+    def _init_chain(self, request: pb.RequestInitChain) -> pb.ResponseInitChain:
+        if _normalize_genesis(request) != _normalize_genesis(self._genesis):
             raise MisuseError(
-                "the engine was started with another genesis than the run file's",
-                hint="put back this run's engine folder: it knows what this peer's key signed",
+                "CometBFT was started with a genesis that does not match the run file",
+                code="genesis-mismatch",
+                hint="restore this run's cometbft directory, which has the key's signing state",
                 where="init_chain",
             )
-        app_hash = self._application.init_chain(genesis_of(asked.app_state_bytes))
+        app_hash = self._application.init_chain(_genesis_config_bytes(request.app_state_bytes))
         return pb.ResponseInitChain(app_hash=app_hash)
 
-    def _check_tx(self, asked: pb.RequestCheckTx) -> pb.ResponseCheckTx:
-        result = self._application.check_tx(asked.tx)
+    def _check_tx(self, request: pb.RequestCheckTx) -> pb.ResponseCheckTx:
+        result = self._application.check_tx(request.tx)
         if result.code == CODE_OK:
-            if len(self.known) >= MAX_KNOWN:
-                self.known.clear()
-            self.known.add(asked.tx)
-            self.arrived()
+            if len(self.in_mempool) >= MAX_TRACKED_TXS:
+                self.in_mempool.clear()
+            self.in_mempool.add(request.tx)
+            self.on_tx_admitted()
         return pb.ResponseCheckTx(code=result.code, log=result.log)
 
-    def _prepare_proposal(self, asked: pb.RequestPrepareProposal) -> pb.ResponsePrepareProposal:
-        height, limit = Height(asked.height), asked.max_tx_bytes
+    def _prepare_proposal(self, request: pb.RequestPrepareProposal) -> pb.ResponsePrepareProposal:
+        height, limit = Height(request.height), request.max_tx_bytes
         return pb.ResponsePrepareProposal(
-            txs=self._application.prepare_proposal(height, asked.txs, limit)
+            txs=self._application.prepare_proposal(height, request.txs, limit)
         )
 
-    def _process_proposal(self, asked: pb.RequestProcessProposal) -> pb.ResponseVerdict:
-        accepted = self._application.process_proposal(Height(asked.height), asked.txs)
+    def _process_proposal(self, request: pb.RequestProcessProposal) -> pb.ResponseVerdict:
+        accepted = self._application.process_proposal(Height(request.height), request.txs)
         return pb.ResponseVerdict(result=ACCEPT_PROPOSAL if accepted else REJECT_PROPOSAL)
 
-    def _finalize_block(self, asked: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
-        reported = self._misbehaviour(asked.misbehavior)
-        result = self._application.finalize_block(Height(asked.height), asked.txs, reported)
+    def _finalize_block(self, request: pb.RequestFinalizeBlock) -> pb.ResponseFinalizeBlock:
+        reported = self._misbehaviour(request.misbehavior)
+        result = self._application.finalize_block(Height(request.height), request.txs, reported)
         now = asyncio.get_running_loop().time()
-        seconds = now - self._since if self._since is not None else 0.0
-        size = sum(map(len, asked.txs))
-        self._follow(asked.height, result.validator_updates)
-        self._block = CommitBlock(len(asked.txs), size, seconds, result.events)
+        seconds = now - self._pending_since if self._pending_since is not None else 0.0
+        size = sum(map(len, request.txs))
+        self._on_validator_updates(request.height, result.validator_updates)
+        self._block = CommitBlock(len(request.txs), size, seconds, result.events)
         return pb.ResponseFinalizeBlock(
             tx_results=[
                 pb.ExecTxResult(code=each.code, data=each.data, log=each.log)
                 for each in result.tx_results
             ],
-            validator_updates=[self._update(each) for each in result.validator_updates],
+            validator_updates=[self._to_comet_update(each) for each in result.validator_updates],
             app_hash=result.app_hash,
         )
 
     def _misbehaviour(self, reported: Sequence[pb.Misbehavior]) -> tuple[Misbehaviour, ...]:
-        """Double votes of keys that are known; signatures are in the block's own evidence."""
+        """Return the double votes of known keys. Their signatures are only in the block."""
         keys = {
             address_of(member.voting): member.voting for member in self._application.state.members
         }
@@ -222,56 +237,59 @@ class AbciHandlers:
             if each.type == DUPLICATE_VOTE and each.validator.address in keys
         )
 
-    def _update(self, update: ValidatorUpdate) -> pb.ValidatorUpdate:
+    def _to_comet_update(self, update: ValidatorUpdate) -> pb.ValidatorUpdate:
         key = pb.PublicKey(ed25519=update.public)
-        return pb.ValidatorUpdate(pub_key=key, power=update.power * self._seat_power)
+        return pb.ValidatorUpdate(pub_key=key, power=update.power * VOTING_POWER_SCALE)
 
-    def _committed(self) -> bool:
-        """Have the peer's machine save the block's effects; a peer that is stopping does not."""
+    def _try_commit(self) -> bool:
+        """Have the state machine commit and save the block. Return False if it is stopping."""
         block, self._block = self._block, None
         if block is None:
-            raise MisuseError("no block was finalized", where="commit")
+            raise MisuseError("no block was finalized", where="commit", code="commit-without-block")
         before = self._application.info()
-        self._tell(block)
+        self._feed(block)
         after = self._application.info()
         if after.last_app_hash != before.last_app_hash:
-            self.settled.set()
+            self.round_decided.set()
         return after.last_height == before.last_height + 1
 
-    def _forget(self) -> None:
-        self.known.clear()
-        self.look.set()
+    def _reset_mempool(self) -> None:
+        self.in_mempool.clear()
+        self.mempool_changed.set()
 
     def _commit(self, _: pb.Empty) -> pb.ResponseCommit:
-        self._forget()
+        self._reset_mempool()
         self.committed.set()
-        waits = bool(self._application.pending())
-        self._since = asyncio.get_running_loop().time() if waits else None
+        has_pending = bool(self._application.pending())
+        self._pending_since = asyncio.get_running_loop().time() if has_pending else None
         return pb.ResponseCommit()
 
-    # --- questions and snapshots ------------------------------------------------------------------
+    # Queries and snapshots
 
-    def _query(self, asked: pb.RequestQuery) -> pb.ResponseQuery:
-        if asked.path.startswith(FILTER):
-            return self._filter(asked.path.removeprefix(FILTER))
+    def _query(self, request: pb.RequestQuery) -> pb.ResponseQuery:
+        if request.path.startswith(PEER_FILTER_PATH):
+            return self._filter_peer(request.path.removeprefix(PEER_FILTER_PATH))
         try:
-            value = self._application.query(asked.path, asked.data)
+            value = self._application.query(request.path, request.data)
         except MisuseError as error:
-            return pb.ResponseQuery(code=CODE_REFUSED, log=f"{error}; {error.hint}")
+            return pb.ResponseQuery(code=CODE_REJECTED, log=f"{error}; {error.hint}")
         return pb.ResponseQuery(value=value, height=self._application.info().last_height)
 
-    def _filter(self, what: str) -> pb.ResponseQuery:
-        """Members only. An address proves nothing (members move, and stand behind routers); the
-        node id is proven by the handshake that follows, and then asked about."""
-        kind, _, name = what.partition("/")
-        if kind == "addr" or (kind == "id" and name in self._members()):
+    def _filter_peer(self, path: str) -> pb.ResponseQuery:
+        """Admit only members.
+
+        Any address passes, because members move and sit behind NAT. CometBFT then authenticates the
+        node ID in its handshake and queries again.
+        """
+        kind, _, name = path.partition("/")
+        if kind == "addr" or (kind == "id" and name in self._member_ids()):
             return pb.ResponseQuery()
-        return pb.ResponseQuery(code=CODE_REFUSED, log="only members of the run may connect")
+        return pb.ResponseQuery(code=CODE_REJECTED, log="only members of the run may connect")
 
     def _list_snapshots(self, _: pb.Empty) -> pb.ResponseListSnapshots:
         newest = self._application.info().last_height - BLOCKS_AFTER_SNAPSHOT
         offered = [s for s in self._application.list_snapshots() if s.height <= newest]
-        self._hold(offered)
+        self._retain(offered)
         return pb.ResponseListSnapshots(
             snapshots=[
                 pb.Snapshot(
@@ -284,8 +302,8 @@ class AbciHandlers:
             ]
         )
 
-    def _hold(self, offered: Sequence[Snapshot]) -> None:
-        """Keep what is offered now for those who come for it later."""
+    def _retain(self, offered: Sequence[Snapshot]) -> None:
+        """Keep the chunks of listed snapshots for peers that request them later."""
         now, load = asyncio.get_running_loop().time(), self._application.load_snapshot_chunk
         for each in offered:
             _, chunks = self._offered.pop(each.height, (now, None))
@@ -295,30 +313,32 @@ class AbciHandlers:
             if since < now - OFFER_SECONDS or len(self._offered) > MAX_OFFERED:
                 del self._offered[height]
 
-    def _load_chunk(self, asked: pb.RequestLoadSnapshotChunk) -> pb.ResponseLoadSnapshotChunk:
-        _, chunks = self._offered.get(asked.height, (0.0, []))
-        known = asked.format == SNAPSHOT_FORMAT and asked.chunk < len(chunks)
-        return pb.ResponseLoadSnapshotChunk(chunk=chunks[asked.chunk] if known else b"")
+    def _load_snapshot_chunk(
+        self, request: pb.RequestLoadSnapshotChunk
+    ) -> pb.ResponseLoadSnapshotChunk:
+        _, chunks = self._offered.get(request.height, (0.0, []))
+        exists = request.format == SNAPSHOT_FORMAT and request.chunk < len(chunks)
+        return pb.ResponseLoadSnapshotChunk(chunk=chunks[request.chunk] if exists else b"")
 
-    def _offer_snapshot(self, asked: pb.RequestOfferSnapshot) -> pb.ResponseVerdict:
-        told = asked.snapshot
-        if told.format != SNAPSHOT_FORMAT:
+    def _offer_snapshot(self, request: pb.RequestOfferSnapshot) -> pb.ResponseVerdict:
+        offered = request.snapshot
+        if offered.format != SNAPSHOT_FORMAT:
             return pb.ResponseVerdict(result=REJECT_FORMAT)
-        snapshot = Snapshot(Height(told.height), told.chunks, told.hash)
-        taken = self._application.offer_snapshot(snapshot, asked.app_hash)
-        return pb.ResponseVerdict(result=ACCEPT if taken else REJECT)
+        snapshot = Snapshot(Height(offered.height), offered.chunks, offered.hash)
+        accepted = self._application.offer_snapshot(snapshot, request.app_hash)
+        return pb.ResponseVerdict(result=ACCEPT if accepted else REJECT)
 
-    def _apply_chunk(self, asked: pb.RequestApplySnapshotChunk) -> pb.ResponseVerdict:
+    def _apply_snapshot_chunk(self, request: pb.RequestApplySnapshotChunk) -> pb.ResponseVerdict:
         before = self._application.info().last_height
-        taken = self._application.apply_snapshot_chunk(asked.index, asked.chunk)
+        accepted = self._application.apply_snapshot_chunk(request.index, request.chunk)
         if self._application.info().last_height != before:
-            self._tell(SnapshotRestored())
-            self._tell_validators()
-        return pb.ResponseVerdict(result=ACCEPT if taken else REJECT_SNAPSHOT)
+            self._feed(SnapshotRestored())
+            self._report_validators()
+        return pb.ResponseVerdict(result=ACCEPT if accepted else REJECT_SNAPSHOT)
 
 
-def init_chain_of(document: Mapping[str, Any]) -> pb.RequestInitChain:
-    """The ``init_chain`` that follows from a genesis file, as a value."""
+def init_chain_request(document: Mapping[str, Any]) -> pb.RequestInitChain:
+    """Return the ``init_chain`` request that CometBFT derives from a genesis document."""
     params = document["consensus_params"]
     block, evidence = params["block"], params["evidence"]
     seconds, nanos = divmod(int(evidence["max_age_duration"]), 10**9)
@@ -348,12 +368,8 @@ def init_chain_of(document: Mapping[str, Any]) -> pb.RequestInitChain:
     )
 
 
-def same_genesis(one: pb.RequestInitChain, other: pb.RequestInitChain) -> bool:
-    """Whether two genesis say the same; validators have no order, and JSON no spaces."""
-    return _genesis_parts(one) == _genesis_parts(other)
-
-
-def _genesis_parts(genesis: pb.RequestInitChain) -> tuple[object, ...]:
+def _normalize_genesis(genesis: pb.RequestInitChain) -> tuple[object, ...]:
+    """Return a form for comparison that ignores order, JSON whitespace and unknown fields."""
     params = pb.ConsensusParams()
     params.CopyFrom(genesis.consensus_params)
     params.DiscardUnknownFields()
@@ -362,31 +378,13 @@ def _genesis_parts(genesis: pb.RequestInitChain) -> tuple[object, ...]:
         genesis.initial_height,
         params.SerializeToString(deterministic=True),
         sorted((each.pub_key.ed25519, each.power) for each in genesis.validators),
-        genesis_of(genesis.app_state_bytes),
+        _genesis_config_bytes(genesis.app_state_bytes),
     )
 
 
-def genesis_of(app_state: bytes) -> bytes:
-    """The encoded ``GenesisConfig`` in a genesis' ``app_state``; empty if there is none."""
+def _genesis_config_bytes(app_state: bytes) -> bytes:
+    """Return the encoded ``GenesisConfig`` in ``app_state``, or empty bytes if there is none."""
     try:
         return bytes.fromhex(json.loads(app_state)["genesis"])
     except (ValueError, KeyError, TypeError, RecursionError):
         return b""
-
-
-_ANSWERS: dict[str, Callable[[AbciHandlers, Any], Message]] = {
-    "echo": lambda _, asked: asked,
-    "flush": lambda _, asked: asked,
-    "info": AbciHandlers._info,
-    "init_chain": AbciHandlers._init_chain,
-    "query": AbciHandlers._query,
-    "check_tx": AbciHandlers._check_tx,
-    "commit": AbciHandlers._commit,
-    "list_snapshots": AbciHandlers._list_snapshots,
-    "offer_snapshot": AbciHandlers._offer_snapshot,
-    "load_snapshot_chunk": AbciHandlers._load_chunk,
-    "apply_snapshot_chunk": AbciHandlers._apply_chunk,
-    "prepare_proposal": AbciHandlers._prepare_proposal,
-    "process_proposal": AbciHandlers._process_proposal,
-    "finalize_block": AbciHandlers._finalize_block,
-}

@@ -1,128 +1,104 @@
-"""The application's end of ABCI 2.0: frames, connections and the order of answers.
+"""The ABCI 2.0 socket server: framing, connection limits and response order.
 
-Source: CometBFT v0.40, ``spec/abci``. A frame is the length of a message as a varint, then the
-message. The engine opens four connections and has no more than one question that changes anything
-on the way; answers leave in the order of the questions of their connection. What fails is told as
-``exception``, upon which the engine ends itself: its supervisor starts it again.
+CometBFT opens four connections and keeps at most one state-changing request in flight. Responses
+follow the order of the requests on their connection. A failure is sent as an ``exception``
+response, upon which CometBFT exits and is restarted. See ``spec/abci`` in CometBFT v0.40.
 
-The socket lies in a folder that only this user may enter. Where there are no such sockets it is a
-port on loopback, which any user of this machine could dial. Nothing that comes in raises or takes
-more memory than the bounds here.
+The Unix socket is in a directory that only this user can enter. No input makes the server raise or
+exceed its memory bounds.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
-from google.protobuf.message import DecodeError as ParseError
+from google.protobuf.message import DecodeError as ProtobufError
 
-from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.framing import DelimitedDecoder, encode_delimited
 from torchbft.cometbft.proto import abci_pb2 as pb
+from torchbft.net.tasks import TaskSet
 from torchbft.primitives.errors import DecodeError
 from torchbft.storage.fsync import storage_error
 
 MAX_CONNECTIONS = 4
-"""For consensus, mempool, queries and snapshots."""
+"""Served at once: consensus, mempool, query and snapshot."""
 
 MAX_WAITING = 4
-"""Those of an engine that was started anew, before the ends of the old ones are noticed."""
+"""Connections of a restarted engine, which wait until the old ones are seen to be closed."""
 
 READ_BYTES = 64 * 1024
 
-Answer = Callable[[pb.Request], Awaitable[pb.Response]]
-
-
-def exception(error: BaseException) -> pb.Response:
-    """What the engine gets, and logs, before it ends."""
-    return pb.Response(exception=pb.Exception(error=str(error) or type(error).__name__))
-
 
 def parse_request(body: bytes) -> pb.Request:
-    """Decode a question. Raises DecodeError if it is none that this application answers."""
-    request = pb.Request()
+    """Decode a request. Raises DecodeError if it is malformed or of an unsupported kind."""
     try:
-        request.ParseFromString(body)
-    except ParseError as error:
-        raise DecodeError(f"not a request: {error}", where="ABCI") from None
+        request = pb.Request.FromString(body)
+    except ProtobufError as error:
+        raise DecodeError(f"malformed request: {error}", where="ABCI") from None
     if request.WhichOneof("value") is None:
-        raise DecodeError("a request of no known kind", where="ABCI")
+        raise DecodeError("unsupported request", where="ABCI", code="abci-unsupported")
     return request
 
 
 class AbciServer:
-    """Serves one engine at a time on a socket.
+    """Serves one engine at a time.
 
-    answer: gives the answer to a question; what it raises is told to the engine and to ``failed``.
+    Args:
+        answer: Returns the response to a request.
+        on_error: Called with any exception from decoding or ``answer``. The engine receives it too.
     """
 
-    def __init__(self, answer: Answer, failed: Callable[[BaseException], None]) -> None:
-        self._answer, self._failed = answer, failed
+    def __init__(
+        self,
+        answer: Callable[[pb.Request], Awaitable[pb.Response]],
+        on_error: Callable[[BaseException], None],
+    ) -> None:
+        self._answer, self._on_error = answer, on_error
         self._slots = asyncio.Semaphore(MAX_CONNECTIONS)
-        self._connections: set[asyncio.Task[None]] = set()
+        self._connections = TaskSet()
         self._server: asyncio.Server | None = None
-        self._path = ""
 
-    async def open(self, path: str) -> str:
-        """Listen on this path, or on loopback where there are no such sockets. Returns the address
-        that the engine is to dial. Raises StorageError."""
-        if not hasattr(asyncio, "start_unix_server"):
-            self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-            return f"tcp://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
-        with suppress(FileNotFoundError):
-            os.unlink(path)  # a crash leaves it behind; the folder's lock says that nobody listens
+    async def open(self, path: str) -> None:
+        """Listen on a Unix socket. Raises StorageError."""
+        self._path = Path(path)
+        # A crash leaves the socket behind. The directory lock guarantees that nobody listens on it.
+        self._path.unlink(missing_ok=True)
         try:
             self._server = await asyncio.start_unix_server(self._accept, path)
         except OSError as error:
-            raise storage_error(error, Path(path), "opening a socket") from error
-        self._path = path
-        return f"unix://{path}"
+            raise storage_error(error, self._path, "opening a socket") from error
 
     async def close(self) -> None:
-        """Stop listening and end every connection. May be called twice."""
+        """Close all connections and remove the socket. Idempotent."""
         if self._server is not None:
             self._server.close()
-            for task in self._connections:
-                task.cancel()
-            await asyncio.gather(*self._connections, return_exceptions=True)
+            await self._connections.cancel()
             self._server = None
-            with suppress(FileNotFoundError):
-                os.unlink(self._path)
+            self._path.unlink(missing_ok=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._connections) >= MAX_CONNECTIONS + MAX_WAITING:
             writer.close()
-            return
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer))
-        self._connections.add(task)
-        task.add_done_callback(self._connections.discard)
+        else:
+            self._connections.spawn(self._serve(reader, writer))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
+        decoder, failed = DelimitedDecoder(), False
+        with closing(writer), suppress(OSError):  # the engine died; its supervisor handles that
             async with self._slots:
-                await self._converse(reader, writer)
-        except OSError:
-            pass  # the engine died: its supervisor's matter
-        finally:
-            writer.close()
-
-    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        frames = Frames()
-        while data := await reader.read(READ_BYTES):
-            answers, failed = bytearray(), False
-            try:
-                for body in frames.feed(data):
-                    answers += framed(await self._answer(parse_request(body)))
-            except Exception as error:
-                self._failed(error)
-                answers += framed(exception(error))
-                failed = True
-            writer.write(
-                answers
-            )  # a question and its flush come together: one wake-up of the engine
-            await writer.drain()
-            if failed:
-                return
+                while not failed and (data := await reader.read(READ_BYTES)):
+                    responses = bytearray()
+                    try:
+                        for body in decoder.feed(data):
+                            responses += encode_delimited(await self._answer(parse_request(body)))
+                    except Exception as error:
+                        self._on_error(error)
+                        exception = pb.Exception(error=str(error) or type(error).__name__)
+                        responses += encode_delimited(pb.Response(exception=exception))
+                        failed = True
+                    # A request arrives together with its flush, so one write wakes the engine once.
+                    writer.write(responses)
+                    await writer.drain()

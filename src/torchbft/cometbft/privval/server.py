@@ -1,10 +1,11 @@
-"""Our end of ``priv_validator_laddr``: dials the engine's unix socket and answers its requests.
+"""The remote signer's socket: dials CometBFT's ``priv_validator_laddr`` and serves its requests.
 
-Before the first signature of a process the last heights of the chain are looked through: where they
-hold a signature of this key that its state does not know, the state is older than the chain (a
-restored backup, or a key that lived elsewhere), and nothing is signed until the key is rotated.
-What no chain can tell are signatures of a height that was never decided; so whoever restores a
-folder from a backup rotates its key.
+Before a key signs for the first time in this process, the latest commits are scanned. If they
+contain a signature that the key's signing state does not know, the state is stale: it was restored
+from a backup, or the key was used elsewhere. The key then signs nothing until it is rotated.
+
+The chain cannot reveal signatures at a height that was never decided. An operator who restores a
+peer's directory from a backup should therefore always rotate the key.
 """
 
 from __future__ import annotations
@@ -14,75 +15,80 @@ import base64
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from torchbft.cometbft.framing import Frames, framed
+from torchbft.cometbft.framing import DelimitedDecoder, encode_delimited
 from torchbft.cometbft.genesis import validator_address
-from torchbft.cometbft.privval import signer as signing
+from torchbft.cometbft.privval import signer
 from torchbft.cometbft.privval.key_schedule import KeySchedule
 from torchbft.cometbft.privval.sign_state import LastSigned
-from torchbft.cometbft.privval.signer import PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import Height
 
 DIAL_SECONDS = 0.05
-"""Between attempts to reach an engine that is not up; it waits 3 s for us before it gives up."""
-LOOK_BACK = 100
-"""Heights. A life of this key that could have signed the next height took part in the last ones."""
-LOOK_SECONDS = 3.0
-"""The engine waits 5 s for a signature; after this long it is told no, and asks again later."""
-MAX_TOLD = 100
-"""Different notices, each told once."""
+"""Interval between dials while CometBFT is not up. It waits only 3 s for its signer."""
+SCAN_HEIGHTS = 100
+"""Commits to scan. An instance of this key that could have signed the next height took part in the
+latest ones.
+"""
+SCAN_SECONDS = 3.0
+"""How long a request waits for the scan before it is rejected. CometBFT times out after 5 s, and
+asks again later.
+"""
+MAX_NOTICES = 100
+"""Limit on distinct notices. Each is logged once."""
 
 FetchCommit = Callable[[Height], Awaitable[Any]]
-"""The engine's ``/commit`` of a height. Raises RpcError."""
+"""Returns CometBFT's ``commit`` result for a height. Raises RpcError."""
 
 
-class StaleState(Exception):
-    """The chain holds a signature that the state does not know."""
+class StaleSignStateError(Exception):
+    """The chain contains a signature that the signing state does not know."""
 
 
-async def look_back(last: LastSigned, below: int, fetch: FetchCommit) -> None:
-    """Raise StaleState if commits under ``below`` hold signatures that ``last`` does not know."""
+async def check_sign_state(last: LastSigned, below: int, fetch: FetchCommit) -> None:
+    """Raise StaleSignStateError if a commit under ``below`` has a signature newer than ``last``."""
     address = validator_address(last.public)
-    for height in range(max(last.height, below - LOOK_BACK, 1), below):
+    for height in range(max(last.height, below - SCAN_HEIGHTS, 1), below):
         try:
-            answer = await fetch(Height(height))
+            result = await fetch(Height(height))
         except RpcError as error:
-            if error.rpc_code:  # below the engine's first block: a joiner has none of these
+            if error.rpc_code:  # the height is below a restored snapshot
                 continue
             raise
-        commit = answer["signed_header"]["commit"]
+        commit = result["signed_header"]["commit"]
         signed = {s["validator_address"]: s["signature"] for s in commit["signatures"]}
         if not signed.get(address):
             continue
-        slot = (height, int(commit["round"]), signing.STEPS[signing.PRECOMMIT])
+        slot = (height, int(commit["round"]), signer.STEPS[signer.PRECOMMIT])
         same = slot == last.slot and base64.b64decode(signed[address]) == last.signature
         if slot > last.slot or (slot == last.slot and not same):
-            raise StaleState(
-                f"the chain has a signature of this key at height {height}, its signing state ends"
-                f" at {last.height}: it signs nothing until the members rotate it"
+            raise StaleSignStateError(
+                f"this key signed height {height}, but its signing state ends at {last.height};"
+                " not signing until the members rotate it"
             )
 
 
-class SignerServer:
-    """Serves one engine for as long as ``run`` runs. ``notice`` is told what an operator must know;
-    it hears no secret."""
+class PrivvalServer:
+    """Serves one CometBFT's signing requests while ``run`` is running.
+
+    Args:
+        path: The Unix socket on which CometBFT listens.
+        keys: The member's voting keys.
+        fetch: Fetches commits for the scan.
+        notice: Receives messages for the operator. They contain no secrets.
+    """
 
     def __init__(
-        self,
-        path: str,
-        signer: PrivvalSigner | KeySchedule,
-        fetch: FetchCommit,
-        notice: Callable[[str], None],
+        self, path: str, keys: KeySchedule, fetch: FetchCommit, notice: Callable[[str], None]
     ) -> None:
-        self._path, self._signer, self._fetch, self._notice = path, signer, fetch, notice
-        self._looking: dict[bytes, asyncio.Task[None]] = {}
-        """By key."""
-        self._told: set[str] = set()
+        self._path, self._keys, self._fetch, self._notice = path, keys, fetch, notice
+        self._scans: dict[bytes, asyncio.Task[None]] = {}
+        """The scan of each public key."""
+        self._noticed: set[str] = set()
 
     async def run(self) -> None:
-        """Dial the engine again and again; never returns."""
+        """Serve requests until cancelled, redialing whenever the connection ends."""
         try:
             while True:
                 try:
@@ -92,70 +98,61 @@ class SignerServer:
                     continue
                 await self._serve(reader, writer)
         finally:
-            for looking in self._looking.values():
-                looking.cancel()
+            for scan in self._scans.values():
+                scan.cancel()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        decoder = DelimitedDecoder(signer.MAX_REQUEST_BYTES)
         try:
-            frames = Frames(signing.MAX_REQUEST_BYTES)
-            while data := await reader.read(signing.MAX_REQUEST_BYTES):
-                for body in frames.feed(data):
-                    writer.write(framed(await self._answer(signing.parse(body))))
+            while data := await reader.read(signer.MAX_REQUEST_BYTES):
+                for body in decoder.feed(data):
+                    writer.write(encode_delimited(await self._answer(signer.parse_message(body))))
                 await writer.drain()
         except OSError:
-            pass  # the engine ended, or will dial us in again
+            pass  # CometBFT exited or dropped the connection
         except DecodeError as error:
-            self._say(f"the engine's request to its signer was dropped: {error}")
+            self._notice_once(f"the signer dropped its connection to CometBFT: {error}")
         finally:
             writer.close()
 
     async def _answer(self, request: pb.Message) -> pb.Message:
-        """The signer's answer, or a refusal as long as its state may be stale."""
+        """Return the signer's response, or an error while its signing state may be stale."""
         if request.WhichOneof("sum") in ("sign_vote_request", "sign_proposal_request"):
-            why = await self._stale(signing.height_of(request))
-            if why is not None:
-                return signing.refusal_of(request, why)
-        answer = self._signer.answer(request)
-        self._tell(answer)
+            reason = await self._staleness_error(signer.request_height(request))
+            if reason is not None:
+                return signer.error_response(request, reason)
+        answer = self._keys.answer(request)
+        for response in (answer.signed_vote_response, answer.signed_proposal_response):
+            if response.error.code == signer.REJECTED:
+                self._notice_once(f"the signer rejected a request: {response.error.description}")
         return answer
 
-    async def _stale(self, height: int) -> str | None:
-        """Why this process may not sign at ``height`` yet; None once one look for its key was
-        clean."""
+    async def _staleness_error(self, height: int) -> str | None:
+        """Return why the key for ``height`` must not sign yet, or None once its scan has passed."""
         try:
-            last = self._signer.at(height).state.last
+            last = self._keys.signer_at(height).state.last
         except StorageError as error:
-            self._say(f"{error}; {error.hint}")
+            self._notice_once(f"{error}; {error.hint}")
             return str(error)
-        looking = self._looking.get(last.public)
-        if looking is not None and looking.done() and looking.exception() is None:
-            return None  # at once: a block waits for it
-        if looking is None or (looking.done() and _failed(looking)):
-            looking = asyncio.ensure_future(look_back(last, height, self._fetch))
-            self._looking[last.public] = looking
-        done, _ = await asyncio.wait({looking}, timeout=LOOK_SECONDS)
+        scan = self._scans.get(last.public)
+        if scan is not None and scan.done() and scan.exception() is None:
+            return None  # fast path: a block is waiting
+        if scan is None or (scan.done() and not isinstance(scan.exception(), StaleSignStateError)):
+            scan = asyncio.ensure_future(check_sign_state(last, height, self._fetch))
+            self._scans[last.public] = scan
+        done, _ = await asyncio.wait({scan}, timeout=SCAN_SECONDS)
         if not done:
-            return "the signer is still looking through the chain"
+            return "the signer is still scanning the chain"
         try:
-            looking.result()
-        except StaleState as error:
-            self._say(str(error))
+            scan.result()
+        except StaleSignStateError as error:
+            self._notice_once(str(error))
             return str(error)
         except Exception as error:
-            return f"the signer could not look through the chain ({error})"
+            return f"the signer could not scan the chain ({error})"
         return None
 
-    def _tell(self, answer: pb.Message) -> None:
-        for response in (answer.signed_vote_response, answer.signed_proposal_response):
-            if response.error.code == signing.REFUSED:
-                self._say(f"the signer refused: {response.error.description}")
-
-    def _say(self, text: str) -> None:
-        if text not in self._told and len(self._told) < MAX_TOLD:
-            self._told.add(text)
+    def _notice_once(self, text: str) -> None:
+        if text not in self._noticed and len(self._noticed) < MAX_NOTICES:
+            self._noticed.add(text)
             self._notice(text)
-
-
-def _failed(looking: asyncio.Task[None]) -> bool:
-    error = looking.exception()
-    return error is not None and not isinstance(error, StaleState)

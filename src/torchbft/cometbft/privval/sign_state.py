@@ -1,13 +1,16 @@
-"""What a voting key signed last, durable before any signature leaves.
+"""The last message that a voting key signed, made durable before the signature is released.
 
-    file = slot (4096) slot (4096) copy (4096) copy (4096)
-    slot = length u32 | sha256 of body (32) | body
+::
 
-A signature is written to the slot that does not hold the last one, so that a crash inside the write
-leaves the last one whole, and to that slot's copy, so that a byte which the disk damages later does
-not bring the one before it back. The file keeps its size, so that one fdatasync is enough. The file
-is made once in the life of a key. Without it nobody knows what the key signed, so a missing one is
-never replaced: the key is rotated instead.
+    file = slot (4096) | slot (4096) | copy (4096) | copy (4096)
+    slot = length u32 | sha256 of the body (32) | body
+
+Writes alternate between the two slots, so a crash during a write leaves the previous record intact.
+Each record also goes to its slot's copy, so later corruption cannot roll the state back. The file
+size is constant, which makes one ``fdatasync`` sufficient.
+
+The file is created once per key. Without it there is no record of what the key signed, so a lost
+file is never recreated and the key must be rotated.
 """
 
 from __future__ import annotations
@@ -19,32 +22,33 @@ from typing import Annotated
 
 import msgspec
 
+from torchbft.cometbft.home import write_private
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
-from torchbft.storage.fsync import replace_file, storage_error, write_all
+from torchbft.storage.fsync import storage_error, write_all
 
 SLOT_BYTES = 4096
-"""A disk's sector at most: a torn write spoils one slot."""
+"""One disk sector, so a torn write damages only one slot."""
 SLOTS, COPIES = 2, 2
-"""Files of before there were copies are read as well, and get them with the next signatures."""
+"""An older file without copies is still readable, and gains them with the next two signatures."""
 FILE_BYTES = SLOTS * COPIES * SLOT_BYTES
-HEAD_BYTES = 4 + DIGEST_BYTES
+HEADER_BYTES = 4 + DIGEST_BYTES
 MAX_SIGNED_BYTES = 512
-"""Bytes under a signature: a proposal has 220 with all its fields."""
-_LOST = (
-    "nobody knows what this key signed; vote with another one: ask the members to rotate it, or"
-    " restore the newest copy of this file if you are sure that it is the newest"
+"""Limit on the signed message. A proposal with all fields set is 220 bytes."""
+_LOST_HINT = (
+    "this key could double-sign; ask the members to rotate it, or restore this file from a copy"
+    " that you are certain is the newest"
 )
 
 
 def state_path(home: Path, public: bytes) -> Path:
-    """Where the state of a key lies: each has its own."""
+    """Return the path of a key's signing state file."""
     return home / f"signed-{public.hex()[:16]}.state"
 
 
 class LastSigned(Wire, frozen=True):
-    """The last signature: ``step`` 1 is a proposal, 2 a prevote, 3 a precommit, 0 none yet."""
+    """The last signed message. ``step``: 0 none, 1 proposal, 2 prevote, 3 precommit."""
 
     public: Bytes32
     chain_id: Annotated[str, msgspec.Meta(max_length=50)]
@@ -57,13 +61,17 @@ class LastSigned(Wire, frozen=True):
 
     @property
     def slot(self) -> tuple[int, int, int]:
-        """Height, round and step: one key signs one thing for each."""
+        """Height, round and step. A key signs at most one message per slot."""
         return self.height, self.round, self.step
 
 
 class SignState:
-    """The state of one key, open and locked. Raises StorageError if it is lost, damaged, of another
-    key or chain, or in use by another process."""
+    """One key's signing state file, open and exclusively locked.
+
+    Raises:
+        StorageError: The file is missing, damaged, locked by another process, or belongs to another
+            key or chain.
+    """
 
     def __init__(self, path: Path, public: bytes, chain_id: str) -> None:
         self.path = path
@@ -71,17 +79,20 @@ class SignState:
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
-            raise StorageError("the signing state is lost", where=str(path), hint=_LOST) from None
+            raise _unsafe(
+                path, "the signing state file is missing", code="sign-state-lost"
+            ) from None
         except OSError as error:
             raise storage_error(error, path, "opening the signing state") from error
         try:
             self._lock()
-            self.last = self._newest()
+            self.last = self._read_newest()
             if (self.last.public, self.last.chain_id) != (public, chain_id):
                 raise StorageError(
-                    "this is the signing state of another key or run",
+                    "the signing state belongs to another key or run",
                     where=str(path),
-                    hint="put back the file that belongs here",
+                    code="sign-state-mismatch",
+                    hint="restore this key's own file",
                 )
         except BaseException:
             self.close()
@@ -89,84 +100,88 @@ class SignState:
 
     @staticmethod
     def create(path: Path, public: bytes, chain_id: str, height: int = 0) -> None:
-        """Make the state of a key that never signed; ``height``: it will sign above only.
+        """Create the file for a key that has never signed. The key will sign only above ``height``.
 
-        Raises StorageError if there is one already.
+        Raises:
+            StorageError: The file already exists.
         """
         if path.exists():
-            raise StorageError("a signing state is there already", where=str(path), hint=_LOST)
+            raise _unsafe(path, "the signing state file already exists", code="sign-state-exists")
         first = LastSigned(public, chain_id, 0, height, 0, 3 if height else 0, b"", b"")
-        once = _slot(first).ljust(SLOTS * SLOT_BYTES, b"\0")
-        content = COPIES * once
-        replace_file(path, lambda at: _fill(at, content))
+        write_private(path, COPIES * _encode_slot(first).ljust(SLOTS * SLOT_BYTES, b"\0"))
 
     def _lock(self) -> None:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise StorageError(
-                "another process signs with this key",
+                "another process is signing with this key",
                 where=str(self.path),
-                hint="stop that one first: two could sign two different votes",
+                code="sign-state-locked",
+                hint="stop that process first; two signers could double-sign",
             ) from None
 
-    def _newest(self) -> LastSigned:
+    def _read_newest(self) -> LastSigned:
         try:
             data = os.pread(self._descriptor, FILE_BYTES, 0)
         except OSError as error:
             raise storage_error(error, self.path, "reading the signing state") from error
-        found = [_read(data[at : at + SLOT_BYTES]) for at in range(0, len(data), SLOT_BYTES)]
-        whole = [last for last in found if last is not None]
-        if not whole:
-            raise StorageError("the signing state is damaged", where=str(self.path), hint=_LOST)
-        return max(whole, key=lambda last: last.sequence)
+        slots = [
+            _decode_slot(data[offset : offset + SLOT_BYTES])
+            for offset in range(0, len(data), SLOT_BYTES)
+        ]
+        intact = [last for last in slots if last is not None]
+        if not intact:
+            raise _unsafe(self.path, "the signing state file is damaged", code="sign-state-damaged")
+        return max(intact, key=lambda last: last.sequence)
 
     def save(self, slot: tuple[int, int, int], signed: bytes, signature: bytes) -> None:
-        """Make a signature the last one; durable on return. After an error nothing more is signed:
-        what is on the disk is unknown until the state is opened again. Raises StorageError."""
+        """Durably record a signature.
+
+        Raises:
+            StorageError: The write failed. All later calls fail too, because the file's content is
+                unknown until it is reopened.
+        """
         if self._broken is not None:
             raise self._broken
-        last = LastSigned(
-            self.last.public,
-            self.last.chain_id,
-            self.last.sequence + 1,
-            *slot,
-            signed,
-            signature,
-        )
+        old = self.last
+        last = LastSigned(old.public, old.chain_id, old.sequence + 1, *slot, signed, signature)
         try:
             for copy in range(COPIES):
-                at = (copy * SLOTS + last.sequence % SLOTS) * SLOT_BYTES
-                write_all(self._descriptor, _slot(last), at)
+                offset = (copy * SLOTS + last.sequence % SLOTS) * SLOT_BYTES
+                write_all(self._descriptor, _encode_slot(last), offset)
             os.fdatasync(self._descriptor)
         except OSError as error:
-            self._broken = storage_error(error, self.path, "keeping a signature")
+            self._broken = storage_error(error, self.path, "saving the signing state")
             raise self._broken from error
         self.last = last
 
-    def pass_over(self, height: int) -> None:
-        """Have a key that never signed here sign above ``height`` only: it may have had a life
-        elsewhere. A key with a past knows by itself. Raises StorageError."""
+    def raise_floor(self, height: int) -> None:
+        """Forbid signing up to ``height`` if the key has never signed here.
+
+        Such a key may have signed elsewhere. A key that has signed here is unaffected, because this
+        file has its history.
+        """
         if not self.last.signature and height > self.last.height:
             self.save((height, 0, 3), b"", b"")
 
     def close(self) -> None:
-        """Give the state free. May be called twice."""
+        """Close the file and release the lock. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
-def _slot(last: LastSigned) -> bytes:
+def _encode_slot(last: LastSigned) -> bytes:
     body = encode(last)
     framed = len(body).to_bytes(4, "big") + sha256("signer/state", body) + body
     return framed.ljust(SLOT_BYTES, b"\0")
 
 
-def _read(slot: bytes) -> LastSigned | None:
+def _decode_slot(slot: bytes) -> LastSigned | None:
     length = int.from_bytes(slot[:4], "big")
-    body = slot[HEAD_BYTES : HEAD_BYTES + length]
-    if len(body) < length or slot[4:HEAD_BYTES] != sha256("signer/state", body):
+    body = slot[HEADER_BYTES : HEADER_BYTES + length]
+    if len(body) < length or slot[4:HEADER_BYTES] != sha256("signer/state", body):
         return None
     try:
         return decode(body, LastSigned)
@@ -174,6 +189,5 @@ def _read(slot: bytes) -> LastSigned | None:
         return None
 
 
-def _fill(path: Path, content: bytes) -> None:
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(content)
+def _unsafe(path: Path, what: str, *, code: str) -> StorageError:
+    return StorageError(what, where=str(path), code=code, hint=_LOST_HINT)

@@ -1,1 +1,1 @@
-"""Messages of CometBFT that we read and write: field numbers are its specification's."""
+"""Generated protobuf messages for ABCI and privval, with the field numbers of CometBFT."""

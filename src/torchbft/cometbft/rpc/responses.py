@@ -1,9 +1,10 @@
-"""Reads the engine's RPC answers about a height: plain JSON values to one type, or DecodeError.
+"""Parses CometBFT's JSON-RPC results into the types of ``protocols/cometbft/messages.py``.
 
-Only what hashes and signatures cover is taken over (``protocols/chain/messages.py``). Our own
-engine is no liar, but another program may sit at its port, and a height that two of its answers
-tell differently must be noticed: everything is bounded and nothing but DecodeError is raised.
-Source: CometBFT v0.40.0, ``rpc/openapi/openapi.yaml``; numbers of 64 bits are JSON strings.
+Only fields that hashes and signatures cover are kept. Our own CometBFT is trusted, but another
+program could be at its socket, and relayed results come from other members. So every value is
+bounded and only DecodeError is raised.
+
+The schema is ``rpc/openapi/openapi.yaml`` of CometBFT v0.40.0. 64-bit numbers are JSON strings.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _Int32 = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 
 
 class _Json(msgspec.Struct, frozen=True):
-    """A JSON object; members that we have no use for are ignored."""
+    """A JSON object. Unknown fields are ignored."""
 
 
 class _Parts(_Json, frozen=True):
@@ -122,18 +123,18 @@ class _EvidenceList(_Json, frozen=True):
     evidence: tuple[_Evidence, ...] | None = ()
 
 
-class _Data(_Json, frozen=True):
+class _BlockData(_Json, frozen=True):
     txs: tuple[str, ...] | None = ()
 
 
 class _Block(_Json, frozen=True):
     header: _Header
-    data: _Data
+    data: _BlockData
     evidence: _EvidenceList
     last_commit: _Commit | None
 
 
-class _BlockAnswer(_Json, frozen=True):
+class _BlockResult(_Json, frozen=True):
     block: _Block
 
 
@@ -142,21 +143,21 @@ class _SignedHeader(_Json, frozen=True):
     header: _Header | None = None
 
 
-class _CommitAnswer(_Json, frozen=True):
+class _CommitResult(_Json, frozen=True):
     signed_header: _SignedHeader
 
 
-class _Key(_Json, frozen=True):
+class _PubKey(_Json, frozen=True):
     type: str
     value: str
 
 
 class _Validator(_Json, frozen=True):
-    pub_key: _Key
+    pub_key: _PubKey
     voting_power: _Number
 
 
-class _ValidatorsAnswer(_Json, frozen=True):
+class _ValidatorsResult(_Json, frozen=True):
     block_height: _Number
     validators: tuple[_Validator, ...]
     total: _Number
@@ -167,18 +168,18 @@ class _SyncInfo(_Json, frozen=True):
     earliest_block_height: _Number
 
 
-class _StatusAnswer(_Json, frozen=True):
+class _StatusResult(_Json, frozen=True):
     sync_info: _SyncInfo
 
 
 _T = TypeVar("_T")
 
 
-def _read(answer: object, type_: type[_T]) -> _T:
+def _convert(result: object, type_: type[_T]) -> _T:
     try:
-        return msgspec.convert(answer, type_)
+        return msgspec.convert(result, type_)
     except (msgspec.ValidationError, UnicodeError, OverflowError, RecursionError) as error:
-        raise DecodeError(f"an answer of the ordering engine is not as expected: {error}") from None
+        raise DecodeError(f"unexpected RPC result from CometBFT: {error}") from None
 
 
 def _hex(text: str) -> bytes:
@@ -192,52 +193,57 @@ def _base64(text: str | None) -> bytes:
     try:
         return base64.b64decode(text or "", validate=True)
     except (binascii.Error, ValueError):
-        raise DecodeError("a value in the ordering engine's answer is not base64") from None
+        raise DecodeError("a value in CometBFT's RPC result is not base64") from None
 
 
 def parse_time(text: str) -> Timestamp:
-    """The moment of an RFC 3339 text in UTC with up to nine digits of a second."""
+    """Parse an RFC 3339 UTC time with up to nine fractional digits. Raises DecodeError.
+
+    Example:
+        >>> parse_time("1970-01-01T00:01:00.5Z").nanos
+        500000000
+    """
     match = _TIME.fullmatch(text)
     try:
         if match is None:
             raise ValueError
         moment = datetime.fromisoformat(match[1]).replace(tzinfo=UTC)
     except ValueError:
-        raise DecodeError(f"{text[:40]!r} is not a time") from None
+        raise DecodeError(f"{text[:40]!r} is not an RFC 3339 time in UTC") from None
     since = moment - _EPOCH
     return Timestamp(since.days * 86_400 + since.seconds, int((match[2] or "0").ljust(9, "0")))
 
 
-def _block_id(told: _BlockId) -> BlockId | None:
-    if (told.hash, told.parts.total, told.parts.hash) == ("", 0, ""):
+def _block_id(raw: _BlockId) -> BlockId | None:
+    if (raw.hash, raw.parts.total, raw.parts.hash) == ("", 0, ""):
         return None
-    return BlockId(_hex(told.hash), told.parts.total, _hex(told.parts.hash))
+    return BlockId(_hex(raw.hash), raw.parts.total, _hex(raw.parts.hash))
 
 
-def _header(told: _Header) -> BlockHeader:
+def _header(raw: _Header) -> BlockHeader:
     return BlockHeader(
-        int(told.version.block),
-        int(told.version.app),
-        told.chain_id,
-        int(told.height),
-        parse_time(told.time),
-        _block_id(told.last_block_id),
-        _hex(told.last_commit_hash),
-        _hex(told.data_hash),
-        _hex(told.validators_hash),
-        _hex(told.next_validators_hash),
-        _hex(told.consensus_hash),
-        _hex(told.app_hash),
-        _hex(told.last_results_hash),
-        _hex(told.evidence_hash),
-        _hex(told.proposer_address),
+        int(raw.version.block),
+        int(raw.version.app),
+        raw.chain_id,
+        int(raw.height),
+        parse_time(raw.time),
+        _block_id(raw.last_block_id),
+        _hex(raw.last_commit_hash),
+        _hex(raw.data_hash),
+        _hex(raw.validators_hash),
+        _hex(raw.next_validators_hash),
+        _hex(raw.consensus_hash),
+        _hex(raw.app_hash),
+        _hex(raw.last_results_hash),
+        _hex(raw.evidence_hash),
+        _hex(raw.proposer_address),
     )
 
 
-def _commit(told: _Commit | None) -> Commit | None:
-    """A commit; None for the empty one that the first block holds."""
-    id_ = _block_id(told.block_id) if told else None
-    if told is None or id_ is None:
+def _commit(raw: _Commit | None) -> Commit | None:
+    """Convert a commit. The first block's empty ``last_commit`` becomes None."""
+    id_ = _block_id(raw.block_id) if raw else None
+    if raw is None or id_ is None:
         return None
     signatures = [
         CommitSig(
@@ -246,111 +252,112 @@ def _commit(told: _Commit | None) -> Commit | None:
             parse_time(one.timestamp),
             _base64(one.signature),
         )
-        for one in told.signatures
+        for one in raw.signatures
     ]
-    return Commit(int(told.height), told.round, id_, tuple(signatures))
+    return Commit(int(raw.height), raw.round, id_, tuple(signatures))
 
 
-def _vote(told: _Vote) -> CometVote:
+def _vote(raw: _Vote) -> CometVote:
     return CometVote(
-        told.type,
-        int(told.height),
-        told.round,
-        _block_id(told.block_id),
-        parse_time(told.timestamp),
-        _hex(told.validator_address),
-        told.validator_index,
-        _base64(told.signature),
-        _base64(told.extension),
-        _base64(told.extension_signature),
+        raw.type,
+        int(raw.height),
+        raw.round,
+        _block_id(raw.block_id),
+        parse_time(raw.timestamp),
+        _hex(raw.validator_address),
+        raw.validator_index,
+        _base64(raw.signature),
+        _base64(raw.extension),
+        _base64(raw.extension_signature),
     )
 
 
-def _evidence(told: _Evidence) -> DuplicateVote:
-    if told.type != DUPLICATE_VOTE:
+def _evidence(raw: _Evidence) -> DuplicateVote:
+    if raw.type != DUPLICATE_VOTE:
         raise DecodeError(
-            f"evidence of type {told.type[:60]!r} cannot be recorded",
-            hint="it takes more than f liars: ask the members what happened",
+            f"evidence of type {raw.type[:60]!r} cannot be recorded",
+            code="unsupported-evidence",
+            hint="this needs more than f Byzantine validators; ask the members what happened",
         )
-    said = _read(told.value, _DuplicateVote)
+    votes = _convert(raw.value, _DuplicateVote)
     return DuplicateVote(
-        _vote(said.vote_a),
-        _vote(said.vote_b),
-        int(said.TotalVotingPower),
-        int(said.ValidatorPower),
-        parse_time(said.Timestamp),
+        _vote(votes.vote_a),
+        _vote(votes.vote_b),
+        int(votes.TotalVotingPower),
+        int(votes.ValidatorPower),
+        parse_time(votes.Timestamp),
     )
 
 
 def parse_heights(status: object) -> tuple[int, int]:
-    """The first and the last height that the engine has blocks of, from ``status``; 0 is none."""
-    info = _read(status, _StatusAnswer).sync_info
+    """Return the first and last stored height from a ``status`` result, or 0 without blocks."""
+    info = _convert(status, _StatusResult).sync_info
     return int(info.earliest_block_height), int(info.latest_block_height)
 
 
-def parse_validators(answer: object) -> tuple[CometValidator, ...]:
-    """The set of a height from ``validators``, in the engine's order; it must be whole."""
-    told = _read(answer, _ValidatorsAnswer)
-    if len(told.validators) != int(told.total) or not told.validators:
-        raise DecodeError(f"{len(told.validators)} of {told.total} validators in one answer")
-    if any(one.pub_key.type != ED25519 for one in told.validators):
+def parse_validators(result: object) -> tuple[CometValidator, ...]:
+    """Return the complete validator set from a ``validators`` result, in CometBFT's order."""
+    raw = _convert(result, _ValidatorsResult)
+    if len(raw.validators) != int(raw.total) or not raw.validators:
+        raise DecodeError(f"got {len(raw.validators)} of {raw.total} validators")
+    if any(one.pub_key.type != ED25519 for one in raw.validators):
         raise DecodeError("a validator has no Ed25519 key")
     return tuple(
-        CometValidator(_base64(one.pub_key.value), int(one.voting_power)) for one in told.validators
+        CometValidator(_base64(one.pub_key.value), int(one.voting_power)) for one in raw.validators
     )
 
 
-def validators_hash_of(block: object) -> bytes:
-    """What a block's header says of the set of its height."""
-    return _hex(_read(block, _BlockAnswer).block.header.validators_hash)
+def parse_validators_hash(block: object) -> bytes:
+    """Return the header's validator set hash from a ``block`` result."""
+    return _hex(_convert(block, _BlockResult).block.header.validators_hash)
 
 
-def parse_signed_header(answer: object) -> tuple[BlockHeader, Commit]:
-    """Header and commit of a height from ``commit``, of whatever engine it is: both are canonical
-    values within their bounds, nothing more. Raises DecodeError."""
-    told = _read(answer, _CommitAnswer).signed_header
-    commit = _commit(told.commit)
-    if told.header is None or commit is None:
-        raise DecodeError("the ordering engine has no such block")
+def parse_signed_header(result: object) -> tuple[BlockHeader, Commit]:
+    """Return the header and commit from a ``commit`` result, well-formed but not verified."""
+    raw = _convert(result, _CommitResult).signed_header
+    commit = _commit(raw.commit)
+    if raw.header is None or commit is None:
+        raise DecodeError("CometBFT does not have the requested block")
     try:
-        header = decode(encode(_header(told.header)), BlockHeader)
+        header = decode(encode(_header(raw.header)), BlockHeader)
         return header, decode(encode(commit), Commit, limit=MAX_RECORD_BYTES)
     except (UnicodeError, OverflowError) as error:
         raise DecodeError(f"a header cannot be encoded: {error}") from None
 
 
-def parse_commit(answer: object) -> Commit | None:
-    """The commit of a height from ``commit``."""
-    return _commit(_read(answer, _CommitAnswer).signed_header.commit)
+def parse_commit(result: object) -> Commit | None:
+    """Return the commit from a ``commit`` result."""
+    return _commit(_convert(result, _CommitResult).signed_header.commit)
 
 
-def last_commit_of(block: object) -> Commit | None:
-    """The commit of the height before, from ``block``: what ``commit`` would answer for it."""
-    return _commit(_read(block, _BlockAnswer).block.last_commit)
+def parse_last_commit(block: object) -> Commit | None:
+    """Return the previous height's commit from a ``block`` result."""
+    return _commit(_convert(block, _BlockResult).block.last_commit)
 
 
 def parse_record(
-    block: object, proof: Commit | None, validators: tuple[CometValidator, ...]
+    block: object, commit: Commit | None, validators: tuple[CometValidator, ...]
 ) -> tuple[ChainRecord, bytes]:
-    """The record of a height from ``block`` and its commit, and its canonical bytes.
+    """Build the chain log record of a ``block`` result, and return it with its canonical encoding.
 
-    Raises DecodeError if an answer is not as expected, or does not fit the bounds of a record.
+    Raises:
+        DecodeError: The result is malformed, or exceeds the bounds of a record.
     """
-    told = _read(block, _BlockAnswer).block
-    if proof is None:
-        raise DecodeError(f"the ordering engine has no commit for block {told.header.height}")
+    raw = _convert(block, _BlockResult).block
+    if commit is None:
+        raise DecodeError(f"CometBFT has no commit for block {raw.header.height}")
     record = ChainRecord(
-        _header(told.header),
-        tuple(_base64(tx) for tx in told.data.txs or ()),
-        tuple(_evidence(one) for one in told.evidence.evidence or ()),
-        _commit(told.last_commit),
-        proof,
+        _header(raw.header),
+        tuple(_base64(tx) for tx in raw.data.txs or ()),
+        tuple(_evidence(one) for one in raw.evidence.evidence or ()),
+        _commit(raw.last_commit),
+        commit,
         validators,
     )
     try:
         data = encode(record)
     except (UnicodeError, OverflowError) as error:
-        raise DecodeError(f"block {told.header.height} cannot be encoded: {error}") from None
+        raise DecodeError(f"block {raw.header.height} cannot be encoded: {error}") from None
     if len(data) > MAX_RECORD_BYTES:
-        raise DecodeError(f"block {told.header.height} is a record of {len(data)} bytes")
+        raise DecodeError(f"block {raw.header.height} is too large: {len(data)} bytes")
     return decode_record(data), data

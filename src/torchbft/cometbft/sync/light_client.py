@@ -1,10 +1,11 @@
-"""The ledger at a member that does not vote: a light client of the validators' chain, no engine.
+"""A light client that follows the validators' chain, for a member that has no vote and no CometBFT.
 
-Each block comes with its commit from the log that every node keeps (``follower.py``), and is
-checked as a full node would check it, from the signed run file on: a quorum of the validators that
-the blocks before it named has signed it. So whoever gives it can lie about nothing, only be silent,
-and f + 1 members are asked at a time. What this member says itself its node sends to the validators
-over the control channel, as under every engine.
+Blocks and commits come from other members' chain logs (``block_follower.py``). Each is verified as
+a full node would, starting from the signed run file: a quorum of the validators named by the
+preceding blocks must have signed it. A source can therefore withhold blocks but not forge them, and
+f + 1 members are asked at a time.
+
+The member's own transactions go to the validators over the control channel, as with any engine.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import BlockFollower
-from torchbft.cometbft.sync.rpc_relay import Forwarder
+from torchbft.cometbft.sync.rpc_relay import RpcRelay
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.cometbft.evidence import misbehaviour_in
@@ -24,24 +25,32 @@ from torchbft.protocols.cometbft.messages import ChainRecord, address_of, decode
 from torchbft.protocols.peer import CommitBlock
 from torchbft.protocols.round.application import RoundApplication
 
-ASK_SECONDS = 0.1
-"""Between questions while no member answers; else each waits at a member for the next block."""
+RETRY_SECONDS = 0.1
+"""Delay between requests while no member responds. Otherwise each waits for the next block."""
 
 
-class NoEngine(RpcClient):
-    """What there is to ask where no engine runs."""
+class NullRpcClient(RpcClient):
+    """The RPC client of a member that runs no CometBFT."""
 
     def __init__(self) -> None:
         super().__init__("")
 
     async def call(self, method: str, **parameters: Any) -> Any:
-        raise RpcError("this member runs no engine", where=method)
+        """Raise RpcError."""
+        raise RpcError("this member does not run CometBFT", where=method)
 
 
 class LightClient:
-    """Takes the place of an ``Orderer``; lives from ``start`` to ``stop``.
+    """Takes the place of ``CometBftAdapter`` between ``start`` and ``stop``.
 
-    feed: gives the peer's machine an input, and returns when it is taken in.
+    Args:
+        application: The application that the blocks are applied to.
+        feed: Passes an input to the peer's state machine, and returns once its effects are done.
+        follower: Fetches, verifies and logs the blocks.
+        relay: Exchanges blocks with other members.
+
+    Attributes:
+        failed: Gets the error that stops the client.
     """
 
     def __init__(
@@ -49,57 +58,58 @@ class LightClient:
         application: RoundApplication,
         feed: Callable[[object], None],
         follower: BlockFollower,
-        forward: Forwarder,
+        relay: RpcRelay,
     ) -> None:
         self._application, self._feed = application, feed
-        self._follower, self._forward = follower, forward
+        self._follower, self._relay = follower, relay
         self._task: asyncio.Task[None] | None = None
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Gets the error that ends it."""
 
     async def start(self) -> None:
+        """Start following the chain."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     async def stop(self) -> None:
-        """May be called twice."""
+        """Stop following and close the chain log. Idempotent."""
         if self._task is not None:
             self._task.cancel()
             with suppress(asyncio.CancelledError):
                 await self._task
             self._task = None
-            self._follower.end()
-        await self._forward.close()
+            self._follower.close_log()
+        await self._relay.close()
         self.failed.cancel()
 
     def on_message(self, sender: PeerId, message: bytes) -> None:
-        """A member asks for blocks, or gives some."""
-        self._forward.received(sender, message)
+        """Handle a relay message from another member."""
+        self._relay.on_message(sender, message)
 
     def on_tx_admitted(self) -> None:
-        """Nothing is proposed here, and its author has told the validators."""
+        """Do nothing: this member proposes no blocks, and authors notify the validators."""
 
     async def _run(self) -> None:
         try:
             while True:
-                for data in self._follower.blocks(self._application.info().last_height + 1):
-                    if not self._applied(decode_record(data)):
+                for data in self._follower.records_from(self._application.info().last_height + 1):
+                    if not self._apply(decode_record(data)):
                         return  # this peer is stopping
-                    await asyncio.sleep(0)  # others have their turn, however many there are
-                if await self._follower.fill():
-                    self._forward.grown()
+                    await asyncio.sleep(0)  # stay responsive during a long replay
+                if await self._follower.fetch_from_peers():
+                    self._relay.on_log_extended()
                 else:
-                    await asyncio.sleep(ASK_SECONDS)
-        except Exception as error:  # a damaged log, or ours: a member's fault never raises
+                    await asyncio.sleep(RETRY_SECONDS)
+        except Exception as error:  # a damaged log or a bug; a faulty peer never causes this
             self.failed.set_exception(error)
 
-    def _applied(self, record: ChainRecord) -> bool:
-        """Give a block to the application; whether the peer's machine has committed it."""
+    def _apply(self, record: ChainRecord) -> bool:
+        """Apply a block. Return whether the peer's state machine committed it."""
         application, height = self._application, Height(record.header.height)
         if record.header.app_hash != application.info().last_app_hash:
             raise HaltError(
-                f"block {height} was made from another state of the ledger than this peer has",
+                f"the application hash in block {height} differs from this peer's ledger state",
                 where="ledger",
-                hint="remove application.state: it is made again from chain.log",
+                code="app-hash-mismatch",
+                hint="delete application.state; it is rebuilt from chain.log",
             )
         keys = {address_of(member.voting): member.voting for member in application.state.members}
         result = application.finalize_block(height, record.txs, misbehaviour_in(record, keys))

@@ -1,12 +1,13 @@
-"""A few questions to the engines of other members, asked and answered over the control channel.
+"""Relays read-only RPC calls and block requests between members over the control channel.
 
-Besides, members give each other the blocks of their own logs, for who began from a snapshot.
+During state sync, CometBFT's light client queries two RPC servers for signed headers, validators
+and consensus parameters. No member exposes its RPC port, so our node sends the query to another
+member's node, which calls its own CometBFT. The response is untrusted JSON that the light client
+verifies. Only a fixed set of methods is relayed, a height is the only parameter, and sizes and
+concurrency are bounded.
 
-An engine that begins from a snapshot has a light client, which asks two RPC servers for signed
-headers, validators and parameters. Nobody's RPC can be reached from outside, so the node asks in
-its stead: the question travels to another member over mutual TLS, whose node puts it to its own
-engine; the answer is JSON that the light client checks, since a member may say anything. Only the
-methods here are passed on, with a height as their only parameter, and everything is bounded.
+Members also serve records of their chain logs, to peers that started from a snapshot or run no
+CometBFT.
 """
 
 from __future__ import annotations
@@ -17,179 +18,166 @@ import json
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Annotated, Any, Literal, Protocol, cast
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 
-from torchbft.cometbft.rpc.client import PAGE, RpcError, result_of
+from torchbft.cometbft.rpc.client import VALIDATORS_PER_PAGE, RpcClient, RpcError, parse_result
+from torchbft.net.tasks import TaskSet
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import Count, Wire, decode, encode
 
-MAX_ANSWER_BYTES = 2 << 20
-"""A full block of 1 MiB with its commit; what an engine answers has 25 KB, of 64 validators."""
-BLOCKS_BYTES = 256 * 1024
-"""Of blocks in one answer, if there is more than one: a second of an engine's own rate."""
-MAX_BLOCKS = 32
-"""In one answer: whoever gets them checks them in one go, which takes it some 20 ms."""
-AT_ONCE = 4
-"""Questions of one member that are being answered; a light client has one or two on the way."""
-ALL_AT_ONCE = 8
-"""Of all members together: half of the connections that the engine takes."""
-ANSWER_SECONDS = 5.0
-"""For one answer: the round trip, and a member's engine that is busy."""
+MAX_RESPONSE_BYTES = 2 << 20
+"""Enough for a 1 MiB block with its commit. An RPC response has 25 KB with 64 validators."""
+BATCH_BYTES = 256 * 1024
+"""Size limit of a batch of more than one block: about a second at CometBFT's own transfer rate."""
+MAX_BATCH_BLOCKS = 32
+"""The receiver verifies a batch without yielding, which takes about 20 ms at this size."""
+MAX_PER_PEER = 4
+"""Concurrent calls for one member. A light client has one or two in flight."""
+MAX_CONCURRENT = 8
+"""Concurrent calls for all members: half of CometBFT's RPC connections."""
+TIMEOUT_SECONDS = 5.0
+"""Covers the round trip and a busy CometBFT at the other end."""
 
-Method = Literal["status", "commit", "validators", "consensus_params"]
-"""What an engine is asked on behalf of another member; none of it changes anything."""
+RelayedMethod = Literal["status", "commit", "validators", "consensus_params"]
+"""The RPC methods that are relayed. None of them changes state."""
 BLOCKS: Literal["blocks"] = "blocks"
-"""Asks for blocks of a member's log, from a height on."""
-Blocks = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_BLOCKS)]
-"""Records of the log ``chain``, encoded one by one."""
+"""Pseudo-method that requests chain log records, starting at a height."""
+RecordBatch = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_BATCH_BLOCKS)]
+"""Individually encoded chain log records."""
 
 
-class Question(Wire, frozen=True, tag="engine.question"):
-    """``height`` 0 stands for the newest, and for no parameter."""
+class RelayRequest(Wire, frozen=True, tag="engine.question"):
+    """A relayed call. Height 0 omits the parameter, which selects the latest height."""
 
     number: Count
-    method: Method | Literal["blocks"]
+    method: RelayedMethod | Literal["blocks"]
     height: Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
-class Answer(Wire, frozen=True, tag="engine.answer"):
-    """A JSON-RPC object that holds ``result`` or ``error``; or ``Blocks``."""
+class RelayResponse(Wire, frozen=True, tag="engine.answer"):
+    """``body`` is a JSON object with ``result`` or ``error``, or an encoded ``RecordBatch``."""
 
     number: Count
-    body: Annotated[bytes, msgspec.Meta(max_length=MAX_ANSWER_BYTES)]
+    body: Annotated[bytes, msgspec.Meta(max_length=MAX_RESPONSE_BYTES)]
 
 
-class Asked(Protocol):
-    """The own engine's RPC."""
+class RpcRelay:
+    """The client and server side of the relay for one node.
 
-    async def call(self, method: str, **parameters: Any) -> Any: ...
-
-
-class Forwarder:
-    """Both ends, one per node. ``send`` hands a message to a member, best effort; ``blocks`` gives
-    records of our log from a height on."""
+    Args:
+        rpc: Calls this node's CometBFT.
+        send: Sends a message to a member, best effort.
+        records_from: Returns our chain log records, starting at a height.
+    """
 
     def __init__(
         self,
-        rpc: Asked,
+        rpc: RpcClient,
         send: Callable[[PeerId, bytes], None],
-        blocks: Callable[[int], Iterable[bytes]] = lambda height: (),
+        records_from: Callable[[int], Iterable[bytes]] = lambda height: (),
     ) -> None:
-        self._rpc, self._send, self._blocks = rpc, send, blocks
-        self._held: dict[PeerId, Question] = {}
+        self._rpc, self._send, self._records_from = rpc, send, records_from
         self._numbers = itertools.count()
-        self._waiting: dict[tuple[PeerId, int], asyncio.Future[bytes]] = {}
-        self._from: Counter[PeerId] = Counter()
-        self._turn = asyncio.Semaphore(ALL_AT_ONCE)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._pending: dict[tuple[PeerId, int], asyncio.Future[bytes]] = {}
+        self._long_polls: dict[PeerId, RelayRequest] = {}
+        self._in_flight: Counter[PeerId] = Counter()
+        self._slots, self._tasks = asyncio.Semaphore(MAX_CONCURRENT), TaskSet()
 
-    def received(self, sender: PeerId, message: bytes) -> None:
-        """A member's question, or its answer to one of ours. What is neither is dropped."""
+    async def request(
+        self, peer: PeerId, method: RelayedMethod | Literal["blocks"], height: int = 0
+    ) -> bytes:
+        """Return a member's raw, unvalidated response. Raises RpcError on timeout."""
+        number = next(self._numbers)
+        response = self._pending[peer, number] = asyncio.get_running_loop().create_future()
+        self._send(peer, encode(RelayRequest(number, method, height)))
         try:
-            value = decode(
-                message, cast("type[Question]", Question | Answer), limit=2 * MAX_ANSWER_BYTES
-            )
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                return bytes(await response)
+        except TimeoutError:
+            raise RpcError(f"no response from {peer}", where=f"relayed {method}") from None
+        finally:
+            del self._pending[peer, number]
+
+    async def call(self, peer: PeerId, method: RelayedMethod, height: int = 0) -> Any:
+        """Return the untrusted result of a call to a member's CometBFT. Raises RpcError."""
+        return parse_result(await self.request(peer, method, height), f"{method} at {peer}")
+
+    async def blocks(self, peer: PeerId, height: int) -> RecordBatch:
+        """Return unverified records of a member's chain log. Raises RpcError, DecodeError."""
+        body = await self.request(peer, BLOCKS, height)
+        return decode(body, RecordBatch, limit=MAX_RESPONSE_BYTES)
+
+    def on_message(self, sender: PeerId, message: bytes) -> None:
+        """Handle a member's request or response. Anything else is dropped."""
+        either = cast("type[RelayRequest]", RelayRequest | RelayResponse)
+        try:
+            value = decode(message, either, limit=2 * MAX_RESPONSE_BYTES)
         except DecodeError:
             return
-        if isinstance(value, Answer):
-            waiting = self._waiting.get((sender, value.number))
-            if waiting is not None and not waiting.done():
-                waiting.set_result(value.body)
+        if isinstance(value, RelayResponse):
+            response = self._pending.get((sender, value.number))
+            if response is not None and not response.done():
+                response.set_result(value.body)
         elif value.method == BLOCKS:
-            self._give(sender, value)
-        elif self._from[sender] < AT_ONCE:
-            self._from[sender] += 1
-            task = asyncio.get_running_loop().create_task(self._answer(sender, value))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    def _give(self, sender: PeerId, question: Question) -> None:
-        """Blocks of our log, or the promise of the next ones: one for each member."""
-        with suppress(TorchbftError):  # a damaged log: others have one
-            records = some_of(self._blocks(question.height))
-            if records:
-                self._send(sender, encode(Answer(question.number, encode(records))))
-            else:
-                self._held[sender] = question
+            self._serve_blocks(sender, value)
+        elif self._in_flight[sender] < MAX_PER_PEER:
+            self._in_flight[sender] += 1
+            self._tasks.spawn(self._serve_call(sender, value))
 
     @property
-    def awaited(self) -> bool:
-        """Whether some member waits for our log to grow."""
-        return bool(self._held)
+    def has_waiters(self) -> bool:
+        """Whether some member is waiting for our chain log to grow."""
+        return bool(self._long_polls)
 
-    def grown(self) -> None:
-        """Our log has grown: give what was promised."""
-        held, self._held = self._held, {}
-        for sender, question in held.items():
-            self._give(sender, question)
-
-    async def _answer(self, sender: PeerId, question: Question) -> None:
-        try:
-            async with self._turn:
-                body = await self._told(question)
-        finally:
-            self._from[sender] -= 1
-        if len(body) > MAX_ANSWER_BYTES:
-            body = _error("the answer is too long")
-        self._send(sender, encode(Answer(question.number, body)))
-
-    async def _told(self, question: Question) -> bytes:
-        parameters = {"height": str(question.height)} if question.height else {}
-        if question.method == "validators":
-            parameters["per_page"] = str(PAGE)
-        try:
-            result = await self._rpc.call(question.method, **parameters)
-        except RpcError as error:
-            return _error(error.what)
-        return json.dumps({"result": result}).encode()
-
-    async def body(
-        self, peer: PeerId, method: Method | Literal["blocks"], height: int = 0
-    ) -> bytes:
-        """What a member's engine answers, as it came: perhaps no JSON at all. Raises RpcError if
-        nothing comes in time."""
-        number = next(self._numbers)
-        waiting = asyncio.get_running_loop().create_future()
-        self._waiting[peer, number] = waiting
-        self._send(peer, encode(Question(number, method, height)))
-        try:
-            async with asyncio.timeout(ANSWER_SECONDS):
-                return bytes(await waiting)
-        except TimeoutError:
-            raise RpcError(f"{peer} does not answer", where=f"{method} of its engine") from None
-        finally:
-            del self._waiting[peer, number]
-
-    async def ask(self, peer: PeerId, method: Method, height: int = 0) -> Any:
-        """The result of one call to a member's engine; it may be anything. Raises RpcError."""
-        return result_of(await self.body(peer, method, height), f"{method} of the engine of {peer}")
-
-    async def blocks(self, peer: PeerId, height: int) -> Blocks:
-        """Records of a member's log, which may be of anything. Raises RpcError, DecodeError."""
-        return decode(await self.body(peer, BLOCKS, height), Blocks, limit=MAX_ANSWER_BYTES)
+    def on_log_extended(self) -> None:
+        """Serve the block requests that were waiting for new records."""
+        long_polls, self._long_polls = self._long_polls, {}
+        for sender, request in long_polls.items():
+            self._serve_blocks(sender, request)
 
     async def close(self) -> None:
-        """Answer nothing any more."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        """Cancel the calls being served."""
+        await self._tasks.cancel()
+
+    def _serve_blocks(self, sender: PeerId, request: RelayRequest) -> None:
+        """Send a batch, or hold the request until there is one. One request is held per member."""
+        with suppress(TorchbftError):  # our log is damaged; other members have a copy
+            if records := _take_batch(self._records_from(request.height)):
+                self._send(sender, encode(RelayResponse(request.number, encode(records))))
+            else:
+                self._long_polls[sender] = request
+
+    async def _serve_call(self, sender: PeerId, request: RelayRequest) -> None:
+        parameters = {"height": str(request.height)} if request.height else {}
+        if request.method == "validators":
+            parameters["per_page"] = str(VALIDATORS_PER_PAGE)
+        try:
+            async with self._slots:
+                reply = {"result": await self._rpc.call(request.method, **parameters)}
+        except RpcError as error:
+            reply = internal_error(error.what)
+        finally:
+            self._in_flight[sender] -= 1
+        body = json.dumps(reply).encode()
+        if len(body) > MAX_RESPONSE_BYTES:
+            body = json.dumps(internal_error("the response is too large")).encode()
+        self._send(sender, encode(RelayResponse(request.number, body)))
 
 
-def some_of(records: Iterable[bytes]) -> list[bytes]:
-    """As many of these as fit an answer."""
-    taken, size = list[bytes](), 0
+def internal_error(text: str) -> dict[str, Any]:
+    """Return an error in CometBFT's format. Light clients detect a future height from ``text``."""
+    return {"error": {"code": -32603, "message": "Internal error", "data": text}}
+
+
+def _take_batch(records: Iterable[bytes]) -> list[bytes]:
+    """Return as many leading records as fit in one response."""
+    batch, size = list[bytes](), 0
     for record in records:
         size += len(record)
-        if len(taken) == MAX_BLOCKS or size > (BLOCKS_BYTES if taken else MAX_ANSWER_BYTES):
+        if len(batch) == MAX_BATCH_BLOCKS or size > (BATCH_BYTES if batch else MAX_RESPONSE_BYTES):
             break
-        taken.append(record)
-    return taken
-
-
-def _error(what: str) -> bytes:
-    """As the engine says it, so that a light client knows a height that does not exist yet."""
-    error = {"code": -32603, "message": "Internal error", "data": what}
-    return json.dumps({"error": error}).encode()
+        batch.append(record)
+    return batch

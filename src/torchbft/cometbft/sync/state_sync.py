@@ -1,13 +1,13 @@
-"""How an engine without a chain gets one: from a snapshot where the others are far ahead.
+"""Decides whether a CometBFT without a chain starts from a snapshot (CometBFT's state sync).
 
-Fetching every block is the rule. A peer that joins late, or lost its engine's data, would replay
-the whole run; from a snapshot it goes on where the others are (CometBFT's state sync). The snapshot
-itself comes over the engine's own network and is checked against the hash in a block that a light
-client verified from a *head*: height and hash of a block that is trusted. The operator names one,
-or it is the second block, whose signatures are those of the run file's validators.
+By default CometBFT downloads and replays every block. A peer that joins late or lost its data can
+instead restore a snapshot if the others are far ahead. The snapshot travels over CometBFT's own
+network. It is checked against the application hash of a block that a light client has verified from
+a trusted head. The operator can name the head; otherwise it is block 2, which the run file's
+validators signed.
 
-Nothing is lost when it fails: after a few attempts the blocks are fetched. A state sync that broke
-off leaves an engine with half a store, so a mark stands in its folder for as long as it runs.
+After a few failed attempts, the peer falls back to downloading blocks. An interrupted state sync
+leaves a partial store, so a marker file is kept in the home directory while it runs.
 """
 
 from __future__ import annotations
@@ -19,90 +19,111 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from torchbft.cometbft.config import StateSync
-from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_id
+from torchbft.cometbft.config import StateSyncConfig
+from torchbft.cometbft.genesis import chain_id, genesis_validator_set
 from torchbft.cometbft.home import CometBftHome
-from torchbft.cometbft.rpc.client import RpcError
+from torchbft.cometbft.process import EngineProcess
+from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.rpc.responses import parse_heights, parse_signed_header
-from torchbft.cometbft.sync.rpc_proxy import LightServer
-from torchbft.cometbft.sync.rpc_relay import Forwarder
+from torchbft.cometbft.sync.rpc_proxy import RpcProxy
+from torchbft.cometbft.sync.rpc_relay import RpcRelay
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.cometbft.checks import genesis_header_error
 from torchbft.protocols.cometbft.hashes import header_hash
-from torchbft.protocols.cometbft.messages import CometValidator
 
-FAR_AHEAD = 2_000
-"""Blocks. A snapshot takes 7 s or more, in which an engine fetches about as many."""
+MIN_BLOCKS_BEHIND = 2_000
+"""State sync takes at least 7 s, in which CometBFT could download about this many blocks."""
 ROOT_HEIGHT = 2
-"""Signed by the run file's validators, since changes vote two heights later; the first block has
-the genesis time, which is no time at which anything happened."""
-SERVERS = 2
-"""As many as the light client needs: one to ask, one to compare with."""
-MEET_SECONDS = 3.0
-"""For the first members to be connected; where none is, blocks are fetched from whoever comes."""
-ATTEMPTS = 3
-"""Each with other members; then blocks are fetched."""
+"""The default head. The run file's validators sign it, because updates take effect two heights
+later. Block 1 is unsuitable: it carries the fixed genesis time."""
+RPC_SERVERS = 2
+"""The light client needs a primary and a witness."""
+CONNECT_SECONDS = 3.0
+"""Wait for members to connect. If too few do, blocks are downloaded instead."""
+MAX_ATTEMPTS = 3
+"""Each attempt draws its RPC servers anew."""
 ATTEMPT_SECONDS = 45.0
-"""For one attempt: discovery takes 5 s, and a snapshot that is gone costs 5 s more."""
-POLL_SECONDS = 0.1
+"""Timeout per attempt. Discovery takes 5 s, and each expired snapshot costs another 5 s."""
+CONNECT_POLL_SECONDS, PROGRESS_POLL_SECONDS = 0.1, 1.0
 
 
 class TrustedHead(NamedTuple):
-    """A block that is trusted."""
+    """The height and hash of a block from which a light client verifies later ones."""
 
     height: int
     hash: bytes
 
 
 def parse_head(text: str) -> TrustedHead:
-    """``HEIGHT:HASH`` with the hash in hexadecimal. Raises ConfigError."""
+    """Parse ``HEIGHT:HASH``, with the hash in hex. Raises ConfigError.
+
+    Example:
+        >>> parse_head("40:" + "ab" * 32).height
+        40
+    """
     height, _, digits = text.partition(":")
     with suppress(ValueError):
         head = TrustedHead(int(height), bytes.fromhex(digits))
         if head.height > 0 and len(head.hash) == 32:
             return head
     raise ConfigError(
-        f"{text!r} is no head of a chain",
+        f"expected HEIGHT:HASH with a positive height and 64 hex digits, got {text!r}",
         where="--head",
-        hint="HEIGHT:HASH, as torchbft verify RUN --json of a member prints it",
+        code="bad-head",
+        hint="ask a member for the head that `torchbft verify RUN --json` prints",
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
-    """What the control channel knows. ``connected`` may grow at any time; ``voters`` are the
-    validators as the ledger has them now."""
+class ChainPeers:
+    """The members that can be asked about the chain.
 
-    forward: Forwarder
+    Attributes:
+        relay: Carries the requests.
+        connected: Returns the members that the control channel currently reaches.
+        voters: Returns the ledger's current validators.
+    """
+
+    relay: RpcRelay
     connected: Callable[[], Collection[PeerId]]
     voters: Callable[[], Collection[PeerId]] = frozenset
 
     async def blocks(self, height: int) -> AsyncGenerator[Iterable[bytes], None]:
-        """What members' logs have from a height on, as it comes. As many are asked as hold one that
-        does not lie; one that has no more yet answers once it has."""
+        """Ask f + 1 members for records from ``height``, and yield their batches as they arrive.
+
+        At least one of them is honest. A member without new records responds once it has some.
+        """
         names, voters = sorted(self.connected()), self.voters()
         names = [name for name in names if name in voters] or names
-        some = random.sample(names, min(FaultModel(max(len(voters), 1)).f + 1, len(names)))
-        asked = [asyncio.ensure_future(self.forward.blocks(name, height)) for name in some]
+        chosen = random.sample(names, min(FaultModel(max(len(voters), 1)).f + 1, len(names)))
+        requests = [asyncio.create_task(self.relay.blocks(name, height)) for name in chosen]
         try:
-            for answer in asyncio.as_completed(asked):
+            for response in asyncio.as_completed(requests):
                 with suppress(RpcError, DecodeError):
-                    yield await answer
+                    yield await response
         finally:
-            for one in asked:
-                one.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            for request in requests:
+                request.cancel()
+            await asyncio.gather(*requests, return_exceptions=True)
 
 
-class Joining:
-    """Decides before each start of an engine, and looks after a state sync while it runs.
+class SnapshotSync:
+    """Plans state sync before each start of CometBFT, and supervises it while it runs.
 
-    pass_over: keeps a key that never signed here from signing up to a height. Where blocks are
-    fetched the signer finds an earlier life's signatures in them; below a snapshot it cannot look.
-    So the floor is what more than f members have: above it the engine will have the blocks itself.
+    Args:
+        run: The run file.
+        me: This member.
+        home: CometBFT's home directory.
+        peers: The members to ask.
+        notice: Receives lines for the node's log.
+        raise_floor: Stops a key that never signed here from signing up to a height. The signer
+            normally finds a key's earlier signatures in the blocks, but has none below a snapshot.
+            The floor is a height that more than f members report; CometBFT will have the blocks
+            above it.
+        head: The block to trust, instead of block 2.
     """
 
     def __init__(
@@ -110,109 +131,100 @@ class Joining:
         run: RunSpec,
         me: PeerId,
         home: CometBftHome,
-        members: Members,
+        peers: ChainPeers,
         notice: Callable[[str], None],
-        pass_over: Callable[[int], None],
+        raise_floor: Callable[[int], None],
         head: TrustedHead | None = None,
     ) -> None:
-        self._run, self._home, self._members, self._notice = run, home, members, notice
-        self._pass_over = pass_over
-        self._head, self._attempts = head, 0
-        self._tips: list[int] = []
-        self._others = [m.name for m in run.validators if m.name != me]
-        self._servers: list[LightServer] = []
+        self._run, self._home, self._peers, self._notice = run, home, peers, notice
+        self._raise_floor, self._head, self._attempts = raise_floor, head, 0
+        self._others = [PeerId(member.name) for member in run.validators if member.name != me]
+        self._proxies: list[RpcProxy] = []
+        """Non-empty while a state sync is in progress."""
 
-    async def plan(self) -> StateSync | None:
-        """What the engine is to be told of snapshots; None where it has, or fetches, blocks."""
+    async def plan(self) -> StateSyncConfig | None:
+        """Return the state sync settings, or None if CometBFT has a chain or should download it."""
         await self.close()
-        if not self._home.empty:
+        if not self._home.is_empty:
             return None
-        self._home.clear()
-        if self._attempts >= ATTEMPTS:
+        self._home.discard_partial_store()
+        if self._attempts >= MAX_ATTEMPTS or len(self._others) < RPC_SERVERS:
             return None
-        ahead, f = await self._ahead(), self._run.validator_faults.f
-        if len(ahead) < SERVERS or len(self._tips) <= f:  # so few may all be liars
+        (ahead, tips), f = await self._survey(), self._run.validator_faults.f
+        if len(ahead) < RPC_SERVERS or len(tips) <= f:  # so few could all be Byzantine
             return None
         self._attempts += 1
-        chosen = random.sample(ahead, SERVERS)
-        head = self._head or await self._first(chosen)
+        chosen = random.sample(ahead, RPC_SERVERS)
+        head = self._head or await self._fetch_root(chosen)
         if head is None:
             return None
-        self._pass_over(self._tips[-1 - f])
-        self._home.mark()
-        self._servers = [LightServer(self._members.forward, name) for name in chosen]
-        addresses = [await server.open() for server in self._servers]
-        self._notice(
-            f"begins from a snapshot, checked from block {head.height} on by what "
-            f"{' and '.join(chosen)} say"
-        )
-        return StateSync(tuple(addresses), head.height, head.hash)
+        self._raise_floor(tips[-1 - f])
+        self._home.begin_state_sync()
+        self._proxies = [RpcProxy(self._peers.relay, name) for name in chosen]
+        urls = tuple([await proxy.open() for proxy in self._proxies])
+        sources = " and ".join(chosen)
+        self._notice(f"starting state sync from trusted block {head.height}, through {sources}")
+        return StateSyncConfig(urls, head.height, head.hash)
 
-    async def _ahead(self) -> list[PeerId]:
-        """Validators whose engines are so far ahead that a snapshot is worth it. There may be few
-        that have all blocks, so others are waited for; not where more than f have no long chain."""
-        if len(self._others) < SERVERS:
-            return []
-        f, loop = self._run.validator_faults.f, asyncio.get_running_loop()
-        until = loop.time() + MEET_SECONDS
-        need = self._head.height if self._head else FAR_AHEAD
-        first = self._head.height if self._head else ROOT_HEIGHT
+    async def watch(self, process: EngineProcess, rpc: RpcClient) -> None:
+        """Finish a state sync once CometBFT has a block, or restart it if that takes too long."""
         while True:
-            connected = set(self._members.connected())
-            names = [PeerId(name) for name in self._others if name in connected]
-            heights = await asyncio.gather(*map(self._heights, names))
-            self._tips = sorted(found[1] for found in heights if found is not None)
-            ahead = [
-                name
-                for name, found in zip(names, heights, strict=True)
-                if found is not None and 1 <= found[0] <= first and found[1] >= need
-            ]
-            enough = len(ahead) >= SERVERS and len(self._tips) > f
-            in_vain = len(self._tips) > f and self._tips[f] < need
-            if enough or in_vain or len(names) == len(self._others) or loop.time() > until:
-                return ahead
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(PROGRESS_POLL_SECONDS)
+            with suppress(RpcError):
+                if self._proxies and (height := await rpc.height()):
+                    self._home.end_state_sync()
+                    await self.close()
+                    self._notice(f"state sync finished; the chain continues at block {height}")
+            if self._proxies and process.uptime > ATTEMPT_SECONDS:
+                process.restart(f"no snapshot within {ATTEMPT_SECONDS:g} s")
+                await asyncio.sleep(PROGRESS_POLL_SECONDS)
 
-    async def _heights(self, name: PeerId) -> tuple[int, int] | None:
+    async def close(self) -> None:
+        """Stop the RPC proxies. Idempotent."""
+        proxies, self._proxies = self._proxies, []
+        for proxy in proxies:
+            await proxy.close()
+
+    async def _survey(self) -> tuple[list[PeerId], list[int]]:
+        """Return the validators that can serve a state sync, and all reported heights, sorted.
+
+        Few members may have the trusted block, so wait for more to connect, unless more than f
+        report a chain that is too short.
+        """
+        f, loop = self._run.validator_faults.f, asyncio.get_running_loop()
+        deadline = loop.time() + CONNECT_SECONDS
+        min_tip = self._head.height if self._head else MIN_BLOCKS_BEHIND
+        root = self._head.height if self._head else ROOT_HEIGHT
+        while True:
+            connected = set(self._peers.connected())
+            names = [name for name in self._others if name in connected]
+            replies = await asyncio.gather(*map(self._block_range, names))
+            ranges = {name: reply for name, reply in zip(names, replies, strict=True) if reply}
+            tips = sorted(tip for _, tip in ranges.values())
+            ahead = [n for n, (base, tip) in ranges.items() if 1 <= base <= root and tip >= min_tip]
+            is_decided = len(tips) > f and (len(ahead) >= RPC_SERVERS or tips[f] < min_tip)
+            if is_decided or len(names) == len(self._others) or loop.time() > deadline:
+                return ahead, tips
+            await asyncio.sleep(CONNECT_POLL_SECONDS)
+
+    async def _block_range(self, name: PeerId) -> tuple[int, int] | None:
         try:
-            return parse_heights(await self._members.forward.ask(name, "status"))
+            return parse_heights(await self._peers.relay.call(name, "status"))
         except (RpcError, DecodeError):
             return None
 
-    async def _first(self, names: Collection[PeerId]) -> TrustedHead | None:
-        """The second block, signed by a quorum of the run file's validators."""
-        validators = [
-            CometValidator(bytes.fromhex(member.voting), VOTING_POWER_SCALE * member.power)
-            for member in self._run.validators
-        ]
+    async def _fetch_root(self, names: Collection[PeerId]) -> TrustedHead | None:
+        """Return block 2 from the first member whose copy a quorum of genesis validators signed."""
+        chain, validators = chain_id(self._run), genesis_validator_set(self._run)
         for name in names:
             try:
-                answer = await self._members.forward.ask(name, "commit", ROOT_HEIGHT)
-                header, commit = parse_signed_header(answer)
+                result = await self._peers.relay.call(name, "commit", ROOT_HEIGHT)
+                header, commit = parse_signed_header(result)
             except (RpcError, DecodeError) as error:
-                self._notice(f"no block {ROOT_HEIGHT} from {name}: {error}")
+                self._notice(f"cannot get block {ROOT_HEIGHT} from {name}: {error}")
                 continue
-            wrong = genesis_header_error(
-                header, commit, chain_id(self._run), validators, ROOT_HEIGHT
-            )
-            if wrong is None:
+            reason = genesis_header_error(header, commit, chain, validators, ROOT_HEIGHT)
+            if reason is None:
                 return TrustedHead(ROOT_HEIGHT, header_hash(header))
-            self._notice(f"block {ROOT_HEIGHT} that {name} shows is not this run's: {wrong}")
+            self._notice(f"block {ROOT_HEIGHT} from {name} does not belong to this run: {reason}")
         return None
-
-    @property
-    def running(self) -> bool:
-        """Whether the engine was told to begin from a snapshot and has not yet."""
-        return bool(self._servers)
-
-    async def done(self, height: int) -> None:
-        """The engine has blocks."""
-        self._home.unmark()
-        await self.close()
-        self._notice(f"began from a snapshot below block {height}")
-
-    async def close(self) -> None:
-        """End what serves the light client. May be called twice."""
-        servers, self._servers = self._servers, []
-        for server in servers:
-            await server.close()

@@ -1,10 +1,10 @@
-"""A validator that signs two votes in CometBFT is banned in our run, and the run verifies."""
+"""A validator that double-votes in CometBFT is banned, and the run still verifies."""
 
 from pathlib import Path
 from typing import Any
 
 import pytest
-from comet_swarm import needs_cometbft, two_votes
+from comet_swarm import double_vote_evidence, needs_cometbft
 
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.cometbft.rpc.client import RpcClient
@@ -12,23 +12,28 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
 from torchbft.verify.run import verify
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
-A, LIAR = PeerId("peer-a"), PeerId("peer-d")
+A, ATTACKER = PeerId("peer-a"), PeerId("peer-d")
 SIGNED_AT = Height(2)
-"""Some height that is past when the evidence is handed in."""
+"""A height that is in the past when the evidence is submitted."""
 ROUNDS = 500
-"""More than come to pass: the run is stopped once a round without the liar is over."""
+"""More than will run: the test stops the run itself."""
 
 
 def private(host: Any, *names: str) -> Any:
-    """What stands behind a host's private names; None before it is there."""
+    """Follow a chain of attributes, returning None if one does not exist yet."""
     for name in names:
         host = getattr(host, name, None)
     return host
 
 
-def test_two_votes_in_one_slot_convict_and_the_run_is_proven(tmp_path: Path) -> None:
+def test_a_double_vote_bans_the_validator_and_the_run_verifies(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path / "peers", rounds=ROUNDS, ledger=Ledger(kind="cometbft"))
     (tmp_path / "run.toml").write_text(dump_run(swarm.run))
 
@@ -38,10 +43,10 @@ def test_two_votes_in_one_slot_convict_and_the_run_is_proven(tmp_path: Path) -> 
             name
             for name, machine in zip(swarm.names, machines, strict=True)
             if machine is not None
-            and any(m.convicted and m.name == LIAR for m in machine.application.state.members)
+            and any(m.convicted and m.name == ATTACKER for m in machine.application.state.members)
         ]
 
-    async def story(swarm: LocalSwarm) -> None:
+    async def scenario(swarm: LocalSwarm) -> None:
         for name in swarm.names:
             swarm.up(name)
         await swarm.until(
@@ -52,14 +57,16 @@ def test_two_votes_in_one_slot_convict_and_the_run_is_proven(tmp_path: Path) -> 
         )
         rpc: RpcClient = private(swarm.hosts[A], "_orderer", "_engine", "rpc")
         block = (await rpc.block(SIGNED_AT))["block"]
-        await rpc.broadcast_evidence(two_votes(swarm.keys[LIAR].voting, block))
+        await rpc.call(
+            "broadcast_evidence", evidence=double_vote_evidence(swarm.keys[ATTACKER].voting, block)
+        )
         await swarm.until(lambda: len(convicted()) == len(swarm.names))
         ended = max(swarm.rounds(A), default=-1)
         await swarm.until(lambda: max(swarm.rounds(A), default=-1) > ended + 1)
 
-    run_swarm(swarm, story)
+    run_swarm(swarm, scenario)
     verdict = verify(tmp_path)
     assert verdict.problems == ()
-    assert verdict.convicted == (LIAR,)
+    assert verdict.convicted == (ATTACKER,)
     assert verdict.checked["double votes"] == verdict.checked["convictions"] == 1
-    assert LIAR not in verdict.rounds[-1].accepted
+    assert ATTACKER not in verdict.rounds[-1].accepted

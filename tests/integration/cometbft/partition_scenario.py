@@ -1,13 +1,14 @@
-"""Four engines in network namespaces of their own: cut 2/2, cut 3/1, and packets lost.
+"""Runs four engines in separate network namespaces through partitions and packet loss.
 
-    unshare --net --mount python partition_story.py FOLDER SECONDS
+    unshare --net --mount python partition_scenario.py DIRECTORY SECONDS
 
-Both cuts last as long as given, and at least until the engines have noticed them: a connection that
-outlives a cut is what heals late (``node/ordering/tcp.py``).
-Everything is made inside the two namespaces that ``unshare`` gives it, and is gone with them.
-Prints one JSON object; ``heal_seconds`` is from the end of the cut to the next block at all
-members, ``return_seconds`` the same for the one that was alone. ``under_loss`` is null where the
-kernel can drop no packets by chance.
+The network is split 2/2 and then 3/1. Each partition lasts SECONDS, and at least until the engines
+detect it, because a connection that outlives a partition heals late (see
+``cometbft/tcp_user_timeout.py``). Everything is created inside the new namespaces.
+
+Prints one JSON object. ``heal_seconds`` and ``return_seconds`` run from the end of each partition
+until all members have a new block. ``under_loss`` is null if the kernel cannot drop packets at
+random.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ from torchbft.primitives.ids import PeerId
 
 NETWORK = "10.77.0"
 LOSS = 0.05
-"""Of all packets that reach a member."""
+"""The share of each member's incoming packets that is dropped."""
 RANDOM_NUMBER = 0xFFFFF000 + 56
 """Where a classic BPF program reads 32 random bits (``SKF_AD_OFF + SKF_AD_RANDOM``, Linux's
 ``include/uapi/linux/filter.h``)."""
 BLOCKS_UNDER_LOSS = 8
 TIMED_OUT = "connection timed out"
-"""ETIMEDOUT in the engine's words. Its own pings, which take up to 105 s, have others."""
+"""CometBFT's text for ETIMEDOUT. A timeout of its own pings is logged differently."""
 DEAD_SECONDS = 3.0
-"""So long nothing is finalized in a cut: several time-outs of a proposal and its votes."""
+"""The minimum length of a partition: several propose and vote timeouts."""
 
 
 def ip(words: str) -> None:
@@ -47,8 +48,7 @@ def ip(words: str) -> None:
 
 
 class Net:
-    """A namespace per member on one of two bridges; moving members to the other one cuts them off
-    without a word, as a broken cable does."""
+    """One namespace per member, attached to one of two bridges. Partitions are silent."""
 
     def __init__(self, names: list[PeerId]) -> None:
         Path("/run/netns").mkdir(exist_ok=True)
@@ -58,7 +58,7 @@ class Net:
             ip(f"link add {bridge} type bridge")
             ip(f"link set {bridge} up")
         ip(f"addr add {NETWORK}.1/24 dev one")
-        self._cut: set[PeerId] = set()
+        self._isolated: set[PeerId] = set()
         self.names = names
         for number, name in enumerate(names):
             ip(f"netns add {name}")
@@ -68,15 +68,14 @@ class Net:
             ip(f"-n {name} addr add {NETWORK}.{10 + number}/24 dev eth0")
             ip(f"-n {name} link set eth0 up")
 
-    def cut(self, *names: PeerId) -> None:
-        """These on one side, the others on the other; nobody heals."""
-        self._cut = set(names)
+    def partition(self, *names: PeerId) -> None:
+        """Separate these members from the others. With no arguments, heal the network."""
+        self._isolated = set(names)
         for number, name in enumerate(self.names):
             ip(f"link set v{number} master {'two' if name in names else 'one'}")
 
     def lose(self, share: float) -> bool:
-        """Drop a share of the packets that reach each member; whether this kernel can. A classifier
-        of four instructions does it, also where there is no ``netem``."""
+        """Drop a share of incoming packets with a BPF filter. Return whether that is supported."""
         drop = f"4,32 0 0 {RANDOM_NUMBER},53 1 0 {int(share * 2**32)},6 0 0 2,6 0 0 0"
         commands = (
             ["qdisc", "add", "dev", "eth0", "clsact"],
@@ -89,28 +88,28 @@ class Net:
         )
 
     def lost(self) -> int:
-        """How many packets were dropped."""
+        """Return the number of dropped packets."""
         show = ["-j", "-s", "qdisc", "show", "dev", "eth0"]
-        told = [subprocess.check_output(["tc", "-n", name, *show]) for name in self.names]
-        return sum(qdisc["drops"] for each in told for qdisc in json.loads(each))
+        lines = [subprocess.check_output(["tc", "-n", name, *show]) for name in self.names]
+        return sum(qdisc["drops"] for each in lines for qdisc in json.loads(each))
 
     def reached_by(self, me: PeerId) -> Collection[str]:
-        """Whom this member's control channel would reach."""
-        return [name for name in self.names if (name in self._cut) == (me in self._cut)]
+        """Return the members that this member's control channel would reach."""
+        return [name for name in self.names if (name in self._isolated) == (me in self._isolated)]
 
 
 class Namespaced(CometBftEngine):
-    """An engine in its member's namespace; its unix sockets are reached from everywhere."""
+    """An engine in its member's network namespace. Its Unix sockets stay reachable."""
 
     async def _prepare(self) -> list[str]:
         return ["/usr/bin/env", "ip", "netns", "exec", self._me, *await super()._prepare()]
 
 
-class CutSwarm(Swarm):
-    """Members at addresses of their namespaces."""
+class PartitionedSwarm(Swarm):
+    """A swarm whose members use the addresses of their namespaces."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         self.net = Net(self.names)
         members = tuple(
             msgspec.structs.replace(member, host=f"{NETWORK}.{10 + number}")
@@ -122,10 +121,10 @@ class CutSwarm(Swarm):
         made = Namespaced(
             self.run,
             name,
-            self.folder / name,
+            self.directory / name,
             identity=self.identity[name],
             voting=self.voting[name],
-            notice=self.told[name].append,
+            notice=self.notices[name].append,
             reachable=lambda: self.net.reached_by(name),
             application="kvstore",
         )
@@ -137,11 +136,11 @@ class CutSwarm(Swarm):
 
     async def try_at(self, tx: bytes, *names: PeerId) -> None:
         for name in names:
-            with contextlib.suppress(RpcError):  # it was started again just now
+            with contextlib.suppress(RpcError):  # it has just been restarted
                 await self.engines[name].rpc.submit(tx)
 
-    async def apart(self) -> bool:
-        """Whether no engine counts a member as connected from which it is cut off."""
+    async def has_detected_partition(self) -> bool:
+        """Whether no engine is still connected across the partition."""
         ids = {member.name: member.ledger_id for member in self.run.members}
         for name in self.names:
             there = {ids[PeerId(each)] for each in self.net.reached_by(name)}
@@ -150,28 +149,28 @@ class CutSwarm(Swarm):
         return True
 
     def given_up(self) -> int:
-        """How many engines were told by the kernel that a connection is dead."""
-        return sum(any(TIMED_OUT in line for line in told) for told in self.told.values())
+        """Return how many engines had a connection timed out by the kernel."""
+        return sum(any(TIMED_OUT in line for line in lines) for lines in self.notices.values())
 
-    async def whole(self) -> bool:
-        """Whether each engine is connected with all others."""
+    async def is_fully_connected(self) -> bool:
+        """Whether each engine is connected to all others."""
         found = [await self.engines[name].rpc.connected() for name in self.names]
         return all(len(each) == len(self.names) - 1 for each in found)
 
     async def healed(self, key: bytes) -> float:
-        """Seconds until all members have a block that was made from now on."""
+        """Return the seconds until all members have a block made after this call."""
         started, goal = time.monotonic(), max(await self.heights()) + 2
 
         async def there() -> bool:
             await self.try_at(key + b"%d=1" % time.monotonic_ns(), *self.names)
             return min(await self.heights()) >= goal
 
-        await until(there, "not healed", self.told)
+        await until(there, "not healed", self.notices)
         return time.monotonic() - started
 
 
-async def under_loss(swarm: CutSwarm) -> dict[str, float]:
-    """Members hand in transactions in turn, each once the one before is in a block at all."""
+async def under_loss(swarm: PartitionedSwarm) -> dict[str, float]:
+    """Have the members submit transactions in turn, and measure the time per block."""
     began = time.monotonic()
     for key in range(BLOCKS_UNDER_LOSS):
         goal = await swarm.order(b"f%d=1" % key, swarm.names[key % len(swarm.names)])
@@ -183,40 +182,42 @@ async def under_loss(swarm: CutSwarm) -> dict[str, float]:
     }
 
 
-async def story(folder: Path, seconds: float) -> dict[str, Any]:
-    swarm = CutSwarm(folder)
+async def scenario(directory: Path, seconds: float) -> dict[str, Any]:
+    swarm = PartitionedSwarm(directory)
     first, _, third, last = swarm.names
     found: dict[str, Any] = {}
     try:
         await swarm.start()
         height = await swarm.order(b"a=1", first)
-        await swarm.reached(height + 1)  # the block that proves it: nothing is under way now
-        await until(swarm.whole, "not all are connected", swarm.told)
+        await swarm.reached(height + 1)  # the block that confirms it; the chain is now idle
+        await until(swarm.is_fully_connected, "not all are connected", swarm.notices)
 
-        swarm.net.cut(third, last)
+        swarm.net.partition(third, last)
         began = time.monotonic()
         await asyncio.sleep(PAUSE)
         before = await swarm.heights()
         await swarm.try_at(b"b=1", first, third)
-        await until(swarm.apart, "the cut is not noticed", swarm.told)
+        await until(swarm.has_detected_partition, "the partition is not detected", swarm.notices)
         found["noticed_seconds"] = round(time.monotonic() - began, 1)
         found["given_up_by_kernel"] = swarm.given_up()
         await asyncio.sleep(max(DEAD_SECONDS, began + seconds - time.monotonic()))
         found["finalized_in_two_halves"] = [
             after - height for after, height in zip(await swarm.heights(), before, strict=True)
         ]
-        swarm.net.cut()
+        swarm.net.partition()
         found["heal_seconds"] = round(await swarm.healed(b"c"), 1)
 
-        swarm.net.cut(last)
+        swarm.net.partition(last)
         began = time.monotonic()
         for key in range(4):
             await swarm.order(b"d%d=1" % key, first)
-        await until(swarm.apart, "the one alone is not noticed", swarm.told)
+        await until(
+            swarm.has_detected_partition, "the isolated member is not detected", swarm.notices
+        )
         await asyncio.sleep(max(0.0, began + seconds - time.monotonic()))
         behind = await swarm.height(first) - await swarm.height(last)
         found["blocks_of_three"] = behind
-        swarm.net.cut()
+        swarm.net.partition()
         found["return_seconds"] = round(await swarm.healed(b"e"), 1)
 
         found["under_loss"] = await under_loss(swarm) if swarm.net.lose(LOSS) else None
@@ -227,4 +228,4 @@ async def story(folder: Path, seconds: float) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(story(Path(sys.argv[1]), float(sys.argv[2])))), flush=True)
+    print(json.dumps(asyncio.run(scenario(Path(sys.argv[1]), float(sys.argv[2])))), flush=True)

@@ -1,4 +1,4 @@
-"""Contributors that do not vote: real processes under both engines, to one model."""
+"""Members without a vote contribute and reach the same model, under both engines."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 SECONDS = 240
-"""Bound of one swarm on a busy machine; on an idle one it takes fifteen."""
+"""Timeout in seconds. An idle machine needs about fifteen."""
 ROUNDS = 3
 PROGRAM = "import sys; from torchbft.cli.main import main; sys.exit(main())"
 
 
 @pytest.mark.parametrize("ledger", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
-def test_who_does_not_vote_contributes_and_ends_with_the_model_of_the_others(
+def test_a_non_voting_member_contributes_and_reaches_the_same_model(
     tmp_path: Path, ledger: str
 ) -> None:
     out = tmp_path / "run"

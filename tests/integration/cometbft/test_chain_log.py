@@ -1,4 +1,4 @@
-"""What real engines leave is what we verify: followers beside four of them, genesis to head."""
+"""Chain logs copied from four real engines pass our verification from genesis to head."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from comet_swarm import Swarm, needs_cometbft, two_votes, until
+from comet_swarm import Swarm, double_vote_evidence, needs_cometbft, until
 
 from torchbft.cometbft.genesis import chain_genesis, chain_id
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
@@ -27,18 +27,23 @@ from torchbft.protocols.cometbft.messages import (
 )
 from torchbft.storage.wal import read_log
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
 KVSTORE_HASH = bytes(8)
-"""Of the engine's own application before its first transaction."""
+"""The initial hash of CometBFT's key-value application."""
 
 
-def records(folder: Path) -> list[ChainRecord]:
-    return [decode_record(data) for data in read_log(folder / CHAIN_LOG)]
+def records(directory: Path) -> list[ChainRecord]:
+    return [decode_record(data) for data in read_log(directory / CHAIN_LOG)]
 
 
-def proven(swarm: Swarm, found: list[ChainRecord]) -> None:
-    """From the run file's genesis to the head."""
+def assert_valid_chain(swarm: Swarm, found: list[ChainRecord]) -> None:
+    """Verify the records from the run file's genesis onwards."""
     assert first_block_error(found[0], chain_genesis(swarm.run, KVSTORE_HASH)) is None
     assert found[0].header.app_hash == KVSTORE_HASH
     for record in found:
@@ -47,16 +52,16 @@ def proven(swarm: Swarm, found: list[ChainRecord]) -> None:
         assert link_error(before, record) is None
 
 
-def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Path) -> None:
+def test_chain_logs_verify_and_contain_double_vote_evidence(tmp_path: Path) -> None:
     swarm = Swarm(tmp_path)
-    first, second, _, liar = swarm.names
+    first, second, _, attacker = swarm.names
     seen: list[ChainRecord] = []
 
     genesis = chain_genesis(swarm.run, KVSTORE_HASH)
 
-    def follower(name: PeerId, hears: list[ChainRecord]) -> BlockFollower:
+    def follower(name: PeerId, seen_records: list[ChainRecord]) -> BlockFollower:
         path = tmp_path / name / CHAIN_LOG
-        return BlockFollower(path, swarm.engines[name].rpc, genesis, hears.append)
+        return BlockFollower(path, swarm.engines[name].rpc, genesis, seen_records.append)
 
     async def work() -> None:
         await swarm.start()
@@ -64,21 +69,22 @@ def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Pa
         height = await swarm.order(b"a=1", first)
         await swarm.reached(height)
         await restarted.close(30.0)
-        await swarm.engines[liar].stop()
+        await swarm.engines[attacker].stop()
         for key in range(4):
             height = await swarm.order(b"b%d=1" % key, first)
         await steady.catch_up()
         block = await swarm.engines[first].rpc.block(Height(2))
-        await swarm.engines[first].rpc.broadcast_evidence(
-            two_votes(swarm.voting[liar], block["block"])
+        await swarm.engines[first].rpc.call(
+            "broadcast_evidence",
+            evidence=double_vote_evidence(swarm.voting[attacker], block["block"]),
         )
 
-        async def is_told() -> bool:
+        async def has_evidence() -> bool:
             await swarm.order(b"c%d=1" % await swarm.height(first), first)
             await steady.catch_up()
             return any(record.evidence for record in seen)
 
-        await until(is_told, "no block holds the evidence")
+        await until(has_evidence, "no block holds the evidence")
         await swarm.reached(await swarm.height(first), second)
         await steady.close(30.0)
         await follower(second, []).close(30.0)
@@ -92,8 +98,8 @@ def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Pa
     asyncio.run(main())
     one, two = records(tmp_path / first), records(tmp_path / second)
     assert one == seen
-    proven(swarm, one)
-    proven(swarm, two)
+    assert_valid_chain(swarm, one)
+    assert_valid_chain(swarm, two)
     for left, right in zip(one, two, strict=False):
         assert header_hash(left.header) == header_hash(right.header)
     assert abs(len(one) - len(two)) <= 2, "both were closed at about the same height"
@@ -101,6 +107,6 @@ def test_followers_of_real_engines_and_a_validator_that_signs_twice(tmp_path: Pa
     (record,) = [record for record in one if record.evidence]
     (duplicate,) = record.evidence
     assert duplicate_vote_error(duplicate, one[1]) is None
-    public = swarm.voting[liar].public
-    (evidence,) = evidence_in(record, {address_of(public): liar})
+    public = swarm.voting[attacker].public
+    (evidence,) = evidence_in(record, {address_of(public): attacker})
     assert is_double_vote_proof(evidence, public, chain_id(swarm.run))

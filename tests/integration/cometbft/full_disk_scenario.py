@@ -1,9 +1,8 @@
-"""The disk of one of four engines fills up, and has room again.
+"""Fills the disk of one of four engines, then frees it again.
 
-    unshare --mount python disk_story.py FOLDER
+    unshare --mount python full_disk_scenario.py DIRECTORY
 
-The victim's engine has a disk of its own, made inside the namespace that ``unshare`` gives and gone
-with it. Prints one JSON object.
+The victim's home is a tmpfs that exists only in the new mount namespace. Prints one JSON object.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from comet_swarm import Swarm, signs_again, until
+from comet_swarm import Swarm, until, wait_for_signature
 
 from torchbft.cometbft.home import HOME_DIRNAME
 
 DISK_BYTES = 32 << 20
 FULL = "no space left on device"
 DEATHS = 2
-"""The first, and that of an engine which was started again on the full disk."""
+"""The first crash, and another after restarting on the full disk."""
 
 
 def fill(disk: Path) -> Path:
-    """Write until nothing more goes onto a disk."""
+    """Write a file until the disk is full, and return its path."""
     ballast = disk / "ballast"
     with ballast.open("wb", buffering=0) as file:
         for size in (1 << 16, 1):
@@ -41,10 +40,10 @@ def fill(disk: Path) -> Path:
     return ballast
 
 
-async def story(folder: Path) -> dict[str, Any]:
-    swarm = Swarm(folder)
+async def scenario(directory: Path) -> dict[str, Any]:
+    swarm = Swarm(directory)
     first, *_, last = swarm.names
-    disk = folder / last / HOME_DIRNAME
+    disk = directory / last / HOME_DIRNAME
     disk.mkdir(parents=True, mode=0o700)
     size = f"size={DISK_BYTES},mode=700"
     subprocess.run(["mount", "-t", "tmpfs", "-o", size, "none", str(disk)], check=True)
@@ -55,13 +54,13 @@ async def story(folder: Path) -> dict[str, Any]:
 
         async def dead_again() -> bool:
             await swarm.order(os.urandom(8).hex().encode() + b"=1", first)
-            told = any(FULL in line for line in swarm.told[last])
-            return told and swarm.engines[last].process.restarts >= DEATHS
+            logged = any(FULL in line for line in swarm.notices[last])
+            return logged and swarm.engines[last].process.restarts >= DEATHS
 
-        await until(dead_again, "a full disk ends nothing", swarm.told)
+        await until(dead_again, "the engine survived a full disk", swarm.notices)
         without = {await swarm.order(b"b=%d" % number, first) for number in range(2)}
         ballast.unlink()
-        await signs_again(swarm, last)
+        await wait_for_signature(swarm, last)
         return {
             "blocks_of_the_others": len(without),
             "restarts": [swarm.engines[name].process.restarts for name in swarm.names],
@@ -71,4 +70,4 @@ async def story(folder: Path) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(story(Path(sys.argv[1])))), flush=True)
+    print(json.dumps(asyncio.run(scenario(Path(sys.argv[1])))), flush=True)

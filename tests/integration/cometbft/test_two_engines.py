@@ -1,6 +1,6 @@
-"""CometBFT and the embedded engine, given the same random transactions, crashes and faults: the
-same blocks of transactions, accepted sets and states. (With a fake engine, and many more ledgers:
-``tests/unit/cometbft/test_two_engines.py``.)
+"""CometBFT and the embedded engine reach the same states from the same random inputs.
+
+``tests/unit/cometbft/test_two_engines.py`` covers many more scripts with a fake engine.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from comet_swarm import SECONDS, free_ports, needs_cometbft
 
 from fake_engine import until
 from round_world import World
-from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_of
+from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_request
 from torchbft.cometbft.adapter import CometBftAdapter
 from torchbft.cometbft.engine import CometBftEngine
-from torchbft.cometbft.genesis import VOTING_POWER_SCALE, genesis_document
+from torchbft.cometbft.genesis import genesis_document
 from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
@@ -27,18 +27,23 @@ from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_mem
 from torchbft.protocols.peer import CommitBlock, create_application
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.events import RoundDecided, RoundVoid
-from two_engines import Embedded, Script, Step, bearable
+from two_engines import Embedded, Script, Step, tolerable_fault
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
 ROUNDS = 3
 FAULTS = ("", "dies_committing", "restarts", "", "stays_down", "")
-"""Of the steps in turn, so that each is there however the script goes."""
+"""Applied to the steps in turn, so that each fault occurs whatever the script does."""
 MAX_STEPS = 16
 
 
 class RunWorld(World):
-    """A world whose members and genesis are those of a run."""
+    """A world with the members and genesis of a run."""
 
     def __init__(self, run: RunSpec, voting: dict[str, SigningKey]) -> None:
         super().__init__(len(run.members))
@@ -53,44 +58,43 @@ class RunWorld(World):
 
 
 class Member:
-    """One member's application and CometBFT, as its node would run them."""
+    """One member's application and CometBFT, wired as its node would wire them."""
 
-    def __init__(self, outside: Outside, name: str) -> None:
-        self._outside, self._name = outside, name
+    def __init__(self, cluster: CometBftCluster, name: str) -> None:
+        self._cluster, self._name = cluster, name
         self.saved, self.full, self.dying = b"", 0, False
         self.notices: list[str] = []
-        self.orderer: CometBftAdapter | None = None
+        self.adapter: CometBftAdapter | None = None
 
     async def up(self) -> None:
-        run, name = self._outside.run, PeerId(self._name)
+        run, name = self._cluster.run, PeerId(self._name)
         self.application = create_application(run)
         if self.saved:
             self.application.resume(self.saved)
-        calls = AbciHandlers(
+        handlers = AbciHandlers(
             self.application,
-            init_chain_of(genesis_document(run)),
+            init_chain_request(genesis_document(run)),
             lambda: frozenset(member.ledger_id for member in run.members),
-            wait=run.ledger.proposal_wait,
-            tell=self._tell,
-            seat_power=VOTING_POWER_SCALE,
+            proposal_wait=run.ledger.proposal_wait,
+            feed=self._feed,
         )
         engine = CometBftEngine(
             run,
             name,
-            self._outside.folder / name,
-            identity=self._outside.identity[name],
-            voting=self._outside.voting[name],
+            self._cluster.directory / name,
+            identity=self._cluster.identity[name],
+            voting=self._cluster.voting[name],
             notice=self.notices.append,
         )
-        self.orderer = CometBftAdapter(engine, calls, lambda event: None, self.notices.append)
-        await self.orderer.start()
+        self.adapter = CometBftAdapter(engine, handlers, lambda event: None, self.notices.append)
+        await self.adapter.start()
 
     async def down(self) -> None:
-        if self.orderer is not None:
-            await self.orderer.stop()
-            self.orderer = None
+        if self.adapter is not None:
+            await self.adapter.stop()
+            self.adapter = None
 
-    def _tell(self, block: object) -> None:
+    def _feed(self, block: object) -> None:
         if self.dying:
             self.dying = False
             raise HaltError("dies between finalize and commit", where="test")
@@ -99,19 +103,19 @@ class Member:
         self.full += bool(block.txs)
         self.saved = self.application.saved()
 
-    def hand_in(self, tx: bytes) -> bool:
-        assert self.orderer is not None
+    def submit(self, tx: bytes) -> bool:
+        assert self.adapter is not None
         if self.application.check_tx(tx).code != CODE_OK:
             return False
-        self.orderer.on_tx_admitted()
+        self.adapter.on_tx_admitted()
         return True
 
 
-class Outside:
-    """Four members under CometBFT."""
+class CometBftCluster:
+    """Four members on CometBFT."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         names = [f"peer-{number}" for number in range(4)]
         ports = free_ports(8)
         self.identity = {name: SigningKey.derive(b"i" * 32, name) for name in names}
@@ -135,18 +139,17 @@ class Outside:
         return RunWorld(self.run, self.voting)
 
     async def play(self, step: Step, full: int) -> None:
-        """Hand the step's transactions to all that are up at once, as their authors do, and wait
-        for the block that holds them."""
+        """Submit the step's transactions to all running members, and wait for their block."""
         if step.restarts:
             await self.members[step.restarts].down()
             await self.members[step.restarts].up()
         if step.stays_down:
             await self.members[step.stays_down].down()
-        here = [member for member in self.members.values() if member.orderer is not None]
+        here = [member for member in self.members.values() if member.adapter is not None]
         if step.dies_committing:
             self.members[step.dies_committing].dying = True
         for tx in step.txs:
-            assert len({member.hand_in(tx) for member in here}) == 1
+            assert len({member.submit(tx) for member in here}) == 1
         await self._reached(here, full)
         if step.stays_down:
             await self.members[step.stays_down].up()
@@ -161,42 +164,42 @@ class Outside:
             raise AssertionError(f"no block {full}: {stand}, {notices}") from None
 
 
-def test_cometbft_and_the_embedded_engine_leave_the_same_states(tmp_path: Path) -> None:
-    outside = Outside(tmp_path)
-    embedded, script = Embedded(outside.world()), Script(outside.world(), seed=11)
+def test_cometbft_and_the_embedded_engine_reach_the_same_states(tmp_path: Path) -> None:
+    cluster = CometBftCluster(tmp_path)
+    embedded, script = Embedded(cluster.world()), Script(cluster.world(), seed=11)
     faults: set[str] = set()
 
-    async def story() -> None:
-        for member in outside.members.values():
+    async def scenario() -> None:
+        for member in cluster.members.values():
             await member.up()
         for number in range(MAX_STEPS):
             if embedded.state.phase == "finished":
                 break
             step = script.step(embedded.state)
             victim = step.stays_down or step.dies_committing or step.restarts or "peer-1"
-            fault = bearable(FAULTS[number % len(FAULTS)], embedded.state)
+            fault = tolerable_fault(FAULTS[number % len(FAULTS)], embedded.state)
             step = replace(Step(step.txs), **({fault: victim} if fault else {}))
             faults.add(fault)
             embedded.play(step)
-            await outside.play(step, len(embedded.blocks))
-            for member in outside.members.values():
-                same(member.application, embedded)
+            await cluster.play(step, len(embedded.blocks))
+            for member in cluster.members.values():
+                assert_same_state(member.application, embedded)
 
     async def main() -> None:
         try:
-            await story()
+            await scenario()
         finally:
-            for member in outside.members.values():
+            for member in cluster.members.values():
                 await member.down()
 
     asyncio.run(main())
     assert faults == set(FAULTS)
-    verdicts = {str(event.reason) for event in embedded.told if isinstance(event, RoundVoid)}
-    fixed = [event for event in embedded.told if isinstance(event, RoundDecided)]
-    assert fixed, f"no round was fixed; void: {verdicts}"
+    verdicts = {str(event.reason) for event in embedded.events if isinstance(event, RoundVoid)}
+    fixed = [event for event in embedded.events if isinstance(event, RoundDecided)]
+    assert fixed, f"no round was decided; void: {verdicts}"
 
 
-def same(application: RoundApplication, embedded: Embedded) -> None:
+def assert_same_state(application: RoundApplication, embedded: Embedded) -> None:
     state = application.state
     assert state == embedded.state
     assert state.digest() == embedded.state.digest()

@@ -1,4 +1,4 @@
-"""Members come, go and get new keys by votes while CometBFT orders the blocks: one real run."""
+"""Members are admitted, removed and rotate keys by vote during one real CometBFT run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from comet_swarm import needs_cometbft
 from membership import all_want, newcomer, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.primitives import telemetry as trace
+from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
 from torchbft.protocols.cometbft.messages import BlockIdFlag, ChainRecord, decode_record
@@ -20,11 +20,16 @@ from torchbft.protocols.round.changes import Remove
 from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms"), needs_cometbft]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    needs_cometbft,
+]
 
 A, B, C, D, E = (PeerId(f"peer-{letter}") for letter in "abcde")
 ROUNDS = 500
-"""More than come to pass: the run is stopped once all changes are in force."""
+"""More than will run: the test stops the run itself."""
 
 
 def state_of(swarm: LocalSwarm, name: PeerId) -> Any:
@@ -32,25 +37,25 @@ def state_of(swarm: LocalSwarm, name: PeerId) -> Any:
 
 
 def engine_of(swarm: LocalSwarm, name: PeerId) -> Any:
-    orderer: Any = swarm.hosts[name]._orderer
-    return orderer._engine
+    adapter: Any = swarm.hosts[name]._orderer
+    return adapter._engine
 
 
 def follower_of(swarm: LocalSwarm, name: PeerId) -> Any:
-    orderer: Any = swarm.hosts[name]._orderer
-    return orderer._follower
+    adapter: Any = swarm.hosts[name]._orderer
+    return adapter._follower
 
 
-def records(folder: Path) -> list[ChainRecord]:
-    return [decode_record(data) for data in read_log(folder / CHAIN_LOG)]
+def records(directory: Path) -> list[ChainRecord]:
+    return [decode_record(data) for data in read_log(directory / CHAIN_LOG)]
 
 
 def signers(record: ChainRecord) -> set[bytes]:
-    places = zip(record.validators, record.commit.signatures, strict=True)
-    return {v.public for v, one in places if one.flag == BlockIdFlag.COMMIT}
+    entries = zip(record.validators, record.commit.signatures, strict=True)
+    return {v.public for v, one in entries if one.flag == BlockIdFlag.COMMIT}
 
 
-def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
+def test_members_join_leave_and_rotate_keys(tmp_path: Path) -> None:
     swarm = LocalSwarm(tmp_path / "peers", rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=240)
     (tmp_path / "run.toml").write_text(dump_run(swarm.run))
     restarts: dict[PeerId, int] = {}
@@ -61,7 +66,7 @@ def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
             lambda: all(max(swarm.rounds(n), default=-1) >= ended + count for n in names)
         )
 
-    async def story(swarm: LocalSwarm) -> None:
+    async def scenario(swarm: LocalSwarm) -> None:
         for name in (A, B, C, D):
             swarm.up(name)
         admit = newcomer(swarm, E)
@@ -79,15 +84,15 @@ def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
         await rounds_on(A, B, C, E)
         await swarm.until(
             lambda: any(
-                number > removed and set(told.accepted) == {A, B, C, E}
-                for number, told in swarm.rounds(A).items()
+                number > removed and set(ended_round.accepted) == {A, B, C, E}
+                for number, ended_round in swarm.rounds(A).items()
             )
         )
         await swarm.until(lambda: len(follower_of(swarm, A).last.validators) == 4)
         for name in (A, B, C, E):
             restarts[name] = engine_of(swarm, name).process.restarts
-            ids = {site.ledger_id for site in engine_of(swarm, name)._now().others(name)}
-            for _ in range(100):  # one that was let go of may be dialled again just now
+            ids = {peer.ledger_id for peer in engine_of(swarm, name)._address_book().others(name)}
+            for _ in range(100):  # a dropped connection may still be redialing
                 if await engine_of(swarm, name).rpc.connected() == ids:
                     break
                 await asyncio.sleep(0.3)
@@ -95,12 +100,12 @@ def test_members_come_and_go_and_get_new_keys(tmp_path: Path) -> None:
                 raise AssertionError(f"{name} is not connected with {sorted(ids)} alone")
         swarm.tasks.pop(D)
 
-    run_swarm(swarm, story)
+    run_swarm(swarm, scenario)
     stays = (A, B, C, E)
     last = min(max(swarm.rounds(name)) for name in stays)
     assert len({swarm.rounds(name)[last].root for name in stays}) == 1
-    assert set(restarts.values()) == {0}, "nobody had to start its engine again"
-    assert {end.status for end in swarm.records(D, trace.RunEnded)} == {"stopped"}
+    assert set(restarts.values()) == {0}, "no engine had to restart"
+    assert {end.status for end in swarm.records(D, telemetry.RunEnded)} == {"stopped"}
 
     chain = records(tmp_path / "peers" / A)
     old, new = swarm.keys[B].voting.public, state_of(swarm, A).member(B).voting
