@@ -1134,7 +1134,7 @@ def test_memory_stays_bounded_over_many_rounds_and_payloads_stay_on_disk(tmp_pat
                 raw.write(frame(OFFER, encode(Offer(bytes(32), 10**6, number + 1))))
                 a.plane.push(own, [B, PeerId("z")], (Round(number), A))
                 b.plane.fetch(number.to_bytes(32, "big"), 50, [A], (Round(number), A))
-                b.plane.fetch(copy, 200, [A], (Round(0), A), passing=True)
+                b.plane.fetch(copy, 200, [A], (Round(0), A), transient=True)
                 assert {(await b.stored.get())[1] for _ in range(2)} == {own, copy}
                 assert b.store.keep(own, Round(number)), "the ledger names it"
             for member in (a, b):
@@ -1142,7 +1142,7 @@ def test_memory_stays_bounded_over_many_rounds_and_payloads_stay_on_disk(tmp_pat
                 while (  # the store evicts on a thread, and the plane follows
                     len(store._held) > 2 * ROUNDS_SERVED + 2
                     or len(plane.server._bytes_served) > len(store._held)
-                    or len(store._named) > 4 * ROUNDS_SERVED
+                    or len(store._revealed) > 4 * ROUNDS_SERVED
                 ):
                     await asyncio.sleep(0)
                 assert len(plane.receiver._offers) <= 2 * (receive.ROUNDS_BEHIND + 2)
@@ -1246,7 +1246,7 @@ def test_a_large_payload_needs_little_memory(tmp_path: Path, encrypt: bool) -> N
             directory.mkdir()
             with (directory / root.hex()).open("wb") as file:
                 file.truncate(length)
-            a.store._index()
+            a.store._build_index()
             child = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-c",

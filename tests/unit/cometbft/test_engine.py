@@ -204,10 +204,8 @@ def test_only_current_voters_clocks_are_read(
     async def main() -> None:
         engine, _ = engine_with_clock(tmp_path, monkeypatch, [0.0])
         monkeypatch.setattr(clock_skew, "read_clocks", readings)
-        stays = AddressBook(
-            PeerAddress.from_member(members[0], votes=True),
-            PeerAddress.from_member(members[1], votes=False),
-        )
+        voter, former = (PeerAddress.from_member(members[i], votes=i == 0) for i in range(2))
+        stays = AddressBook((voter, former))
         engine._members = lambda: stays
         with raises(HaltError, "clock-skew"):
             await engine._check_clock()

@@ -98,7 +98,7 @@ class KeySchedule:
             saved = decode(data, _SavedSchedule, limit=1 << 16)
         except DecodeError as error:
             raise StorageError(
-                error.what, where=str(path), code="file-damaged", hint=_HINT
+                error.what, where=str(path), code="corrupt-file", hint=_HINT
             ) from None
         if saved.chain_id != self._chain_id:
             raise StorageError("file of another run", where=str(path), code="wrong-run", hint=_HINT)

@@ -130,7 +130,7 @@ class DataPlane:
         holders: Sequence[PeerId],
         label: tuple[Round, PeerId],
         *,
-        passing: bool = False,
+        transient: bool = False,
     ) -> None:
         """Download a payload from any of its holders, retrying until it is stored or cancelled.
 
@@ -139,19 +139,19 @@ class DataPlane:
             length: The payload's length, from the ledger.
             holders: Peers said to hold it. A repeated call for the same root adds holders.
             label: The payload's round and author.
-            passing: The payload is a transient copy of the agreed state. It is kept with the round
+            transient: The payload is a copy of the agreed state. It is kept with the round
                 in which it was last requested, because after void rounds its own may be long past.
         """
         label = PayloadLabel(*label)
         self.advance(label.round)
-        if passing and self.receiver.round is not None:
+        if transient and self.receiver.round is not None:
             label = label._replace(round=self.receiver.round)
         self.links.limits[START] = max(self.links.limits[START], frame_limits(length)[START])
         if self._store.keep(root, label.round):
             self._loop.call_soon(self._on_stored, None, root)
             return
         download = self.receiver.open(root, length)
-        download.is_transient = passing and (download.is_transient or not download.labels)
+        download.is_transient = transient and (download.is_transient or not download.labels)
         download.labels.add(label)
         download.sources.add(peer for peer in holders if peer != self._me)
         download.sources.add(link.peer for link in download.pushers)

@@ -67,7 +67,7 @@ class StateSyncService:
             elif reply is not None:
                 label = (Round(reply.round), sender)
                 self._node.data.fetch(
-                    reply.payload_root, reply.length, [sender], label, passing=True
+                    reply.payload_root, reply.length, [sender], label, transient=True
                 )
 
         self._node.effects.in_thread(lambda: self._protocol.on_message(sender, message), handled)
