@@ -1,4 +1,4 @@
-"""Hostile bytes against the round: whatever comes, a refusal or a value, never an error (C25)."""
+"""Hostile bytes against the round protocol: they are rejected or handled, and never raise."""
 
 import random
 
@@ -12,17 +12,18 @@ from torchbft.primitives.effects import Persist, Received
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.machine import RoundConfig, RoundMachine
+from torchbft.protocols.round.machine import RoundMachine
 from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed
 from torchbft.protocols.round.state import decode_state
 from torchbft.protocols.round.transition import apply_block
 from torchbft.protocols.round.validation import check_equivocation, tx_error
 
-WORLD = World(4, rounds=9).start()
+WORLD = World(4, rounds=9, version=2).start()
 WORLD.play_round(0)
 WORLD.block(WORLD.rooted("peer-0", 0))
 RAW = msgspec.msgpack.Encoder()
@@ -30,7 +31,7 @@ HOSTILE = (-1, 0, 1, 2, 3, 4, 63, 64, 255, 2**31, 2**32, 2**62, 2**62 + 1, 2**63
 
 
 def samples() -> dict[str, bytes]:
-    """One valid transaction, or vote, of every kind."""
+    """Return a well-formed statement of each kind."""
     w = WORLD
     double = Evidence(
         "equivocation", "peer-1", 1, (w.commit("peer-1", 1), w.commit("peer-1", 1, b"2"))
@@ -45,6 +46,9 @@ def samples() -> dict[str, bytes]:
         "rooted": w.rooted("peer-0", 0),
         "void": w.void("peer-0", 0),
         "evidence": w.sign(m.EvidenceTx(*w.head("peer-0", 1), double)),
+        "member": w.vote("peer-0", w.admit("peer-8")),
+        "abstain": w.abstain("peer-0", 1),
+        "stop": w.stop("peer-0"),
     }
 
 
@@ -52,13 +56,13 @@ SAMPLES = samples()
 
 
 def resigned(fields: list, key: str = "peer-0") -> bytes:
-    """A transaction of these raw fields, bounds or not, signed as an insider would."""
+    """Sign these raw fields with a member's key, without any validation."""
     body = RAW.encode(fields)
     return encode(m.SignedStatement(body, WORLD.keys[key].sign(m.SIGN_DOMAIN, body)))
 
 
 def survives(tx: bytes) -> None:
-    """Everything that looks at a stranger's transaction, at once."""
+    """Run every function that inspects an untrusted transaction, and compare their results."""
     reason = tx_error(tx, WORLD.state)
     applied = apply_block(WORLD.state, [tx])
     assert (applied.results[0].code == 1) == (reason is not None)
@@ -71,7 +75,7 @@ def survives(tx: bytes) -> None:
 
 
 def integers(value: object, path: tuple[int, ...] = ()) -> list[tuple[int, ...]]:
-    """Places of all integers in nested lists."""
+    """Return the paths of all integers in nested lists."""
     if isinstance(value, list):
         return [found for i, part in enumerate(value) for found in integers(part, (*path, i))]
     return [path] if isinstance(value, int) and not isinstance(value, bool) else []
@@ -85,7 +89,7 @@ def put(value: list, path: tuple[int, ...], new: object) -> list:
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_c25_every_integer_of_every_statement_may_be_anything(kind: str) -> None:
+def test_any_integer_in_any_statement_is_handled(kind: str) -> None:
     fields = msgspec.msgpack.decode(m.parse(SAMPLES[kind]).body)
     for path in integers(fields):
         for number in HOSTILE:
@@ -93,7 +97,7 @@ def test_c25_every_integer_of_every_statement_may_be_anything(kind: str) -> None
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_c25_nobody_speaks_for_another(kind: str) -> None:
+def test_a_statement_signed_for_another_author_is_rejected(kind: str) -> None:
     fields = msgspec.msgpack.decode(m.parse(SAMPLES[kind]).body)
     for author in ("peer-1", "peer-9", "", "PEER-0", "a" * 33):
         tx = resigned(put(fields, (5,), author))
@@ -102,7 +106,7 @@ def test_c25_nobody_speaks_for_another(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_maps_and_lists_of_every_length_are_refused_or_fit(kind: str) -> None:
+def test_fields_of_any_length_or_type_are_handled(kind: str) -> None:
     fields = msgspec.msgpack.decode(m.parse(SAMPLES[kind]).body)
     for at in range(6, len(fields)):
         if isinstance(fields[at], bytes):
@@ -118,18 +122,18 @@ def test_maps_and_lists_of_every_length_are_refused_or_fit(kind: str) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(kind=st.sampled_from(sorted(SAMPLES)), seed=st.integers(0, 2**32))
-def test_garbled_transactions(kind: str, seed: int) -> None:
-    chance = random.Random(seed)
+def test_corrupted_transactions_are_rejected(kind: str, seed: int) -> None:
+    rng = random.Random(seed)
     tx = bytearray(SAMPLES[kind])
-    for _ in range(chance.randint(1, 4)):
-        at = chance.randrange(len(tx))
-        change = chance.choice(("flip", "cut", "insert"))
+    for _ in range(rng.randint(1, 4)):
+        at = rng.randrange(len(tx))
+        change = rng.choice(("flip", "cut", "insert"))
         if change == "flip":
-            tx[at] ^= 1 << chance.randrange(8)
+            tx[at] ^= 1 << rng.randrange(8)
         elif change == "cut":
-            del tx[at : at + chance.randint(1, 9)]
+            del tx[at : at + rng.randint(1, 9)]
         else:
-            tx[at:at] = chance.randbytes(chance.randint(1, 9))
+            tx[at:at] = rng.randbytes(rng.randint(1, 9))
         if not tx:
             break
     if bytes(tx) != SAMPLES[kind]:
@@ -139,7 +143,7 @@ def test_garbled_transactions(kind: str, seed: int) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=300))
-def test_any_bytes(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     survives(data)
     with pytest.raises(DecodeError):
         m.parse(data)
@@ -147,7 +151,7 @@ def test_any_bytes(data: bytes) -> None:
         decode_state(data)
 
 
-def test_deep_and_large_bytes_cost_little() -> None:
+def test_deeply_nested_and_oversized_bytes_are_rejected() -> None:
     for data in (
         b"\x91" * 4000,
         b"\xdd\xff\xff\xff\xff" * 800,
@@ -158,7 +162,7 @@ def test_deep_and_large_bytes_cost_little() -> None:
     assert "more than" in tx_error(bytes(MAX_ITEM_BYTES + 1), WORLD.state)
 
 
-def test_evidence_checks_are_total() -> None:
+def test_evidence_checks_never_raise() -> None:
     good = tuple(SAMPLES.values())
     cases = [(), (b"",), (b"junk", b"junk"), good[:2], good[1:3], good[3:4], good * 2]
     for statements in cases:
@@ -176,26 +180,24 @@ def test_evidence_checks_are_total() -> None:
     data=st.one_of(
         st.binary(max_size=200), st.sampled_from(sorted(SAMPLES.values())), st.just(bytes(10**5))
     ),
-    sender=st.sampled_from(["peer-0", "peer-1", "peer-3", "stranger"]),
+    sender=st.sampled_from(["peer-0", "peer-1", "peer-3", "outsider"]),
 )
-def test_the_machine_does_nothing_durable_on_hostile_messages(data: bytes, sender: str) -> None:
+def test_hostile_messages_make_the_machine_persist_and_submit_nothing(
+    data: bytes, sender: str
+) -> None:
     application = RoundApplication(WORLD.genesis)
-    machine = RoundMachine(
-        RoundConfig(PeerId("peer-2")), WORLD.keys["peer-2"], b"s" * 32, application
-    )
+    machine = RoundMachine(PeerId("peer-2"), Timing(), WORLD.keys["peer-2"], b"s" * 32, application)
     machine.start(0.0)
     for event in (io.TxReceived(data), Received(PeerId(sender), data)):
         effects = machine.handle(event, 0.1)
         assert not [effect for effect in effects if isinstance(effect, Persist | io.SubmitTx)]
 
 
-def test_a_flood_of_other_peoples_items_is_bounded() -> None:
+def test_a_flood_of_statements_takes_bounded_memory() -> None:
     application = RoundApplication(WORLD.genesis)
-    machine = RoundMachine(
-        RoundConfig(PeerId("peer-2")), WORLD.keys["peer-2"], b"s" * 32, application
-    )
+    machine = RoundMachine(PeerId("peer-2"), Timing(), WORLD.keys["peer-2"], b"s" * 32, application)
     machine.start(0.0)
     for i in range(300):
         for number in (0, 1, 2, 7):
             machine.handle(io.TxReceived(WORLD.commit("peer-1", number, str(i).encode())), 0.1)
-    assert sum(len(txs) for txs in machine._seen._heard.values()) <= 2 * 2
+    assert sum(len(txs) for txs in machine._ctx.arrivals._txs.values()) <= 2 * 2

@@ -1,4 +1,8 @@
-"""A run's keys and every statement its members could sign, honest or not. For the tests only."""
+"""Build and apply any statement that a run's members could sign, honest or not.
+
+The methods that return a transaction are named after its slot: ``open`` signs a ``Reveal``,
+``closing`` a ``WindowTimeout`` and ``rooted`` a ``RootCertificate``. A ``tag`` varies the content.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ RUN = b"r" * 32
 
 
 class World:
-    """``n`` members, each contributor and validator of power 1, and one state to play on."""
+    """The keys of ``n`` members, all contributors and validators of power 1, and a ledger state."""
 
     def __init__(
         self,
@@ -57,7 +61,7 @@ class World:
         self.state: LedgerState = genesis_state(self.genesis)
         self.events: list[object] = []
 
-    # statements -----------------------------------------------------------------------------
+    # Statements -----------------------------------------------------------------------------
 
     def head(self, author: str, number: int, epoch: int | None = None) -> tuple[object, ...]:
         if epoch is None:
@@ -66,25 +70,25 @@ class World:
         return (WIRE_VERSION, RUN, epoch, number, author)
 
     def sign(self, statement: m.Statement, by: str | None = None) -> bytes:
-        """With the key that the statement's round has for its author; ``by``: with another's."""
+        """Sign with the author's key for that round, or with the key of member ``by``."""
         if by is not None:
             return sign(statement, self.keys[by])
         return sign(statement, self.key_of(statement.author, statement.round))
 
     def key_of(self, author: str, number: int) -> SigningKey:
         known = self.state.round_of(number)
-        seat = (known.member(author) if known else None) or self.state.member(author)
-        return self.secrets[seat.voting] if seat else self.keys[author]
+        member = (known.member(author) if known else None) or self.state.member(author)
+        return self.secrets[member.voting] if member else self.keys[author]
 
     def ready(self, author: str, number: int | None = None) -> bytes:
-        """For the current round, if no other is given."""
+        """Sign ``Ready``, by default for the current round."""
         current = self.state.current.number if number is None else number
         return self.sign(m.Ready(*self.head(author, current)))
 
-    # changes of the membership --------------------------------------------------------------
+    # Membership changes ---------------------------------------------------------------------
 
-    def has_key(self, name: str, tag: str = "") -> SigningKey:
-        """A fresh voting key of a member, old or new."""
+    def new_key(self, name: str, tag: str = "") -> SigningKey:
+        """Derive a voting key for an existing or a new member."""
         key = SigningKey.derive(b"k" * 32, name + tag)
         self.secrets[key.public] = key
         self.identities.setdefault(name, SigningKey.derive(b"i" * 32, name))
@@ -95,7 +99,7 @@ class World:
         return self.identities[name].sign(VOTED_DOMAIN, voted_body(RUN, name, key.public))
 
     def admit(self, name: str, tag: str = "", **fields: object) -> Admit:
-        key = self.has_key(name, tag)
+        key = self.new_key(name, tag)
         values: dict[str, object] = {
             "name": name,
             "identity": self.identities[name].public,
@@ -110,7 +114,7 @@ class World:
         return Admit(**{**values, **fields})
 
     def rotate(self, name: str, tag: str = "/2") -> Rotate:
-        key = self.has_key(name, tag)
+        key = self.new_key(name, tag)
         return Rotate(name, key.public, self.certificate(name, key))
 
     def vote(self, author: str, change: Change, number: int | None = None) -> bytes:
@@ -118,18 +122,18 @@ class World:
         return self.sign(m.MembershipVote(*self.head(author, number), change))
 
     def pass_change(self, *changes: Change) -> AppliedBlock:
-        """All validators of the current round vote for these changes."""
-        voters = [seat.name for seat in self.state.current.validators]
+        """Apply a block in which all validators vote for these changes."""
+        voters = [member.name for member in self.state.current.validators]
         return self.block(*(self.vote(name, change) for change in changes for name in voters))
 
-    def get_ready(self) -> AppliedBlock:
-        """The next epoch's validators say that they are up."""
-        return self.block(*(self.ready(seat.name) for seat in self.state.current.validators))
+    def start_epoch(self) -> AppliedBlock:
+        """Apply a block in which all validators of a new epoch are ready."""
+        return self.block(*(self.ready(member.name) for member in self.state.current.validators))
 
     def secret(self, author: str, purpose: str, number: int) -> bytes:
         return m.derive_secret(author.encode().ljust(32, b"."), purpose, RUN, number)
 
-    def opening_of(self, author: str, number: int, tag: bytes = b"") -> m.Reveal:
+    def reveal_of(self, author: str, number: int, tag: bytes = b"") -> m.Reveal:
         secret = self.secret
         share = m.share_commit(
             m.beacon_hash(secret(author, "beacon", number)),
@@ -143,11 +147,11 @@ class World:
         )
 
     def commit(self, author: str, number: int, tag: bytes = b"") -> bytes:
-        digest = m.commitment_digest(self.opening_of(author, number, tag))
+        digest = m.commitment_digest(self.reveal_of(author, number, tag))
         return self.sign(m.Commitment(*self.head(author, number), digest, b""))
 
     def open(self, author: str, number: int, tag: bytes = b"") -> bytes:
-        return self.sign(self.opening_of(author, number, tag))
+        return self.sign(self.reveal_of(author, number, tag))
 
     def abstain(self, author: str, number: int) -> bytes:
         return self.sign(m.Abstention(*self.head(author, number), "the update is NaN"))
@@ -156,15 +160,15 @@ class World:
         number = self.state.current.number if number is None else number
         return self.sign(m.StopVote(*self.head(author, number)))
 
-    def seats(self, number: int) -> tuple[str, ...]:
+    def names_in(self, number: int) -> tuple[str, ...]:
         known = self.state.round_of(number)
-        seats = known.members if known else next_round_members(self.state.members)
-        return tuple(seat.name for seat in seats)
+        names = known.members if known else next_round_members(self.state.members)
+        return tuple(member.name for member in names)
 
     def closing(self, author: str, number: int, window: str, listed: tuple[str, ...]) -> bytes:
-        seats = self.seats(number)
-        listed_seats = {seats.index(name) for name in listed if name in seats}
-        bits = m.encode_bitmap(listed_seats, len(seats))
+        names = self.names_in(number)
+        indices = {names.index(name) for name in listed if name in names}
+        bits = m.encode_bitmap(indices, len(names))
         return self.sign(m.WindowTimeout(*self.head(author, number), window, bits))
 
     def attest(
@@ -174,7 +178,7 @@ class World:
         but: dict[str, int] | None = None,
         default: int = PayloadStatus.HELD,
     ) -> bytes:
-        statuses = bytes((but or {}).get(name, default) for name in self.seats(number))
+        statuses = bytes((but or {}).get(name, default) for name in self.names_in(number))
         return self.sign(m.Attestation(*self.head(author, number), statuses))
 
     def root_vote(self, author: str, number: int, root: bytes = b"R" * 32) -> bytes:
@@ -187,26 +191,26 @@ class World:
         signers: tuple[str, ...] | None = None,
         root: bytes = b"R" * 32,
     ) -> bytes:
-        seats = self.seats(number)
+        names = self.names_in(number)
         known = self.state.round_of(number)
         if signers is None:
-            voters = tuple(seat.name for seat in known.validators) if known else seats
+            voters = tuple(member.name for member in known.validators) if known else names
             signers = voters[: known.voting.quorum if known else self.quorum]
-        places = {seats.index(name) for name in signers}
+        indices = {names.index(name) for name in signers}
         bare = m.RootCertificate(
-            *self.head(author, number), root, m.encode_bitmap(places, len(seats)), b""
+            *self.head(author, number), root, m.encode_bitmap(indices, len(names)), b""
         )
         signatures = b"".join(
-            self.key_of(seats[i], number).sign(SIGN_DOMAIN, encode(bare.vote_of(seats[i])))
-            for i in sorted(places)
+            self.key_of(names[i], number).sign(SIGN_DOMAIN, encode(bare.vote_of(names[i])))
+            for i in sorted(indices)
         )
         return self.sign(
             m.RootCertificate(*self.head(author, number), root, bare.signers, signatures)
         )
 
-    def certifier(self, fixed: RoundState) -> str:
-        """Some validator of a round whose transactions count."""
-        names = (seat.name for seat in fixed.validators)
+    def certifier(self, decided: RoundState) -> str:
+        """Return a validator of the round that is not convicted."""
+        names = (member.name for member in decided.validators)
         return next(name for name in names if not self.state.member(name).convicted)
 
     def void(self, author: str, number: int) -> bytes:
@@ -216,7 +220,7 @@ class World:
     def quorum(self) -> int:
         return len(self.names) - (len(self.names) - 1) // 3
 
-    # play -----------------------------------------------------------------------------------
+    # Blocks ---------------------------------------------------------------------------------
 
     def block(self, *txs: bytes) -> AppliedBlock:
         applied = apply_block(self.state, txs)
@@ -229,22 +233,22 @@ class World:
         return self
 
     def play_round(self, number: int, who: tuple[str, ...] | None = None) -> AppliedBlock:
-        """A whole round of three blocks in which ``who`` (all) do their part in time."""
-        seated = tuple(seat.name for seat in self.state.current.members)
-        who = who or seated
+        """Apply the three blocks of a round in which ``who`` (default: all) take part."""
+        everyone = tuple(member.name for member in self.state.current.members)
+        who = who or everyone
         previous = self.state.unsigned_round
         certificate = [self.rooted(self.certifier(previous), previous.number)] if previous else []
-        closers = who if len(who) < len(seated) else ()
+        voters = who if len(who) < len(everyone) else ()
         self.block(
             *certificate,
             *(self.commit(name, number) for name in who),
-            *(self.closing(name, number, "commit", who) for name in closers),
+            *(self.closing(name, number, "commit", who) for name in voters),
         )
         self.block(
             *(self.open(name, number) for name in who),
-            *(self.closing(name, number, "open", who) for name in closers),
+            *(self.closing(name, number, "open", who) for name in voters),
         )
         return self.block(*(self.attest(name, number) for name in who))
 
-    def told(self, kind: type) -> list:
+    def events_of(self, kind: type) -> list:
         return [event for event in self.events if isinstance(event, kind)]

@@ -1,7 +1,7 @@
 """Frozen bytes of the round: encodings, digests, assignment and the state after a scripted run.
 
-A change here changes what is signed, or what peers of one run compute: it needs a new wire version.
-To approve one: ``python tests/conformance/round/test_frozen_round.py`` rewrites ``frozen.json``.
+A change here changes what peers sign or compute, and needs a new wire version. To approve one, run
+this file as a script with ``tests/support`` on ``PYTHONPATH``. That rewrites ``frozen.json``.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ def short(data: bytes) -> str:
 
 @cache
 def generated() -> dict[str, str]:
-    """Name to hash of everything that must not move."""
+    """Return the hash of each value that must not change, by name."""
     world = World(4, rounds=3).start()
     found = {
         "ready": short(world.ready("peer-0")),
@@ -36,7 +36,7 @@ def generated() -> dict[str, str]:
         "root vote": short(world.root_vote("peer-3", 0)),
         "void vote": short(world.void("peer-3", 0)),
         "genesis": short(encode(world.genesis)),
-        "commitment digest": m.commitment_digest(world.opening_of("peer-1", 0)).hex(),
+        "commitment digest": m.commitment_digest(world.reveal_of("peer-1", 0)).hex(),
         "secret": m.derive_secret(b"s" * 32, "salt", RUN, 7).hex(),
         "share": m.share_commit(m.beacon_hash(b"b" * 32), m.audit_hash(b"a" * 32)).hex(),
     }
@@ -53,7 +53,7 @@ def generated() -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", sorted(generated()))
-def test_frozen(name: str) -> None:
+def test_encodings_and_digests_are_unchanged(name: str) -> None:
     assert generated()[name] == json.loads(FROZEN.read_text())[name]
 
 
@@ -61,8 +61,8 @@ def test_every_frozen_value_is_still_generated() -> None:
     assert set(json.loads(FROZEN.read_text())) == set(generated())
 
 
-def test_item_sizes_are_within_their_bounds() -> None:
-    """An item ≤ 4 KiB, a closing or attestation ≤ 8 bytes per member and a constant."""
+def test_statement_sizes_are_within_their_bounds() -> None:
+    """A transaction takes at most 4 KiB, a timeout vote or attestation 8 bytes per member."""
     for n in (4, 64):
         world = World(n, rounds=3).start()
         world.block(*(world.commit(name, 0) for name in world.names))

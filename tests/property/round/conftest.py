@@ -1,4 +1,4 @@
-"""Lets the tests of this folder import ``round_world`` and this folder's own oracle."""
+"""Make ``round_oracle`` importable."""
 
 import sys
 from pathlib import Path

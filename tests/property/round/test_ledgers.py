@@ -1,13 +1,14 @@
-"""Random adversarial ledgers: duplicates, equivocations, early, late and foreign rounds, any order.
+"""Random adversarial ledgers: duplicates, equivocation, early and late statements, in any order.
 
-The project's reader is compared with ``round_oracle``, a second reading of ROUND.md, block by
-block. Mutants of the reader are the negative controls: the comparison must notice each.
+The transition function is compared block by block with ``round_oracle``, an independent
+implementation. Mutants are the negative controls: the comparison must detect each of them.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -17,9 +18,11 @@ from round_oracle import Item, Oracle
 from round_world import World
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import transition as reader
+from torchbft.protocols.round import transition
 from torchbft.protocols.round.changes import Change, Remove, Rotate
-from torchbft.protocols.round.messages import PayloadStatus
+from torchbft.protocols.round.kinds import KINDS
+from torchbft.protocols.round.messages import PayloadStatus, VoidVote
+from torchbft.protocols.round.outcomes import attestations_with_status
 from torchbft.protocols.round.state import RoundPhase, decode_state
 from torchbft.protocols.round.transition import apply_block
 
@@ -28,10 +31,10 @@ _CACHE: dict[tuple, bytes] = {}
 
 
 def to_tx(world: World, item: Item) -> bytes:
-    """The transaction of an abstract item. Signing is deterministic, so it is done once."""
-    seats = world.seats(item[2])
-    keys = tuple(world.key_of(name, item[2]).public for name in (item[1], *seats))
-    key = (seats, keys, world.head(item[1], item[2]), repr(item))
+    """Return the transaction of an oracle item. Signing is deterministic, so it is cached."""
+    members = world.names_in(item[2])
+    keys = tuple(world.key_of(name, item[2]).public for name in (item[1], *members))
+    key = (members, keys, world.head(item[1], item[2]), repr(item))
     if key not in _CACHE:
         _CACHE[key] = _signed(world, item)
     return _CACHE[key]
@@ -57,7 +60,7 @@ def _signed(world: World, item: Item) -> bytes:
 
 
 def change_of(world: World, change: tuple) -> Change:
-    """The statement's change of an abstract one."""
+    """Convert the oracle's form of a change to the real one."""
     kind, name = change[:2]
     if kind == "remove":
         return Remove(name)
@@ -69,7 +72,7 @@ def change_of(world: World, change: tuple) -> Change:
 
 
 def abstract(world: World, change: Change) -> tuple:
-    """The abstract change of a statement's; tags are found by the keys that the world knows."""
+    """Convert a change to the oracle's form, looking up its tag by its key."""
     if isinstance(change, Remove):
         return ("remove", change.name)
     tag = tag_of(world, change.name, change.voting)
@@ -80,7 +83,7 @@ def abstract(world: World, change: Change) -> tuple:
 
 
 def tag_of(world: World, name: str, voting: bytes) -> str:
-    return next(tag for tag in TAGS if world.has_key(name, tag).public == voting)
+    return next(tag for tag in TAGS if world.new_key(name, tag).public == voting)
 
 
 TAGS = ("", "/1", "/2")
@@ -94,104 +97,105 @@ CHANGES = (
     ("rotate", "peer-0", "/1"),
     ("rotate", "peer-2", "/2"),
 )
-"""Some contradict each other, or are possible only after others."""
+"""Some of these conflict, and some are valid only after others."""
 
 
 class Attest(dict):
-    """Statuses that compare and print by value."""
+    """A hashable mapping of payload statuses."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(tuple(sorted(self.items())))
 
 
-def adversary(chance: random.Random, world: World) -> Iterator[list[Item]]:
-    """Blocks that tend to get on, full of what should not be there."""
+def adversary(rng: random.Random, world: World) -> Iterator[list[Item]]:
+    """Yield blocks that tend to make progress but are full of invalid and late statements."""
     names = world.names
     seen: list[Item] = []
-    liars = chance.sample(names, chance.randint(0, len(names) // 3 + 1))
-    away = chance.sample(names, chance.randint(0, len(names) // 3))
-    voting = chance.random() < 0.3
-    wanted = chance.sample(CHANGES, chance.choice((0, 0, 2, 5)))
+    byzantine = rng.sample(names, rng.randint(0, len(names) // 3 + 1))
+    away = rng.sample(names, rng.randint(0, len(names) // 3))
+    voting = rng.random() < 0.3
+    proposed = rng.sample(CHANGES, rng.choice((0, 0, 2, 5)))
     while True:
         state = world.state
         number = state.current.number
         names = tuple(sorted({*world.names, *(m.name for m in state.members)}))
-        lean = chance.choice((0.15, 0.5, 0.9))
+        participation = rng.choice((0.15, 0.5, 0.9))
         block: list[Item] = []
-        if state.unsigned_round is not None and chance.random() < 0.7:
-            block.append(("rooted", chance.choice(names), state.unsigned_round.number, None))
-        if state.unsigned_round is not None and voting and chance.random() < 0.2:
-            some = chance.sample(names, chance.randint(1, len(names)))
+        if state.unsigned_round is not None and rng.random() < 0.7:
+            block.append(("rooted", rng.choice(names), state.unsigned_round.number, None))
+        if state.unsigned_round is not None and voting and rng.random() < 0.2:
+            some = rng.sample(names, rng.randint(1, len(names)))
             block += [("void", name, state.unsigned_round.number, None) for name in some]
         for name in names:
-            if chance.random() < lean and (name not in away or number > 3):
-                block.append(plausible(chance, world, name, number))
-        for _ in range(chance.randint(0, 4)):
-            other = max(number + chance.choice((-2, -1, -1, 0, 0, 0, 1, 1, 2)), 0)
-            name = chance.choice(names)
-            block.append(anything(chance, world, name, other, name in liars))
-        if seen and chance.random() < 0.5:
-            block.append(chance.choice(seen))
-        for change in wanted:
-            some = chance.sample(names, chance.randint(0, len(names)))
+            if rng.random() < participation and (name not in away or number > 3):
+                block.append(plausible(rng, world, name, number))
+        for _ in range(rng.randint(0, 4)):
+            other = max(number + rng.choice((-2, -1, -1, 0, 0, 0, 1, 1, 2)), 0)
+            name = rng.choice(names)
+            block.append(anything(rng, world, name, other, name in byzantine))
+        if seen and rng.random() < 0.5:
+            block.append(rng.choice(seen))
+        for change in proposed:
+            some = rng.sample(names, rng.randint(0, len(names)))
             block += [(f"member:{change}", name, number, change) for name in some]
-        chance.shuffle(block)
+        rng.shuffle(block)
         seen += block
-        yield [of_seats(world, item) for item in block]
+        yield [restrict_to_members(world, item) for item in block]
 
 
-def of_seats(world: World, item: Item) -> Item:
-    """The item with what it says of seats that its round does not have left out, as when signed."""
+def restrict_to_members(world: World, item: Item) -> Item:
+    """Drop non-members from an item's bitmap or statuses, as signing it does."""
     kind, author, number, content = item
-    seats = world.seats(number)
+    members = world.names_in(number)
     if kind == "attest":
-        return (kind, author, number, Attest({s: v for s, v in content.items() if s in seats}))
+        return (kind, author, number, Attest({s: v for s, v in content.items() if s in members}))
     if kind.startswith("close-"):
-        return (kind, author, number, tuple(name for name in content if name in seats))
+        return (kind, author, number, tuple(name for name in content if name in members))
     return item
 
 
-def plausible(chance: random.Random, world: World, name: str, number: int) -> Item:
+def plausible(rng: random.Random, world: World, name: str, number: int) -> Item:
     phase = world.state.phase
     if phase == RoundPhase.READY:
         return ("ready", name, number, None)
     if phase == RoundPhase.COMMIT:
-        if chance.random() < 0.3:
-            return closing(chance, world, name, number, "commit")
+        if rng.random() < 0.3:
+            return closing(rng, world, name, number, "commit")
         return ("commit", name, number, b"")
     if phase == RoundPhase.REVEAL:
-        if chance.random() < 0.3:
-            return closing(chance, world, name, number, "open")
+        if rng.random() < 0.3:
+            return closing(rng, world, name, number, "open")
         return ("open", name, number, b"")
-    held = {author: PayloadStatus.HELD for author in world.seats(number)}
+    held = {author: PayloadStatus.HELD for author in world.names_in(number)}
     return ("attest", name, number, Attest(held))
 
 
-def closing(chance: random.Random, world: World, name: str, number: int, window: str) -> Item:
+def closing(rng: random.Random, world: World, name: str, number: int, window: str) -> Item:
     known = world.state.round_of(number)
     here = [slot.author for slot in known.of_kind(window)] if known else []
-    if chance.random() < 0.3:
-        here = [author for author in world.seats(number) if chance.random() < 0.5]
+    if rng.random() < 0.3:
+        here = [author for author in world.names_in(number) if rng.random() < 0.5]
     return (f"close-{window}", name, number, tuple(sorted(here)))
 
 
-def anything(chance: random.Random, world: World, name: str, number: int, lies: bool) -> Item:
-    kind = chance.choice(("commit", "commit", "open", "open", "attest", "close"))
+def anything(rng: random.Random, world: World, name: str, number: int, is_byzantine: bool) -> Item:
+    kind = rng.choice(("commit", "commit", "open", "open", "attest", "close"))
     if kind == "close":
-        return closing(chance, world, name, number, chance.choice(("commit", "open")))
+        return closing(rng, world, name, number, rng.choice(("commit", "open")))
     if kind == "attest":
-        seats = world.seats(number)
-        statuses = {author: chance.choice((1, 1, 2, 3) if lies else (1,)) for author in seats}
+        members = world.names_in(number)
+        statuses = {
+            author: rng.choice((1, 1, 2, 3) if is_byzantine else (1,)) for author in members
+        }
         return ("attest", name, number, Attest(statuses))
-    return (kind, name, number, chance.choice((b"", b"", b"2", b"3") if lies else (b"",)))
+    return (kind, name, number, rng.choice((b"", b"", b"2", b"3") if is_byzantine else (b"",)))
 
 
 def summary(world: World, ended: list[tuple[int, str, tuple[str, ...]]]) -> object:
     state = world.state
-    phase = {"root": "root", "finished": "finished"}.get(state.phase, state.phase)
     return (
         state.current.number,
-        phase,
+        state.phase,
         state.epoch,
         sorted(m.name for m in state.members if m.convicted),
         state.current.expected,
@@ -205,7 +209,9 @@ def summary(world: World, ended: list[tuple[int, str, tuple[str, ...]]]) -> obje
     )
 
 
-def note(ended: list[tuple[int, str, tuple[str, ...]]], events: tuple[ev.Event, ...]) -> None:
+def record_endings(
+    ended: list[tuple[int, str, tuple[str, ...]]], events: tuple[ev.Event, ...]
+) -> None:
     for event in events:
         if isinstance(event, ev.RoundDecided):
             ended.append((event.round, "fixed", tuple(a.author for a in event.accepted)))
@@ -220,7 +226,7 @@ def begin(n: int, m_min: int) -> tuple[World, Oracle]:
     world = World(n, rounds=ROUNDS, m_min=m_min)
     for change in CHANGES:
         if change[0] != "remove":
-            world.has_key(change[1], change[-1])
+            world.new_key(change[1], change[-1])
     world.block(*(world.ready(name) for name in world.names))
     return world, Oracle(
         world.names, f, m_min, ROUNDS, lambda change: encode(change_of(world, change))
@@ -228,7 +234,7 @@ def begin(n: int, m_min: int) -> tuple[World, Oracle]:
 
 
 def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle, list]:
-    """Read a ledger with both readers; raises AssertionError where they differ."""
+    """Apply a random ledger with both implementations, and assert that they agree."""
     world, oracle = begin(n, m_min)
     ended: list[tuple[int, str, tuple[str, ...]]] = []
     made = []
@@ -238,8 +244,8 @@ def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle
         txs = [to_tx(world, item) for item in items]
         applied = world.block(*txs)
         taken = oracle.block(items)
-        assert [r.code != reader.CODE_REJECTED for r in applied.results] == taken, items
-        note(ended, applied.events)
+        assert [r.code != transition.CODE_REJECTED for r in applied.results] == taken, items
+        record_endings(ended, applied.events)
         mine = [e for e in ended if e[0] != world.state.current.number]
         theirs = oracle.summary()
         assert summary(world, mine) == theirs
@@ -250,21 +256,30 @@ def play(n: int, m_min: int, seed: int, blocks: int = 40) -> tuple[World, Oracle
 SETTING = st.sampled_from([(4, 3), (4, 1), (7, 5), (7, 2)])
 
 
+@pytest.mark.parametrize(("n", "m_min"), [(4, 3), (4, 1), (7, 5), (7, 2)])
+def test_the_transition_function_agrees_with_the_oracle(n: int, m_min: int) -> None:
+    for seed in range(4):
+        play(n, m_min, seed)
+
+
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(setting=SETTING, seed=st.integers(0, 2**32))
-def test_every_honest_reader_reads_the_same_set(setting: tuple[int, int], seed: int) -> None:
+def test_the_transition_function_agrees_with_the_oracle_for_any_seed(
+    setting: tuple[int, int], seed: int
+) -> None:
     play(*setting, seed)
 
 
-def test_the_ledgers_of_this_test_reach_what_they_should() -> None:
-    """The generator is worth its name: rounds fixed and void, convicts, roots, members parked."""
+def test_the_random_ledgers_reach_every_kind_of_event() -> None:
+    """The generator produces decided and void rounds, convictions and inactive members."""
     found: set[str] = set()
     for seed in range(25):
         world, _, _ = play(4, 1 + 2 * (seed % 2), seed)
         kinds = {type(event).__name__ for event in world.events}
-        parked = {"parked" for m in world.state.members if m.inactive_count}
-        voted = {"voted" for e in world.told(ev.RoundVoid) if e.reason == "voted-void"}
-        found |= kinds | parked | voted
+        inactive = {"inactive" for m in world.state.members if m.inactive_count}
+        voted = {"voted" for e in world.events_of(ev.RoundVoid) if e.reason == "voted-void"}
+        found |= kinds | inactive | voted
     assert found >= {
         "CommitmentsClosed",
         "Convicted",
@@ -276,14 +291,14 @@ def test_the_ledgers_of_this_test_reach_what_they_should() -> None:
         "RunFinished",
         "ChangePassed",
         "MembershipChanged",
-        "parked",
+        "inactive",
         "voted",
     }
 
 
 @settings(max_examples=15, deadline=None)
 @given(setting=SETTING, seed=st.integers(0, 2**32))
-def test_snapshots_empty_blocks_and_refused_items_change_nothing(
+def test_snapshots_empty_blocks_and_rejected_transactions_change_nothing(
     setting: tuple[int, int], seed: int
 ) -> None:
     world, _, made = play(*setting, seed, blocks=15)
@@ -300,7 +315,7 @@ def test_snapshots_empty_blocks_and_refused_items_change_nothing(
 
 @settings(max_examples=15, deadline=None)
 @given(setting=SETTING, seed=st.integers(0, 2**32), shuffle=st.randoms(use_true_random=False))
-def test_the_order_of_items_that_do_not_contradict_each_other_changes_nothing(
+def test_the_order_of_compatible_transactions_changes_nothing(
     setting: tuple[int, int], seed: int, shuffle: random.Random
 ) -> None:
     world, _ = begin(*setting)
@@ -325,45 +340,55 @@ def _differs(setting: tuple[int, int], seeds: range) -> bool:
     return False
 
 
-def _all_closings(current: object, window: str) -> frozenset[str]:
-    return frozenset(slot.author for slot in current.of_kind(f"close-{window}"))
+def _all_timeout_voters(current: object, window: str) -> set[str]:
+    return current.authors(f"close-{window}")
+
+
+def _all_reveals(current: object) -> dict:
+    return {s.author: s.statement for s in current.of_kind("open") if not s.late}
+
+
+def _patch(name: str, value: object) -> Callable[[pytest.MonkeyPatch], None]:
+    return lambda monkeypatch: monkeypatch.setattr(transition, name, value)
+
+
+def _patch_kinds(*classes: type, **columns: object) -> Callable[[pytest.MonkeyPatch], None]:
+    def patch(monkeypatch: pytest.MonkeyPatch) -> None:
+        for cls in classes:
+            monkeypatch.setitem(KINDS, cls, replace(KINDS[cls], **columns))
+
+    return patch
 
 
 MUTANTS = {
-    "closings count without what they list": ("valid_timeout_voters", _all_closings),
-    "equivocators stay in the set": ("equivocators", lambda current: frozenset()),
-    "any opening fits": ("fits", lambda current, author: True),
-    "one holder suffices": (
-        "attested",
-        lambda current, author, status: bool(reader_tally(current, author, status)),
-    ),
-    "late items are in time": ("_late", lambda state, target, parsed: False),
-    "nobody is convicted": ("_convict", lambda state: (state, [])),
-    "no change passes": ("_pass_changes", lambda state: (state, [])),
-    "no epoch ends": ("_with_changes", lambda state: (state, [])),
-    "votes do not void": ("_take_void_vote", lambda state, target: state),
+    "every timeout vote is valid": _patch("valid_timeout_voters", _all_timeout_voters),
+    "equivocators stay in the set": _patch("equivocators", lambda current: frozenset()),
+    "every reveal matches": _patch("matching_reveals", _all_reveals),
+    "one holder suffices": _patch("is_attested", lambda *a: bool(attestations_with_status(*a))),
+    "nothing is late": _patch_kinds(*KINDS, is_late=lambda statement, state: False),
+    "nobody is convicted": _patch("_convict", lambda state: (state, [])),
+    "no change passes": _patch("_tally_changes", lambda state: (state, [])),
+    "no epoch ends": _patch("_apply_changes", lambda state: (state, [])),
+    "votes do not void": _patch_kinds(VoidVote, apply=None),
 }
 
 
-def reader_tally(current: object, author: str, status: int) -> tuple[bytes, ...]:
-    from torchbft.protocols.round.outcomes import attestations_with_status
-
-    return attestations_with_status(current, author, status)
+RARE = ("one holder suffices", "every reveal matches")
+"""Many ledgers are needed to expose these."""
 
 
-@pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_comparison_notices_a_wrong_reader(
-    mutant: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    name, wrong = MUTANTS[mutant]
-    monkeypatch.setattr(reader, name, wrong)
+@pytest.mark.parametrize(
+    "mutant", [pytest.param(name, marks=[pytest.mark.slow] * (name in RARE)) for name in MUTANTS]
+)
+def test_the_oracle_detects_a_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    MUTANTS[mutant](monkeypatch)
     assert _differs((4, 1), range(60))
 
 
-def test_the_comparison_notices_a_reader_that_judges_within_a_block(
+def test_the_oracle_detects_closing_windows_within_a_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def one_by_one(world: World, *txs: bytes) -> reader.AppliedBlock:
+    def one_by_one(world: World, *txs: bytes) -> transition.AppliedBlock:
         results, events = [], []
         for tx in txs:
             applied = apply_block(world.state, [tx])
@@ -371,20 +396,20 @@ def test_the_comparison_notices_a_reader_that_judges_within_a_block(
             results += applied.results
             events += applied.events
         world.events += events
-        return reader.AppliedBlock(world.state, tuple(results), tuple(events))
+        return transition.AppliedBlock(world.state, tuple(results), tuple(events))
 
     monkeypatch.setattr(World, "block", one_by_one)
     assert _differs((4, 1), range(60))
 
 
-# --- a censoring leader --------------------------------------------------------------------------
+# --- A censoring leader ---------------------------------------------------------------------------
 
 
-def censored(chance: random.Random, listing: bool) -> bool:
-    """Whether a leader got an honest item left out that all honest validators held in time.
+def censored(rng: random.Random, listing: bool) -> bool:
+    """Return whether a leader censored a commitment that all honest validators held in time.
 
-    peer-3 lies: it closes at once, listing nothing, and orders everything as it likes. The others
-    closed at their time-out, and listed what they held if ``listing``.
+    peer-3 is Byzantine: it votes to close at once, lists nothing, and orders the transactions. The
+    others vote at their timeout, and list what they hold if ``listing`` is set.
     """
     world = World(4, rounds=2, m_min=1).start()
     honest = world.names[:3]
@@ -392,29 +417,29 @@ def censored(chance: random.Random, listing: bool) -> bool:
     items = [world.closing(name, 0, "commit", held) for name in honest]
     items += [world.closing("peer-3", 0, "commit", ()), world.commit("peer-3", 0)]
     items += [world.commit(name, 0) for name in honest]
-    chance.shuffle(items)
-    while items and not world.told(ev.CommitmentsClosed):
-        size = chance.randint(1, 4)
+    rng.shuffle(items)
+    while items and not world.events_of(ev.CommitmentsClosed):
+        size = rng.randint(1, 4)
         world.block(*items[:size])
         del items[:size]
-    closed = world.told(ev.CommitmentsClosed)
+    closed = world.events_of(ev.CommitmentsClosed)
     return not closed or not set(honest) <= set(closed[0].authors)
 
 
 @settings(max_examples=60, deadline=None)
-@given(chance=st.randoms(use_true_random=False))
-def test_round_06_no_leader_can_leave_out_what_f_plus_1_honest_validators_held(
-    chance: random.Random,
+@given(rng=st.randoms(use_true_random=False))
+def test_a_leader_cannot_censor_what_the_honest_validators_held(
+    rng: random.Random,
 ) -> None:
-    assert not censored(chance, listing=True)
+    assert not censored(rng, listing=True)
 
 
-def test_closings_that_list_nothing_lose_an_honest_item() -> None:
+def test_empty_timeout_votes_allow_censorship() -> None:
     assert any(censored(random.Random(seed), listing=False) for seed in range(20))
 
 
-def test_a_reader_that_counts_closings_at_once_loses_an_honest_item(
+def test_counting_invalid_timeout_votes_allows_censorship(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reader, "valid_timeout_voters", _all_closings)
+    monkeypatch.setattr(transition, "valid_timeout_voters", _all_timeout_voters)
     assert any(censored(random.Random(seed), listing=True) for seed in range(20))

@@ -1,9 +1,10 @@
-"""The application's ABCI calls: what is visible when, hashes, proposals, snapshots."""
+"""The application's ABCI calls: visibility, hashes, mempool, proposals and snapshots."""
 
 import random
 
 import pytest
 
+from checks import raises
 from round_world import World
 from torchbft.primitives.abci import Snapshot
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
@@ -18,9 +19,10 @@ from torchbft.protocols.round.application import (
     TX_FRAME_BYTES,
     RoundApplication,
 )
+from torchbft.protocols.round.kinds import INVALID_EVIDENCE
 from torchbft.protocols.round.state import decode_state
 from torchbft.protocols.round.transition import CODE_REJECTED, record
-from torchbft.protocols.round.validation import INVALID_EVIDENCE, tx_error
+from torchbft.protocols.round.validation import tx_error
 
 
 class Driven(World):
@@ -54,21 +56,21 @@ def test_finalize_computes_and_commit_makes_visible() -> None:
     assert application.info().last_height == 1
 
 
-def test_only_the_next_height_is_finalized_and_only_what_was_finalized_commits() -> None:
+def test_only_the_next_height_is_finalized_and_only_a_finalized_block_commits() -> None:
     application = RoundApplication(World(4).genesis)
     for height in (0, 2):
-        with pytest.raises(MisuseError):
+        with raises(MisuseError, "unexpected-height"):
             application.finalize_block(height, [])
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "commit-without-block"):
         application.commit()
     application.finalize_block(1, [])
     application.finalize_block(1, [])
     application.commit()
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "unexpected-height"):
         application.finalize_block(1, [])
 
 
-def test_the_hash_moves_only_when_a_round_is_fixed_or_void() -> None:
+def test_the_hash_changes_only_when_a_round_ends() -> None:
     world = Driven(4)
     world.start()
     world.play_round(0)
@@ -80,19 +82,20 @@ def test_the_hash_moves_only_when_a_round_is_fixed_or_void() -> None:
     assert moved == [False, False, False, True, False, False, True]
 
 
-def test_a_genesis_that_cannot_work_is_refused() -> None:
+def test_an_invalid_or_different_genesis_is_rejected() -> None:
     for wrong in ({"m_min": 4}, {"m_min": 0}, {"f": 2}, {"rounds": 0}, {"samples": 0}):
-        with pytest.raises(PreconditionError):
+        with raises(PreconditionError, "invalid-genesis") as caught:
             RoundApplication(World(4, **wrong).genesis)
+        assert str(*wrong.values()) in str(caught.value)
     application = RoundApplication(World(4).genesis)
     assert application.init_chain(encode(World(4).genesis)) == application.info().last_app_hash
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "genesis-mismatch"):
         application.init_chain(encode(World(7).genesis))
     with pytest.raises(DecodeError):
         application.init_chain(b"junk")
 
 
-def test_round_17_a_block_with_anything_inadmissible_is_rejected_whatever_its_order() -> None:
+def test_a_block_with_an_invalid_transaction_is_rejected_in_any_order() -> None:
     world = Driven(4)
     world.start()
     good = [world.commit(name, 0) for name in world.names]
@@ -111,7 +114,7 @@ def test_round_17_a_block_with_anything_inadmissible_is_rejected_whatever_its_or
                 assert not process.process_proposal(2, [*good[:at], tx, *good[at:]])
 
 
-def test_round_17_a_third_statement_for_a_slot_spoils_a_block_in_any_order() -> None:
+def test_a_third_statement_for_a_slot_invalidates_a_block_in_any_order() -> None:
     world = Driven(4)
     world.start()
     three = [world.commit("peer-0", 0, tag) for tag in (b"1", b"2", b"3")]
@@ -125,10 +128,9 @@ def test_round_17_a_third_statement_for_a_slot_spoils_a_block_in_any_order() -> 
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_round_17_judging_by_what_is_known_of_each_alone_is_judging_in_full(seed: int) -> None:
-    """Proposals are judged by verdicts against the state before the block and by what stands
-    beside; ``admissible`` against the state after each transaction says the same."""
-    drawn, world = random.Random(seed), Driven(4)
+def test_cached_validation_agrees_with_validating_after_each_transaction(seed: int) -> None:
+    """Proposals are checked with cached results and ``slot_conflict``, not ``tx_error``."""
+    rng, world = random.Random(seed), Driven(4)
     world.start()
     world.play_round(0)
     number = world.state.current.number
@@ -138,7 +140,7 @@ def test_round_17_judging_by_what_is_known_of_each_alone_is_judging_in_full(seed
         pool += [world.closing(name, number, "commit", ()), world.open(name, number - 1)]
         pool += [world.commit(name, number + 2), world.attest(name, 0)]
     for _ in range(40):
-        txs = drawn.choices(pool, k=drawn.randrange(1, 8))
+        txs = rng.choices(pool, k=rng.randrange(1, 8))
         state, good = world.state, True
         for tx in txs:
             good = good and tx_error(tx, state) is None
@@ -149,7 +151,7 @@ def test_round_17_judging_by_what_is_known_of_each_alone_is_judging_in_full(seed
         assert (chosen == txs) >= good
 
 
-def test_round_18_known_is_no_error_for_who_hands_it_in_again() -> None:
+def test_a_finalized_transaction_does_not_reenter_the_mempool() -> None:
     world = Driven(4)
     world.start()
     tx = world.commit("peer-0", 0)
@@ -158,15 +160,17 @@ def test_round_18_known_is_no_error_for_who_hands_it_in_again() -> None:
     assert (again.code, again.log) == (CODE_REJECTED, "already on the ledger")
 
 
-def test_round_17_a_flood_of_valid_statements_takes_nobody_elses_place() -> None:
-    """An engine outside tells no sender; the signature does."""
+def test_a_flood_of_valid_statements_evicts_no_other_authors() -> None:
+    """CometBFT does not report the sender, so the limits apply to the signer."""
     world = Driven(4)
     world.start()
     flood = [world.commit("peer-3", 0, b"%d" % i) for i in range(200)]
     flood += [world.open("peer-3", 1, b"%d" % i) for i in range(200)]
     codes = [world.application.check_tx(tx).code for tx in flood]
     assert [code == 0 for code in codes] == ([True] * 2 + [False] * 198) * 2
-    assert [world.application.check_tx(tx).code for tx in flood] == codes, "known is no news"
+    assert [world.application.check_tx(tx).code for tx in flood] == codes, (
+        "a duplicate gets the same result"
+    )
     honest = [world.commit(name, 0) for name in world.names[:3]]
     assert {world.application.check_tx(tx).code for tx in honest} == {0}
     chosen = world.application.prepare_proposal(2, flood, 1 << 20)
@@ -174,43 +178,45 @@ def test_round_17_a_flood_of_valid_statements_takes_nobody_elses_place() -> None
     assert len(chosen) == 2 + 2 + 3
     world.block(*chosen)
     assert world.application.pending() == []
-    assert world.application.check_tx(world.attest("peer-3", 0)).code == 0, "the count begins anew"
+    assert world.application.check_tx(world.attest("peer-3", 0)).code == 0, (
+        "the count resets with each block"
+    )
 
 
-def test_round_17_false_evidence_of_one_author_is_looked_at_a_few_times_between_blocks() -> None:
-    """A look takes thirty times as long as at any other statement, and liars can sign for ever."""
-    looks: list[Evidence] = []
+def test_invalid_evidence_is_verified_only_a_few_times_per_author_and_block() -> None:
+    """Verifying it is expensive, and a Byzantine member can produce any amount."""
+    verified: list[Evidence] = []
 
     def check(evidence: Evidence, public: bytes) -> bool:
-        looks.append(evidence)
+        verified.append(evidence)
         return evidence.statements == (b"true",)
 
     world = Driven(4)
     world.application = application = RoundApplication(world.genesis, {Fault.DOUBLE_VOTE: check})
     world.start()
 
-    def shown(author: str, statement: bytes, signer: str = "") -> str | None:
+    def submit(author: str, statement: bytes, signer: str = "") -> str | None:
         evidence = Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (statement,))
         tx = m.EvidenceTx(*world.head(author, 0), evidence)
         return application.mempool_error(world.sign(tx, signer or author))
 
-    assert {shown("peer-0", b"%d" % i, "peer-3") for i in range(9)} == {"not signed by peer-0"}
-    said = [shown("peer-3", b"%d" % i) for i in range(50)]
-    assert said[:MAX_INVALID_EVIDENCE] == [INVALID_EVIDENCE] * MAX_INVALID_EVIDENCE
-    assert set(said[MAX_INVALID_EVIDENCE:]) == {"peer-3 has shown too much false evidence"}
-    assert len(looks) == MAX_INVALID_EVIDENCE
-    assert shown("peer-0", b"true") is None, "nobody else is concerned"
+    assert {submit("peer-0", b"%d" % i, "peer-3") for i in range(9)} == {"not signed by peer-0"}
+    errors = [submit("peer-3", b"%d" % i) for i in range(50)]
+    assert errors[:MAX_INVALID_EVIDENCE] == [INVALID_EVIDENCE] * MAX_INVALID_EVIDENCE
+    assert all("too much" in error for error in errors[MAX_INVALID_EVIDENCE:])
+    assert len(verified) == MAX_INVALID_EVIDENCE
+    assert submit("peer-0", b"true") is None, "other authors are not affected"
     assert application.mempool_error(world.commit("peer-3", 0)) is None
     true = m.EvidenceTx(
         *world.head("peer-3", 0), Evidence(Fault.DOUBLE_VOTE, "peer-1", 0, (b"true",))
     )
     assert application.check_tx(world.sign(true)).code == CODE_REJECTED
-    assert application.process_proposal(2, [world.sign(true)]), "others did not see the flood"
+    assert application.process_proposal(2, [world.sign(true)]), "the limit is local to the mempool"
     world.block(world.commit("peer-0", 0))
-    assert shown("peer-3", b"true") is None, "the count begins anew"
+    assert submit("peer-3", b"true") is None, "the count resets with each block"
 
 
-def test_round_17_an_author_may_fill_no_more_than_its_share_of_what_waits(
+def test_the_mempool_limits_each_author(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("torchbft.protocols.round.application.MAX_PENDING_PER_AUTHOR", 3)
@@ -219,11 +225,12 @@ def test_round_17_an_author_may_fill_no_more_than_its_share_of_what_waits(
     many = [world.commit("peer-0", 0), world.open("peer-0", 0), world.attest("peer-0", 0)]
     assert [world.application.check_tx(tx).code for tx in many] == [0] * 3
     late = world.application.check_tx(world.closing("peer-0", 0, "commit", ()))
-    assert (late.code, late.log) == (CODE_REJECTED, "3 statements of this author wait already")
+    assert late.code == CODE_REJECTED
+    assert "3 statements by peer-0" in late.log
     assert world.application.check_tx(world.commit("peer-1", 0)).code == 0
 
 
-def test_round_19_proposals_take_what_was_seen_and_leave_out_what_is_not_admissible() -> None:
+def test_a_proposal_takes_the_mempool_first_and_skips_invalid_transactions() -> None:
     world = Driven(4)
     world.start()
     mine, seen = world.commit("peer-0", 0), world.commit("peer-1", 0)
@@ -231,16 +238,16 @@ def test_round_19_proposals_take_what_was_seen_and_leave_out_what_is_not_admissi
     chosen = world.application.prepare_proposal(2, [mine, b"junk", mine], 10_000)
     assert chosen == [seen, mine]
     assert world.application.process_proposal(2, chosen)
-    room = len(seen) + TX_FRAME_BYTES
-    assert world.application.prepare_proposal(2, [mine], room) == [seen]
-    assert world.application.prepare_proposal(2, [mine], room - 1) == []
+    max_bytes = len(seen) + TX_FRAME_BYTES
+    assert world.application.prepare_proposal(2, [mine], max_bytes) == [seen]
+    assert world.application.prepare_proposal(2, [mine], max_bytes - 1) == []
     assert world.application.pending() == [seen]
     world.block(seen)
     assert world.application.prepare_proposal(3, [], 10_000) == []
     assert world.application.pending() == []
 
 
-def test_the_last_result_of_a_block_holds_the_digest_of_the_state_after_it() -> None:
+def test_the_last_result_of_a_block_holds_the_state_digest() -> None:
     world = Driven(4)
     digests = []
     for txs in ([world.ready(name) for name in world.names], [world.commit("peer-0", 0), b"junk"]):
@@ -248,14 +255,14 @@ def test_the_last_result_of_a_block_holds_the_digest_of_the_state_after_it() -> 
         assert [r.data for r in result.tx_results[:-1]] == [b""] * (len(txs) - 1)
         assert result.tx_results[-1].data == world.state.digest()
         digests.append(world.state.digest())
-    refused = world.block(b"junk").tx_results[-1]
-    assert (refused.code, refused.data) == (CODE_REJECTED, digests[-1])
+    rejected = world.block(b"junk").tx_results[-1]
+    assert (rejected.code, rejected.data) == (CODE_REJECTED, digests[-1])
     assert world.block().tx_results == ()
     assert digests[0] != digests[1] != world.hashes[0], "the application hash waits for the round"
     assert world.hashes == [world.hashes[0]] * 5
 
 
-def test_a_saved_state_is_taken_up_at_any_height_and_goes_on_alike() -> None:
+def test_a_saved_state_resumes_at_any_height() -> None:
     world = Driven(4)
     blocks = [[world.ready(name) for name in world.names], [world.commit("peer-0", 0)], []]
     for txs in blocks:
@@ -270,7 +277,7 @@ def test_a_saved_state_is_taken_up_at_any_height_and_goes_on_alike() -> None:
     assert again.finalize_block(height, more) == world.application.finalize_block(height, more)
 
 
-def test_what_was_finalized_and_not_committed_is_finalized_again_alike() -> None:
+def test_an_uncommitted_block_is_finalized_again_after_a_restart() -> None:
     world = Driven(4)
     world.block(*(world.ready(name) for name in world.names))
     saved = world.application.saved()
@@ -279,7 +286,7 @@ def test_what_was_finalized_and_not_committed_is_finalized_again_alike() -> None
     assert world.application.saved() == saved, "only a commit changes what is saved"
     restarted = RoundApplication(world.genesis)
     restarted.resume(saved)
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "commit-without-block"):
         restarted.commit()
     assert restarted.finalize_block(2, txs) == first
     restarted.commit()
@@ -287,7 +294,7 @@ def test_what_was_finalized_and_not_committed_is_finalized_again_alike() -> None
     assert restarted.saved() == world.application.saved()
 
 
-def test_a_saved_state_that_is_damaged_or_of_another_run_is_refused() -> None:
+def test_a_damaged_or_foreign_saved_state_is_rejected() -> None:
     world = Driven(4)
     world.block(*(world.ready(name) for name in world.names))
     saved = world.application.saved()
@@ -301,7 +308,7 @@ def test_a_saved_state_that_is_damaged_or_of_another_run_is_refused() -> None:
     assert fresh.info().last_height == 1
 
 
-def test_round_19_snapshots_exist_for_heights_where_the_hash_moved_and_restore_there() -> None:
+def test_snapshots_exist_where_a_round_ended_and_restore_that_state() -> None:
     world = Driven(4, rounds=9)
     world.start()
     for number in range(4):
@@ -322,7 +329,9 @@ def test_round_19_snapshots_exist_for_heights_where_the_hash_moved_and_restore_t
     assert one == two
 
 
-def test_a_snapshot_that_is_not_the_ledgers_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_that_does_not_match_the_hash_is_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world = Driven(4)
     world.start()
     world.play_round(0)
@@ -346,16 +355,16 @@ def test_a_snapshot_that_is_not_the_ledgers_is_refused(monkeypatch: pytest.Monke
         decode_state(whole)
 
 
-def test_queries() -> None:
+def test_queries_return_the_state_and_the_height() -> None:
     world = Driven(4)
     world.start()
     assert world.application.query("state", b"") == encode(world.state)
     assert world.application.query("height", b"") == b"1"
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "unknown-query"):
         world.application.query("weather", b"")
 
 
-def test_a_refusal_of_what_is_too_large_is_not_kept() -> None:
+def test_an_oversized_transaction_is_not_cached() -> None:
     application = RoundApplication(World(4).genesis)
     huge = bytes(MAX_ITEM_BYTES + 1)
     assert "more than" in str(application.validation_error(huge))

@@ -1,4 +1,4 @@
-"""Every sample once a pass, from the ledger's randomness."""
+"""Sample assignment: every sample once per pass, from the ledger's randomness."""
 
 import itertools
 from collections import Counter
@@ -57,76 +57,78 @@ def test_neighbouring_positions_are_sent_apart_on_both_sides_of_the_pair() -> No
         assert sum((steps[s] - expected) ** 2 / expected for s in range(side)) < 63 + 5 * 126**0.5
 
 
-def test_large_data_sets_cost_no_more_than_their_slice() -> None:
+def test_a_slice_of_a_huge_dataset_is_computed_without_the_rest() -> None:
     part = Slice(pass_key(BEACON, RUN, 0), 0, 2**40 + 7, 2**39, 64)
     found = sample_indices(part)
     assert len(set(found)) == 64
     assert all(0 <= p < 2**40 + 7 for p in found)
 
 
-def dealt(rounds: int, *, samples: int, share: int, lost: frozenset[str] = frozenset()):
-    """Deal some rounds in which the shares of ``lost`` never count."""
+def assigned(rounds: int, *, samples: int, size: int, lost: frozenset[str] = frozenset()):
+    """Assign samples for some rounds in which the updates of ``lost`` are never accepted."""
     cursor, requeue, counted = start(), (), []
     for number in range(rounds):
         beacon = sha256("test/beacon", bytes([number]))
-        given = assign_samples(
+        given, cursor, requeue = assign_samples(
             NAMES,
             cursor,
             requeue,
-            size=share,
+            size=size,
             samples=samples,
             beacon=beacon,
             run_id=RUN,
         )
-        cursor = given.cursor
-        requeue = given.requeue + tuple(s for n, s in given.assignments if n in lost)
-        counted += [s for n, s in given.assignments if n not in lost]
+        requeue += tuple(s for n, s in given if n in lost)
+        counted += [s for n, s in given if n not in lost]
     return counted, requeue
 
 
-def consumed(shares: list) -> list[tuple[int, int]]:
+def consumed(assignments: list) -> list[tuple[int, int]]:
     return [
-        (part.pass_index, p) for share in shares for part in share for p in sample_indices(part)
+        (part.pass_index, p)
+        for assignment in assignments
+        for part in assignment
+        for p in sample_indices(part)
     ]
 
 
 def test_no_sample_is_counted_twice_and_none_is_left_out() -> None:
-    counted, requeue = dealt(5, samples=200, share=10)
+    counted, requeue = assigned(5, samples=200, size=10)
     assert not requeue
     assert sorted(consumed(counted)) == [(0, p) for p in range(200)]
 
 
-def test_shares_that_did_not_count_are_dealt_again_until_they_do() -> None:
-    counted, requeue = dealt(9, samples=200, share=10, lost=frozenset({"b"}))
+def test_assignments_that_were_not_accepted_are_handed_out_again() -> None:
+    counted, requeue = assigned(9, samples=200, size=10, lost=frozenset({"b"}))
     found = consumed(counted) + consumed(list(requeue))
     assert len(found) == len(set(found))
     assert len(requeue) == 1
     assert {p for index, p in found if index == 0} == set(range(200))
 
 
-def test_a_pass_that_ends_inside_a_share_goes_on_in_the_next() -> None:
-    counted, _ = dealt(3, samples=25, share=10)
+def test_an_assignment_can_span_two_passes() -> None:
+    counted, _ = assigned(3, samples=25, size=10)
     assert sorted(consumed(counted)) == sorted(
         [(i, p) for i in range(4) for p in range(25)]
         + [part for part in consumed(counted) if part[0] == 4]
     )
-    assert sum(part.count for share in counted for part in share) == 120
+    assert sum(part.count for assignment in counted for part in assignment) == 120
 
 
-def test_the_beacon_decides_who_gets_which_share() -> None:
+def test_the_beacon_decides_who_gets_which_assignment() -> None:
     def first(beacon: bytes) -> str:
-        given = assign_samples(
+        given, _, _ = assign_samples(
             NAMES, start(), (), size=10, samples=500, beacon=beacon, run_id=RUN
         )
-        return next(name for name, share in given.assignments if share[0].start == 0)
+        return next(name for name, assignment in given if assignment[0].start == 0)
 
     assert {first(bytes([i]) * 32) for i in range(40)} == set(NAMES)
 
 
-def test_the_beacon_takes_every_secret_in_order_of_author_and_falls_back() -> None:
-    shares = [("b", b"2" * 32), ("a", b"1" * 32)]
-    mixed = mix_beacon(BEACON, shares, 2)
-    assert mixed == mix_beacon(BEACON, shares[::-1], 2)
+def test_the_beacon_mixes_secrets_in_author_order_or_falls_back() -> None:
+    secrets = [("b", b"2" * 32), ("a", b"1" * 32)]
+    mixed = mix_beacon(BEACON, secrets, 2)
+    assert mixed == mix_beacon(BEACON, secrets[::-1], 2)
     assert mixed != mix_beacon(BEACON, [("a", b"2" * 32), ("b", b"1" * 32)], 2)
-    few = mix_beacon(BEACON, shares, 3)
+    few = mix_beacon(BEACON, secrets, 3)
     assert few == mix_beacon(BEACON, [], 1) != mixed

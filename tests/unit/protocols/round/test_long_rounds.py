@@ -2,95 +2,85 @@
 
 import pytest
 
-from round_adversaries import Absent, Liar, Withholder
-from round_swarm import TIMING, Peer, Swarm
+from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, byzantine, omits
 from torchbft.protocols.round import interface as io
-from torchbft.protocols.round.machine import MAX_NOTICE_GAP, SILENCE_LIMIT
+from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.stall_detector import MAX_NOTICE_GAP, SILENCE_LIMIT
 from torchbft.protocols.round.window_voter import STRAGGLER_FACTOR
 
 LONG = 1e6
+HOURS = 4 * 3600.0
 
 
-def pausing(seconds: float, number: int = 2, base: type[Peer] = Peer) -> type[Peer]:
-    """A peer that needs ``seconds`` for one round, as after an evaluation."""
-
-    class Pausing(base):
-        def train(self, effect: io.StartTraining) -> None:
-            self.train_seconds = seconds if effect.round == number else 0.1
-            super().train(effect)
-
-    return Pausing
-
-
-def swarm_of(*kinds: type[Peer], **options: object) -> Swarm:
-    return Swarm(len(kinds), rounds=4, liars=dict(enumerate(kinds)), **options).start()
+def pausing(seconds: float, number: int = 2) -> Script:
+    """Return a peer that needs ``seconds`` for one round, as when it runs an evaluation."""
+    return Script(slow_rounds={number: seconds})
 
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("number", [0, 2])
-@pytest.mark.parametrize("seconds", [12.0, 120.0, 4 * 3600.0])
+@pytest.mark.parametrize("seconds", [12.0, 120.0, pytest.param(HOURS, marks=pytest.mark.slow)])
 def test_a_pause_at_all_members_loses_no_update(seconds: float, number: int, version: int) -> None:
-    kinds = [pausing(seconds * jitter, number) for jitter in (1.0, 1.1, 1.4, 1.9)]
-    swarm = swarm_of(*kinds, version=version).play(LONG).check().honest_never_lost()
-    assert not swarm.void
-    assert not swarm.accused(named=False)
+    scripts = [pausing(seconds * jitter, number) for jitter in (1.0, 1.1, 1.4, 1.9)]
+    run = Scenario(*scripts, version=version).begin().finish(LONG).check_no_honest_update_lost()
+    assert not run.accusations.suspected
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 7])
 def test_a_pause_loses_no_update_at_any_number_of_members(n: int) -> None:
-    swarm = swarm_of(*(pausing(120.0 + 5 * i) for i in range(n))).play(LONG)
-    assert not swarm.check().honest_never_lost().void
+    run = Scenario(*(pausing(120.0 + 5 * i) for i in range(n))).begin().finish(LONG)
+    assert len(run.check_no_honest_update_lost().decided) == 4
 
 
 @pytest.mark.parametrize("m_min", [1, 3])
 def test_an_attacker_that_commits_at_once_cannot_cut_a_pause_short(m_min: int) -> None:
-    swarm = swarm_of(pausing(120), pausing(130), pausing(170), Withholder, m_min=m_min)
-    assert not swarm.play(LONG).check().honest_never_lost().void
+    attacker = byzantine(tamper=omits(m.Reveal))
+    run = Scenario(pausing(120), pausing(130), pausing(170), attacker, m_min=m_min).begin()
+    assert len(run.finish(LONG).check_no_honest_update_lost().decided) == 4
 
 
 def test_an_attacker_that_never_commits_extends_a_pause_by_a_bounded_factor() -> None:
-    swarm = swarm_of(pausing(100), pausing(110), pausing(120), pausing(LONG, base=Liar))
-    swarm.play(LONG).check().honest_never_lost()
-    signed_at = swarm.peers[0].agreed_at
-    assert signed_at[2] - signed_at[1] == pytest.approx(STRAGGLER_FACTOR * 120, abs=1.0)
+    attacker = byzantine(slow_rounds={2: NEVER})
+    run = Scenario(pausing(100), pausing(110), pausing(120), attacker).begin()
+    run.finish(LONG).check_no_honest_update_lost()
+    assert run.signed_at[2] - run.signed_at[1] == pytest.approx(STRAGGLER_FACTOR * 120, abs=1.0)
+
+
+def test_a_dead_member_does_not_void_the_round_of_a_pause() -> None:
+    run = Scenario(pausing(120), pausing(150), pausing(300), byzantine(up_for=0.0)).begin()
+    assert len(run.finish(LONG).check_no_honest_update_lost().decided) == 4
 
 
 def test_a_pause_does_not_become_the_timeout_of_later_rounds() -> None:
-    swarm = swarm_of(*[pausing(3600.0)] * 4)
-    swarm.run(lambda: 2 in swarm.peers[0].agreed_at, LONG).peers[3].crash()
-    swarm.run(lambda: 3 in swarm.fixed, swarm.now + 10 * TIMING.first_round)
+    run = Scenario(*[pausing(3600.0)] * 4).begin()
+    run.until(lambda: 2 in run.signed_at, LONG).cluster.crash("peer-3")
+    assert run.until(lambda: 3 in run.decided, 10 * TIMING.first_round).decided[3] == run.names[:3]
 
 
 def test_a_long_wait_keeps_naming_the_members_it_waits_for() -> None:
-    swarm = swarm_of(Peer, *[pausing(4 * 3600.0)] * 3).play(LONG)
-    waits = [e for e in swarm.peers[0].effects if isinstance(e, io.Waiting) and e.round == 2]
-    assert len(waits) >= 4 * 3600.0 / MAX_NOTICE_GAP
-    assert {(e.phase, e.for_whom) for e in waits} == {("commit", ("peer-1", "peer-2", "peer-3"))}
+    run = Scenario(HONEST, *[pausing(HOURS)] * 3).begin().finish(LONG)
+    waits = [effect for effect in run.of("peer-0", io.Waiting) if effect.round == 2]
+    assert len(waits) >= HOURS / MAX_NOTICE_GAP
+    assert {(wait.phase, wait.for_whom) for wait in waits} == {("commit", run.names[1:])}
 
 
 def test_a_peer_that_restarts_during_the_wait_counts_the_commitments_on_the_ledger() -> None:
-    swarm = swarm_of(Peer, Peer, pausing(LONG), pausing(LONG))
-    swarm.run(
-        lambda: len(swarm.reference.state.current.of_kind("commit")) == 2 and 1 in swarm.fixed
-    )
-    for peer in swarm.peers:
-        peer.crash()
-        peer.start()
-    swarm.run(lambda: 2 in swarm.void, swarm.now + 10 * TIMING.first_round)
+    run = Scenario(HONEST, HONEST, pausing(NEVER), pausing(NEVER)).begin()
+    run.until(lambda: 1 in run.decided and len(run.state.current.of_kind("commit")) == 2)
+    run.restart(*run.names)
+    assert list(run.until(lambda: run.void, 10 * TIMING.first_round).void) == [2]
 
 
 def test_more_than_f_members_that_keep_pace_void_the_round_of_the_others() -> None:
-    swarm = swarm_of(Peer, Peer, pausing(120), pausing(120)).play(LONG)
-    assert swarm.void == {2: "2 commitments where 3 are needed"}
+    run = Scenario(HONEST, HONEST, pausing(120), pausing(120)).begin().finish(LONG)
+    assert run.void == {2: "2 commitments where 3 are needed"}
 
 
-def test_the_run_halts_and_names_a_majority_that_never_commits() -> None:
-    swarm = swarm_of(Peer, *[pausing(LONG)] * 3)
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers), 2 * SILENCE_LIMIT)
-    assert swarm.now > SILENCE_LIMIT
-    assert "peer-1, peer-2, peer-3 in round 2" in swarm.peers[0].halted
-
-
-def test_a_dead_member_does_not_lose_the_round_of_a_pause() -> None:
-    swarm = swarm_of(pausing(120), pausing(150), pausing(300), Absent).play(LONG)
-    assert not swarm.check().honest_never_lost().void
+@pytest.mark.parametrize("limit", [600.0, pytest.param(SILENCE_LIMIT, marks=pytest.mark.slow)])
+def test_the_run_halts_and_names_a_majority_that_never_commits(
+    limit: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("torchbft.protocols.round.stall_detector.SILENCE_LIMIT", limit)
+    run = Scenario(HONEST, *[pausing(NEVER)] * 3).begin()
+    assert "peer-1, peer-2, peer-3 in round 2" in run.until_halted(2 * limit)
+    assert run.now > limit

@@ -1,653 +1,327 @@
-"""Round machines among honest and lying peers, on virtual time: what must hold whoever lies."""
-
-import itertools
+"""One ``RoundMachine`` on a ledger that the test drives block by block."""
 
 import pytest
 
-from round_adversaries import (
-    ALL,
-    Absent,
-    BadOpener,
-    Equivocator,
-    Flickerer,
-    Liar,
-    Malformed,
-    PayloadWithholder,
-    Replayer,
-    Silent,
-    Straggler,
-    Withholder,
-    WrongRoot,
-)
-from round_swarm import TIMING, Peer, Swarm
+from checks import raises
+from round_scenario import TIMING
 from round_world import World
-from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Persist, Received, Tick
-from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
-from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round import arrivals as sightings
-from torchbft.protocols.round import events as ev
+from torchbft.primitives.errors import CorruptLogError, MisuseError
+from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.protocols.round import arrivals
 from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import machine as machines
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.machine import RoundConfig, RoundMachine
+from torchbft.protocols.round.machine import RoundMachine
+from torchbft.protocols.round.results import RoundResult
+from torchbft.protocols.round.signed_log import RESEND_SECONDS
+from torchbft.protocols.round.validation import ROUND_CHECKS
 
-LEAVE_EVIDENCE = {Equivocator, BadOpener, Malformed, Replayer}
-"""Replayers sign others' commitments under their own name, beside their own."""
-
-
-def last(swarm: Swarm, liar: type[Peer], n: int, f: int) -> Swarm:
-    liars = {n - 1 - i: liar for i in range(f)}
-    return Swarm(n, rounds=swarm if isinstance(swarm, int) else 4, seed=n, liars=liars)
-
-
-def among(liar: type[Peer], n: int, f: int, rounds: int = 4, **genesis: object) -> Swarm:
-    return Swarm(n, rounds=rounds, seed=n, liars={n - 1 - i: liar for i in range(f)}, **genesis)
+A, B, C, D = World().names
+SECRET = b"s" * 32
+INITIAL = io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32)
+TRAINED = io.Trained(0, 10, b"p" * 32, b"t" * 32)
 
 
-def names(swarm: Swarm) -> set[str]:
-    return {peer.name for peer in swarm.peers if not peer.honest}
+class UncheckedMachine(RoundMachine):
+    """Does not halt when the test signs statements in its name."""
+
+    def _check_log(self) -> list:
+        return []
 
 
-@pytest.mark.parametrize("n", [1, 2, 3, 4, 7])
-def test_all_honest_three_blocks_a_round(n: int) -> None:
-    swarm = Swarm(n, rounds=4, seed=n).start().play().check().honest_never_lost()
-    assert sorted(swarm.fixed) == [0, 1, 2, 3]
-    assert not swarm.accused(named=False)
-    ready_rounds_and_last_root = 1 + 3 * 4 + 1
-    assert len(swarm.chain) <= ready_rounds_and_last_root + 1
+class Driver(World):
+    """A world whose blocks go through an application to the machine of peer-0."""
+
+    def __init__(self, n: int = 4, *, machine=RoundMachine, checks=ROUND_CHECKS, **genesis) -> None:
+        super().__init__(n, **genesis)
+        self.application, self._machine_class = RoundApplication(self.genesis, checks), machine
+        self.now = 0.0
+        self.restart()
+
+    def restart(self, *records: bytes) -> list:
+        self.machine = self._machine_class(
+            A, TIMING, self.keys[A], SECRET, self.application, records
+        )
+        return self.machine.start(self.now)
+
+    def give(self, event: object, at: float | None = None) -> list:
+        self.now = self.now if at is None else at
+        return self.machine.handle(event, self.now)
+
+    def block(self, *txs: bytes, at: float | None = None) -> list:
+        height = self.application.info().last_height + 1
+        events = self.application.finalize_block(height, txs).events
+        self.application.commit()
+        self.state = self.application.state
+        return self.give(io.LedgerAdvanced(height, events), at)
 
 
-@pytest.mark.parametrize("liar", ALL)
-def test_one_of_four_lies(liar: type[Liar]) -> None:
-    swarm = among(liar, 4, 1).start().play().check().honest_never_lost()
-    assert not swarm.void
-    assert swarm.accused(named=True) == (names(swarm) if liar in LEAVE_EVIDENCE else set())
-    assert swarm.accused(named=False) <= names(swarm)
+def started(n: int = 4, **options: object) -> Driver:
+    """Return a driver in round 0, whose machine has the initial model."""
+    driver = Driver(n, **options)
+    driver.give(INITIAL)
+    driver.start()
+    return driver
 
 
-@pytest.mark.parametrize(
-    "liars",
-    [
-        (Withholder, Equivocator),
-        (PayloadWithholder, Silent),
-        (BadOpener, WrongRoot),
-        (Straggler, Flickerer),
-    ],
-)
-def test_two_of_seven_lie(liars: tuple[type[Liar], ...]) -> None:
-    swarm = Swarm(7, rounds=3, seed=1, liars={2: liars[0], 5: liars[1]})
-    swarm.start().play().check().honest_never_lost()
-    assert not swarm.void
-    assert swarm.accused(named=True) | swarm.accused(named=False) <= names(swarm)
-
-
-@pytest.mark.parametrize(
-    ("liar", "outcome", "reason"),
-    [
-        (Absent, ContributionOutcome.ABSENT, "no-commitment"),
-        (Withholder, ContributionOutcome.UNOPENED, "no-opening"),
-        (Straggler, ContributionOutcome.ABSENT, "no-commitment"),
-        (PayloadWithholder, ContributionOutcome.MISSING, "payload-not-held"),
-        (BadOpener, ContributionOutcome.MALFORMED, "bad-opening"),
-        (Malformed, ContributionOutcome.MALFORMED, "payload"),
-        (Equivocator, ContributionOutcome.EQUIVOCATED, "two-commitments"),
-    ],
-)
-def test_each_contribution_ends_with_an_outcome_and_a_reason(liar, outcome, reason) -> None:
-    swarm = among(liar, 4, 1, rounds=2).start().play()
-    told = swarm.outcomes[0]["peer-3"]
-    assert (told.outcome, told.reason) == (outcome, reason)
-    assert all(
-        swarm.outcomes[0][p.name].outcome == ContributionOutcome.ACCEPTED for p in swarm.honest
-    )
-
-
-def test_a_late_commitment_is_told_from_an_absent_one() -> None:
-    class Late(Liar):
-        train_seconds = 0.62
-
-    swarm = among(Late, 4, 1, rounds=3, samples=0, assigned=False).start().play().check()
-    told = {swarm.outcomes[number]["peer-3"].outcome for number in range(1, 3)}
-    assert told <= {
-        ContributionOutcome.LATE,
-        ContributionOutcome.ABSENT,
-        ContributionOutcome.ACCEPTED,
-    }
-    assert ContributionOutcome.ACCEPTED not in {swarm.outcomes[0]["peer-3"].outcome} | told
-
-
-def test_c18_a_dead_member_costs_time_outs_for_two_rounds_and_then_none() -> None:
-    swarm = among(Absent, 4, 1, rounds=7).start().play().check()
-    fixed_at = round_times(swarm)
-    lasted = [b - a for a, b in itertools.pairwise(fixed_at)]
-    assert lasted[0] > TIMING.commit_floor
-    assert max(lasted[2:]) < TIMING.commit_floor
-
-
-def round_times(swarm: Swarm) -> list[float]:
-    """When the first honest peer knew each agreed root."""
-    return [swarm.honest[0].agreed_at[number] for number in sorted(swarm.honest[0].agreed_at)]
-
-
-# --- waiting --------------------------------------------------------------------------------------
-
-
-def test_c11_who_is_waited_for_is_said_within_five_seconds() -> None:
-    swarm = Swarm(4, rounds=2).start(but=(0, 1, 2))
-    swarm.run(lambda: any(isinstance(e, io.Waiting) for e in swarm.peers[3].effects), limit=5.0)
-    said = next(e for e in swarm.peers[3].effects if isinstance(e, io.Waiting))
-    assert (said.phase, said.for_whom) == ("ready", ("peer-0", "peer-1", "peer-2"))
-
-
-@pytest.mark.parametrize(
-    ("missing", "phase"), [("commit", "commit"), ("open", "open"), ("attest", "attest")]
-)
-def test_c13_every_phase_names_whom_it_waits_for(missing: str, phase: str) -> None:
-    class Mute(Liar):
-        def submit(self, tx: bytes) -> None:
-            if m.kind_of(m.parse(tx).statement) not in (missing, "close"):
-                super().submit(tx)
-
-    swarm = Swarm(4, rounds=2, liars={2: Mute, 3: Mute}).start()
-
-    def waits() -> list[io.Waiting]:
-        return [e for e in swarm.peers[0].effects if isinstance(e, io.Waiting)]
-
-    swarm.run(lambda: bool(waits()), limit=20.0)
-    assert (waits()[0].phase, waits()[0].for_whom) == (phase, ("peer-2", "peer-3"))
-
-
-def test_c13_after_its_own_closing_a_peer_names_those_whose_closings_are_missing() -> None:
-    class Mute(Liar):
-        def submit(self, tx: bytes) -> None:
-            if m.kind_of(m.parse(tx).statement) != "close":
-                super().submit(tx)
-
-    class Absentee(Mute):
-        def train(self, effect: io.StartTraining) -> None:
-            pass
-
-    swarm = Swarm(4, rounds=2, liars={2: Mute, 3: Absentee}).start()
-
-    def waits() -> list[tuple[str, tuple[str, ...]]]:
-        found = [e for e in swarm.peers[0].effects if isinstance(e, io.Waiting)]
-        return [(e.phase, e.for_whom) for e in found]
-
-    swarm.run(lambda: bool(waits()), limit=60.0)
-    assert waits()[0] == ("commit", ("peer-2", "peer-3"))
-
-
-def lone_machine(n: int = 4, guard: bool = True) -> tuple[World, RoundApplication, RoundMachine]:
-    """The machine of peer-0 on a ledger that the test drives. Without ``guard`` the test may sign
-    for peer-0."""
-    world = World(n)
-    application = RoundApplication(world.genesis)
-    machine = RoundMachine(
-        RoundConfig(PeerId("peer-0"), TIMING, guard_log=guard),
-        world.keys["peer-0"],
-        b"s" * 32,
-        application,
-    )
-    return world, application, machine
-
-
-def feed(
-    world: World, application: RoundApplication, machine: RoundMachine, now: float, *txs: bytes
-):
-    height = application.info().last_height + 1
-    result = application.finalize_block(height, txs)
-    application.commit()
-    world.state = application.state
-    return machine.handle(io.LedgerAdvanced(height, result.events), now)
+def decided_without_a(**options: object) -> Driver:
+    """Return a driver whose round 0 was decided by the other members."""
+    driver = started(**options)
+    driver.play_round(0, driver.names[1:])
+    return driver
 
 
 def of(effects: list, kind: type) -> list:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def statements(effects: list, kind: type) -> list:
-    said = [m.parse(effect.tx).statement for effect in of(effects, io.SubmitTx)]
-    return [statement for statement in said if isinstance(statement, kind)]
+def submitted(effects: list, kind: type) -> list:
+    return of([m.parse(effect.tx).statement for effect in of(effects, io.SubmitTx)], kind)
 
 
-def test_c16_a_deadline_fires_without_any_message() -> None:
-    world, application, machine = lone_machine()
-    machine.start(0.0)
-    machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
-    effects = feed(world, application, machine, 1.0, *(world.ready(n) for n in world.names[1:]))
-    assert [e.from_root for e in of(effects, io.StartTraining)] == [b"0" * 32]
-    feed(world, application, machine, 1.0, *(world.commit(n, 0) for n in world.names[1:3]))
-    closings = []
-    for _ in range(50):
-        at = machine.deadline()
-        assert at is not None
-        closings += statements(machine.handle(Tick(), at), m.WindowTimeout)
-        if closings:
-            break
-    assert closings[0].window == "commit"
-    assert at == 1.0 + TIMING.first_round
+def records(effects: list) -> list[bytes]:
+    return [effect.record for effect in of(effects, Persist)]
 
 
-def test_round_06_a_closing_lists_what_is_held_and_its_sender_passes_it_on() -> None:
-    world, application, machine = lone_machine()
-    machine.start(0.0)
-    machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
-    feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
-    feed(world, application, machine, 0.1, world.commit("peer-1", 0))
-    machine.handle(io.TxReceived(world.commit("peer-2", 0)), 0.2)
-    effects = machine.handle(Tick(), 0.0 + TIMING.first_round)
-    closing = statements(effects, m.WindowTimeout)[0]
-    assert m.decode_bitmap(closing.authors, 4) == (1, 2)
-    submitted = [effect.tx for effect in of(effects, io.SubmitTx)]
-    assert world.commit("peer-2", 0) in submitted
-    assert world.commit("peer-1", 0) not in submitted, "it is final already"
-    records = [effect.record for effect in of(effects, Persist)]
-    assert world.commit("peer-2", 0) in records, "a crash must not make the closing a lie"
-    assert effects.index(of(effects, Persist)[-1]) < effects.index(of(effects, io.SubmitTx)[0])
+# --- Sending --------------------------------------------------------------------------------------
 
 
-def test_round_10_attests_at_the_time_out_counted_from_the_final_close() -> None:
-    world, application, machine = lone_machine(guard=False)
-    machine.start(0.0)
-    feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
-    feed(world, application, machine, 1.0, *(world.commit(n, 0) for n in world.names))
-    effects = feed(world, application, machine, 2.0, *(world.open(n, 0) for n in world.names))
-    assert {e.author for e in of(effects, io.FetchPayload)} == set(world.names)
-    opened = {item.author: item.payload_root for item in application.state.current.revealed}
-    machine.handle(io.PayloadStored(0, PeerId("peer-1"), opened["peer-1"]), 2.1)
-    machine.handle(io.PayloadRejected(0, PeerId("peer-2"), opened["peer-2"], "nan"), 2.1)
-    assert statements(machine.handle(Tick(), 2.9), m.Attestation) == []
-    said = statements(machine.handle(Tick(), 2.0 + 4 * TIMING.attest_floor + 0.1), m.Attestation)
-    S = m.PayloadStatus
-    assert said[0].statuses == bytes([S.MISSING, S.HELD, S.MALFORMED, S.MISSING])
+def test_a_contributor_is_ready_only_once_it_has_the_model() -> None:
+    """Otherwise rounds could pass while the only member with the initial weights is away."""
+    driver = Driver()
+    assert submitted(driver.restart(), m.Ready) == []
+    assert len(submitted(driver.give(INITIAL, 5.0), m.Ready)) == 1
 
 
-def test_round_08_nothing_is_opened_before_the_close_of_commitments_is_final() -> None:
-    world, application, machine = lone_machine()
-    machine.start(0.0)
-    machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
-    feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
-    effects = machine.handle(io.Trained(0, 10, b"p" * 32, b"t" * 32), 0.5)
-    commit = statements(effects, m.Commitment)
-    assert len(commit) == 1
-    assert statements(effects, m.Reveal) == []
-    assert len(of(effects, Persist)) == 2, "the opening is durable with the commitment"
-    mine = of(effects, io.SubmitTx)[0].tx
-    effects = feed(
-        world, application, machine, 1.0, mine, *(world.commit(n, 0) for n in world.names[1:])
-    )
-    opening = statements(effects, m.Reveal)[0]
-    assert m.commitment_digest(opening) == commit[0].digest
+def test_a_statement_is_resent_unchanged_until_it_is_final() -> None:
+    driver = Driver()
+    first = of(driver.give(INITIAL), io.SubmitTx)
+    assert first == of(driver.give(Tick(), RESEND_SECONDS), io.SubmitTx) != []
+    driver.start()
+    for at in (3.0, 4.0, 5.0):
+        assert of(driver.give(Tick(), at), io.SubmitTx) == []
+
+
+def test_the_reveal_is_sent_only_after_the_commit_window_has_closed() -> None:
+    driver = started()
+    effects = driver.give(TRAINED, 0.5)
+    [commitment] = submitted(effects, m.Commitment)
+    assert submitted(effects, m.Reveal) == []
+    assert len(records(effects)) == 2, "the reveal is persisted with the commitment"
+    own = of(effects, io.SubmitTx)[0].tx
+    effects = driver.block(own, *(driver.commit(name, 0) for name in (B, C, D)), at=1.0)
+    assert m.commitment_digest(submitted(effects, m.Reveal)[0]) == commitment.digest
     assert of(effects, io.OfferPayload) == [io.OfferPayload(0, b"p" * 32, 10)]
 
 
-def test_what_is_not_final_is_sent_again_as_the_same_bytes_and_then_no_more() -> None:
-    world, application, machine = lone_machine()
-    first = of(machine.start(0.0), io.SubmitTx)
-    again = of(machine.handle(Tick(), machines.RESEND_SECONDS), io.SubmitTx)
-    assert first == again
-    feed(world, application, machine, 2.0, *(world.ready(n) for n in world.names))
-    for at in (3.0, 4.0, 5.0):
-        assert of(machine.handle(Tick(), at), io.SubmitTx) == []
-
-
-# --- roots ----------------------------------------------------------------------------------------
-
-
-class Miscomputes(Peer):
-    """Honest, on a machine that gets one sum wrong in round 1."""
-
-    wrong = (1,)
-
-    def advance(self, effect: io.Advance) -> None:
-        if effect.round in self.wrong:
-            root = sha256("test/cosmic ray", self.name.encode())
-            self.disk.states[effect.round], self.disk.at = root, effect.round
-            self.tell_state()
-        else:
-            super().advance(effect)
-
-
-def test_round_14_a_diverged_peer_knows_it_and_resynchronises() -> None:
-    swarm = Swarm(4, rounds=4, liars={1: Miscomputes}).start().play().check().honest_never_lost()
-    diverged = [e for e in swarm.peers[1].effects if isinstance(e, io.Diverged)]
-    assert [e.round for e in diverged] == [1]
-    assert diverged[0].signed_root == swarm.peers[0].roots[1]
-    assert not any(isinstance(e, io.Diverged) for p in (0, 2, 3) for e in swarm.peers[p].effects)
-
-
-def test_round_14_without_equal_roots_the_run_halts_and_says_who_signed_what() -> None:
-    swarm = Swarm(4, rounds=4, liars={1: Miscomputes, 2: Miscomputes}).start()
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers), limit=60.0)
-    said = swarm.peers[0].halted
-    assert said.startswith("no quorum of equal roots in round 1: ")
-    assert "peer-0, peer-3" in said
-    assert said.count(" by ") == 3
-    assert 1 not in {number for peer in swarm.peers for number in peer.agreed_at}
-
-
-def test_round_14_a_quorum_may_void_the_round_instead() -> None:
-    class Undecided(Miscomputes):
-        def broadcast(self, message: bytes) -> None:
-            if m.parse(message).statement.round != 1:
-                super().broadcast(message)
-
-    swarm = Swarm(4, rounds=4, liars=dict.fromkeys(range(4), Undecided)).start()
-    swarm.run(lambda: 1 in swarm.fixed)
-    for peer in swarm.peers:
-        swarm.at(0.5, lambda peer=peer: peer.tell(io.VoidRequested(1, "no equal roots")))
-    swarm.play()
-    assert sorted(swarm.void) == [1, 2]
-    assert {p.disk.states[3] for p in swarm.peers} == {swarm.peers[0].roots[3]}
-
-
-def test_round_13_two_roots_of_one_round_are_never_signed() -> None:
-    world, application, machine = lone_machine()
-    machine.start(0.0)
-    machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
-    for at, txs in enumerate(
-        (
-            [world.ready(n) for n in world.names],
-            [world.commit(n, 0) for n in world.names[1:]]
-            + [world.closing(n, 0, "commit", world.names[1:]) for n in world.names[1:]],
-            [world.open(n, 0) for n in world.names[1:]],
-            [world.attest(n, 0) for n in world.names[1:]],
-        )
-    ):
-        feed(world, application, machine, float(at), *txs)
-    assert application.state.unsigned_round is not None
-    first = machine.handle(io.StateAdvanced(0, b"A" * 32), 4.0)
-    votes = [m.parse(e.message).statement for e in of(first, Broadcast)]
-    assert [vote.root for vote in votes] == [b"A" * 32]
-    second = machine.handle(io.StateAdvanced(0, b"B" * 32), 8.0)
-    votes = [m.parse(e.message).statement for e in of(second, Broadcast)]
-    assert [vote.root for vote in votes] == [b"A" * 32], "repeated, not replaced"
-
-
-def test_a_root_vote_with_a_false_signature_does_not_count_and_is_told() -> None:
-    swarm = Swarm(4, rounds=3)
-    swarm.start().run(lambda: swarm.reference.state.unsigned_round is not None)
-    target = swarm.peers[0]
-    swarm.run(lambda: target.application.state.unsigned_round is not None)
-    number = target.application.state.unsigned_round.number
-    forged = m.sign(
-        m.RootVote(*swarm.world.head("peer-1", number), b"F" * 32), swarm.world.keys["peer-2"]
-    )
-    effects = target.machine.handle(Received(PeerId("peer-1"), forged), swarm.now)
-    accused = of(effects, io.ReportFault)
-    assert [(a.peer, a.fault, a.named) for a in accused] in (
-        [("peer-1", Fault.BAD_SIGNATURE, False)],
-        [],
-    )
-    swarm.play().check()
-
-
-def test_a_certificate_still_comes_when_the_validator_in_turn_is_gone() -> None:
-    class NoCertificates(Liar):
-        def submit(self, tx: bytes) -> None:
-            if m.kind_of(m.parse(tx).statement) != "rooted":
-                super().submit(tx)
-
-    swarm = among(NoCertificates, 4, 1, rounds=5).start().play().check().honest_never_lost()
-    assert {e.round for e in swarm.told(ev.RootSigned)} == set(range(5))
-
-
-# --- beyond f -------------------------------------------------------------------------------------
-
-
-class HonestlyClosing(Withholder):
-    """Commits, never opens, but tells truly that it holds no opening of its own."""
-
-    def submit(self, tx: bytes) -> None:
-        if self.kind(tx) == "close" and m.parse(tx).statement.window == "open":
-            index = self.swarm.world.names.index(self.name)
-            held = int.from_bytes(m.parse(tx).statement.authors, "little") & ~(0b1110000)
-            assert index >= 4
-            tx = self.again(tx, authors=bytes([held]))
-        super().submit(tx)
-
-
-def test_beyond_f_withholders_whose_closings_claim_what_they_withhold_stop_the_run() -> None:
-    swarm = among(Withholder, 7, 3, rounds=20).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=60.0)
-    assert not swarm.fixed
-    assert swarm.honest[0].halted == (
-        "no quorum of closings of the open window in round 0: "
-        "what peer-4, peer-5, peer-6 list is not on the ledger"
-    )
-
-
-@pytest.mark.parametrize("waits", [False, True])
-def test_what_waits_for_a_block_is_not_withheld(waits: bool) -> None:
-    """A leader left out an opening that all closings list, and then the network was cut."""
-    world, application, machine = lone_machine(guard=False)
-    machine.start(0.0)
-    late, others = world.open("peer-3", 0), world.names[:3]
-    for at, txs in enumerate(
-        (
-            [world.ready(n) for n in world.names],
-            [world.commit(n, 0) for n in world.names],
-            [world.open(n, 0) for n in others]
-            + [world.closing(n, 0, "open", world.names) for n in others],
-        )
-    ):
-        feed(world, application, machine, float(at), *txs)
-    assert not waits or application.check_tx(late).code == 0
-    assert bool(of(machine.handle(Tick(), 30.0), io.Halt)) == (not waits)
-
-
-def test_beyond_f_silent_validators_stop_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "SILENCE_LIMIT", 600.0)  # a day has too many steps for a test
-
-    class NoAttestations(Liar):
-        def submit(self, tx: bytes) -> None:
-            if self.kind(tx) != "attest":
-                super().submit(tx)
-
-    swarm = among(NoAttestations, 4, 2).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=2 * machines.SILENCE_LIMIT)
-    assert swarm.now > machines.SILENCE_LIMIT, "a network partition might have healed until then"
-    expected = "no quorum of attestations in round 0: nothing by peer-2, peer-3"
-    assert swarm.honest[0].halted == expected
-
-
-def test_beyond_f_withholders_void_every_round_and_the_run_halts_with_a_reason() -> None:
-    swarm = among(HonestlyClosing, 7, 3, rounds=20).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=3600.0)
-    assert not swarm.fixed
-    assert len(swarm.void) == machines.MAX_VOID_STREAK
-    assert "rounds in a row are void" in swarm.honest[0].halted
-    assert "4 openings where 5 are needed" in swarm.honest[0].halted
-
-
-def test_a_run_that_halted_over_void_rounds_goes_on_once_all_train_again() -> None:
-    class Untrained(Liar):
-        """Its node votes on while somebody mends the training script."""
-
-        def train(self, order: object) -> None:
-            pass
-
-    swarm = among(Untrained, 4, 2, rounds=8).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=3600.0)
-    assert "rounds in a row are void" in swarm.honest[0].halted
-    for peer in swarm.peers:
-        peer.crash()
-        peer.halted, peer.__class__ = None, Peer
-        peer.start()
-    swarm.play()
-    assert not any(peer.halted for peer in swarm.peers)
-    assert len(swarm.fixed) == 8 - machines.MAX_VOID_STREAK
-
-
-def test_beyond_f_convicts_the_run_halts_and_names_them() -> None:
-    swarm = among(Equivocator, 7, 3, rounds=5).start()
-    swarm.run(lambda: all(p.halted for p in swarm.honest), limit=600.0)
-    assert swarm.accused(named=True) == names(swarm)
-    for peer in swarm.honest:
-        assert "peer-4, peer-5, peer-6 of 7 members in round 0 are convicted" in peer.halted
-        assert "more than f = 2" in peer.halted
-
-
-def test_as_many_convicts_as_f_leave_and_the_rest_go_on_in_the_next_epoch() -> None:
-    swarm = among(Equivocator, 7, 2, rounds=5).start()
-    swarm.run(lambda: all(p.finished for p in swarm.honest), limit=600.0)
-    assert swarm.accused(named=True) == names(swarm)
-    state = swarm.honest[0].application.state
-    assert len(state.current.members) == 5
-    assert (state.epoch, state.current.f, state.current.m_min) == (1, 1, 4)
-    assert swarm.fixed
-
-
-# --- recovery -------------------------------------------------------------------------------------
-
-
-class SlowSpell(Peer):
-    """Honest, but slower than any time-out in rounds 2 and 3."""
-
-    def train(self, effect: io.StartTraining) -> None:
-        self.train_seconds = 4.0 if effect.round in (2, 3) else 0.1
-        super().train(effect)
-
-
-@pytest.mark.parametrize("m_min", [1, 3])
-def test_the_run_recovers_by_itself_after_most_honest_peers_missed_two_rounds(m_min: int) -> None:
-    liars: dict[int, type[Peer]] = {0: SlowSpell, 1: SlowSpell, 3: Liar}
-    swarm = Swarm(4, rounds=8, seed=3, liars=liars, m_min=m_min).start().play().check()
-    missed = set(swarm.void) if m_min == 3 else {r for r in swarm.fixed if len(swarm.fixed[r]) == 2}
-    assert missed == {2, 3}
-    for number in range(4, 8):
-        assert swarm.fixed[number] == swarm.world.names
-    assert swarm.reference.state.current.expected == swarm.world.names
-
-
-def test_a_peer_that_starts_late_takes_the_signed_state_and_contributes_from_the_next_round() -> (
-    None
-):
-    swarm = Swarm(4, rounds=14).start(but=(2,))
-    swarm.run(lambda: 3 in swarm.fixed)
-    swarm.at(0.0, swarm.peers[2].start)
-    swarm.play().check()
-    caught = [e for e in swarm.peers[2].effects if isinstance(e, io.CatchUp)]
-    assert caught
-    assert "peer-2" in swarm.fixed[max(swarm.fixed)]
-    assert swarm.peers[2].roots[13] == swarm.peers[0].roots[13]
-
-
-class SlowPayload(Peer):
-    """Its payload is out only when most of the time-out has passed."""
-
-    def __init__(self, swarm: Swarm, name: str) -> None:
-        super().__init__(swarm, name)
-        self.out: set[bytes] = set()
-
-    def offer(self, effect: io.OfferPayload) -> None:
-        def late() -> None:
-            self.out.add(effect.payload_root)
-            Peer.offer(self, effect)
-
-        self.after(0.6 * TIMING.attest_floor, late)
-
-    def serves(self, peer: Peer, root: bytes) -> bool:
-        return root in self.out
-
-
-def test_a_parked_member_without_whom_a_round_would_be_void_is_waited_for() -> None:
-    """Three of four are needed; the one that comes back takes the place of one that goes."""
-    swarm = Swarm(4, rounds=12, liars={2: SlowPayload}).start(but=(2,))
-    swarm.run(lambda: 3 in swarm.fixed)
-    assert "peer-2" not in swarm.reference.state.current.expected
-    swarm.at(0.0, swarm.peers[2].start)
-    swarm.at(0.0, swarm.peers[3].crash)
-    swarm.run(lambda: all(peer.finished for peer in swarm.peers[:3])).check()
-    together = [r for r, authors in swarm.fixed.items() if "peer-2" in authors]
-    assert len(together) >= 6
-    assert len(swarm.void) <= 1, swarm.void
-
-
-def test_secrets_open_in_their_time_and_derive_the_same_for_everybody() -> None:
-    swarm = Swarm(4, rounds=4).start().play().check()
-    openings, commits = {}, {}
-    for txs in swarm.chain:
-        for tx in txs:
-            said = m.parse(tx).statement
-            if isinstance(said, m.Reveal):
-                openings[said.author, said.round] = said
-            if isinstance(said, m.Commitment):
-                commits[said.author, said.round] = said
-    for (author, number), said in openings.items():
-        if number == 0:
-            assert said.beacon_secret == said.audit_hash == b""
-            continue
-        share = m.share_commit(m.beacon_hash(said.beacon_secret), said.audit_hash)
-        assert share == openings[author, number - 1].share_commit
-    for (author, number), said in commits.items():
-        if number < 2:
-            assert said.audit_secret == b""
-        else:
-            assert m.audit_hash(said.audit_secret) == openings[author, number - 1].audit_hash
-    contributor = swarm.peers[0].machine._contributor
-    assert contributor._secret.hex() not in repr(swarm.peers[0].machine) + repr(contributor)
-
-
-# --- evidence from the ledger's own votes ---------------------------------------------------------
-
-
-def test_every_double_voter_found_is_reported_until_it_is_convicted() -> None:
-    """One author reports several liars in one round; after a restart it reports them still."""
-    world = World(7)
-    checks = {Fault.DOUBLE_VOTE: lambda evidence, public: evidence.statements == (b"a", b"b")}
-    application = RoundApplication(world.genesis, checks)
-    key, secret = world.keys["peer-0"], b"s" * 32
-    config = RoundConfig(PeerId("peer-0"), TIMING)
-    machine = RoundMachine(config, key, secret, application)
-    machine.start(0.0)
-    feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names[1:]))
-
-    def found(liar: str, *said: bytes) -> list:
-        return machine.handle(io.EvidenceFound(Evidence(Fault.DOUBLE_VOTE, liar, 0, said)), 1.0)
-
-    effects = [*found("peer-5", b"a", b"b"), *found("peer-6", b"a", b"b")]
-    assert found("peer-4", b"a", b"a") == [], "it would convince nobody"
-    txs = [effect.tx for effect in of(effects, io.SubmitTx)]
-    accused = [m.parse(tx).statement.evidence.accused for tx in txs]
-    assert accused == ["peer-5", "peer-6"]
-    records = tuple(effect.record for effect in of(effects, Persist))
-    restarted = RoundMachine(config, key, secret, application, (world.ready("peer-0"), *records))
-    assert set(txs) <= {effect.tx for effect in of(restarted.start(2.0), io.SubmitTx)}
-    told = feed(world, application, machine, 3.0, *txs)
-    assert {a.peer for a in of(told, io.ReportFault) if a.named} == {"peer-5", "peer-6"}
-    assert statements(machine.handle(Tick(), 9.0), m.EvidenceTx) == []
-
-
-def test_any_number_of_votes_for_changes_displaces_nobodys_commitment(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """A liar has as many different ones as it likes; if they filled the memory of what was heard,
-    closings would list nothing, and a leader could leave out whom it likes."""
-    monkeypatch.setattr(sightings, "MAX_HELD_SLOTS", 8)
-    world, application, machine = lone_machine()
-    machine.start(0.0)
-    machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 0.0)
-    feed(world, application, machine, 0.0, *(world.ready(n) for n in world.names))
+def test_the_secret_seed_is_not_in_a_repr() -> None:
+    machine = Driver().machine
+    text = repr(machine) + repr(machine._contributor)
+    assert SECRET.hex() not in text
+    assert SECRET.decode() not in text
+
+
+# --- Timeouts -------------------------------------------------------------------------------------
+
+
+def test_a_timeout_fires_without_any_message() -> None:
+    driver = Driver()
+    driver.give(INITIAL)
+    effects = driver.block(*(driver.ready(name) for name in (B, C, D)), at=1.0)
+    assert [effect.from_root for effect in of(effects, io.StartTraining)] == [INITIAL.root]
+    driver.block(driver.commit(B, 0), driver.commit(C, 0))
+    while not (votes := submitted(driver.give(Tick(), driver.machine.deadline()), m.WindowTimeout)):
+        assert driver.now < 1.0 + TIMING.first_round
+    assert (votes[0].window, driver.now) == ("commit", 1.0 + TIMING.first_round)
+
+
+def test_a_timeout_vote_lists_and_relays_the_statements_held() -> None:
+    driver = started()
+    final, held = driver.commit(B, 0), driver.commit(C, 0)
+    driver.block(final, at=0.1)
+    driver.give(io.TxReceived(held), 0.2)
+    effects = driver.give(Tick(), TIMING.first_round)
+    assert m.decode_bitmap(submitted(effects, m.WindowTimeout)[0].authors, 4) == (1, 2)
+    assert io.SubmitTx(held) in effects
+    assert io.SubmitTx(final) not in effects
+    assert held in records(effects), "a crash must not leave the vote invalid"
+    assert effects.index(of(effects, Persist)[-1]) < effects.index(of(effects, io.SubmitTx)[0])
+
+
+def test_a_flood_of_membership_votes_evicts_no_commitment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If it did, timeout votes would list nothing and a leader could censor any member."""
+    monkeypatch.setattr(arrivals, "MAX_HELD_SLOTS", 8)
+    driver = started()
     for port in range(1, 21):
-        vote = world.vote("peer-3", world.admit("new", port=port))
-        assert application.validation_error(vote) is None
-        assert machine.handle(io.TxReceived(vote), 0.1) == []
-    commitment = world.commit("peer-1", 0)
-    machine.handle(io.TxReceived(commitment), 0.2)
-    machine.handle(io.TxReceived(world.commit("peer-2", 0)), 0.2)
-    effects = machine.handle(Tick(), TIMING.first_round + 1.0)
-    [closing] = statements(effects, m.WindowTimeout)
-    assert m.decode_bitmap(closing.authors, 4) == (1, 2)
-    assert commitment in {effect.tx for effect in of(effects, io.SubmitTx)}
-    assert len(machine._seen._seen) < 20, "nor does it cost memory"
+        vote = driver.vote(D, driver.admit("new", port=port))
+        assert driver.application.validation_error(vote) is None
+        assert driver.give(io.TxReceived(vote), 0.1) == []
+    for name in (B, C):
+        driver.give(io.TxReceived(driver.commit(name, 0)), 0.2)
+    effects = driver.give(Tick(), TIMING.first_round + 1.0)
+    [vote] = submitted(effects, m.WindowTimeout)
+    assert m.decode_bitmap(vote.authors, 4) == (1, 2)
+    assert io.SubmitTx(driver.commit(B, 0)) in effects
+    assert len(driver.machine._ctx.arrivals._times) < 20, "the votes take no memory either"
 
 
-def test_a_contributor_is_ready_once_its_model_is_there() -> None:
-    """Else rounds go by while the only one who holds the named start is still away."""
-    _, _, machine = lone_machine()
-    assert statements(machine.start(0.0), m.Ready) == []
-    begun = machine.handle(io.StateAdvanced(io.GENESIS_ROUND, b"0" * 32), 5.0)
-    assert len(statements(begun, m.Ready)) == 1
+def test_the_attestation_timeout_starts_when_the_reveal_window_closes() -> None:
+    driver = started(machine=UncheckedMachine)
+    driver.block(*(driver.commit(name, 0) for name in driver.names), at=1.0)
+    effects = driver.block(*(driver.open(name, 0) for name in driver.names), at=2.0)
+    assert {effect.author for effect in of(effects, io.FetchPayload)} == set(driver.names)
+    roots = {item.author: item.payload_root for item in driver.state.current.revealed}
+    driver.give(io.PayloadStored(0, B, roots[B]), 2.1)
+    driver.give(io.PayloadRejected(0, C, roots[C], "nan"))
+    assert submitted(driver.give(Tick(), 2.9), m.Attestation) == []
+    [attestation] = submitted(driver.give(Tick(), 2.1 + 4 * TIMING.attest_floor), m.Attestation)
+    status = m.PayloadStatus
+    assert list(attestation.statuses) == [
+        status.MISSING,
+        status.HELD,
+        status.MALFORMED,
+        status.MISSING,
+    ]
+
+
+@pytest.mark.parametrize("in_mempool", [False, True])
+def test_invalid_timeout_votes_halt_the_run_unless_the_listed_reveal_is_in_the_mempool(
+    in_mempool: bool,
+) -> None:
+    """A leader left out a reveal that all votes list, and then the network was partitioned."""
+    driver = started(machine=UncheckedMachine)
+    driver.block(*(driver.commit(name, 0) for name in driver.names), at=1.0)
+    votes = [driver.closing(name, 0, "open", driver.names) for name in (A, B, C)]
+    driver.block(*(driver.open(name, 0) for name in (A, B, C)), *votes, at=2.0)
+    if in_mempool:
+        assert driver.application.check_tx(driver.open(D, 0)).code == 0
+    assert bool(of(driver.give(Tick(), 30.0), io.Halt)) == (not in_mempool)
+
+
+# --- Roots and the model state --------------------------------------------------------------------
+
+
+def test_two_roots_are_never_signed_for_one_round() -> None:
+    driver = decided_without_a()
+    for root, at in ((b"A" * 32, 4.0), (b"B" * 32, 8.0)):
+        sent = of(driver.give(io.StateAdvanced(0, root), at), Broadcast)
+        assert [m.parse(effect.message).statement.root for effect in sent] == [b"A" * 32]
+
+
+def test_a_forged_root_vote_is_reported_and_does_not_count() -> None:
+    driver = decided_without_a()
+    forged = driver.sign(m.RootVote(*driver.head(B, 0), b"R" * 32), by=C)
+    [report] = of(driver.give(Received(B, forged)), io.ReportFault)
+    assert (report.peer, report.fault, report.named) == (B, Fault.BAD_SIGNATURE, False)
+    for name in (C, D):
+        assert not of(driver.give(Received(name, driver.root_vote(name, 0))), io.RootAgreed)
+    assert of(driver.give(Received(B, driver.root_vote(B, 0))), io.RootAgreed)
+
+
+def test_a_peer_that_waits_for_a_state_copy_does_not_spin() -> None:
+    """Its expired timeout for fetching the payloads must not remain its deadline."""
+    driver = decided_without_a()
+    for name in (B, C, D):
+        driver.give(Received(name, driver.root_vote(name, 0)))
+    copies = []
+    while driver.now < 30.0:
+        assert driver.machine.deadline() > driver.now
+        copies += of(driver.give(Tick(), driver.machine.deadline()), io.CatchUp)
+    assert copies == [io.CatchUp(0, b"R" * 32, (B, C, D))]
+
+
+def test_the_rule_runs_with_f_less_the_members_proven_faulty() -> None:
+    driver = started(7, machine=UncheckedMachine)
+    driver.block(*(driver.commit(name, 0) for name in driver.names))
+    driver.block(*(driver.open(name, 0, b"other" if name == D else b"") for name in driver.names))
+    for item in driver.state.current.revealed:
+        driver.give(io.PayloadStored(0, item.author, item.payload_root))
+    effects = driver.block(*(driver.attest(name, 0) for name in driver.names[1:]))
+    [advance] = of(effects, io.Advance)
+    assert (driver.state.previous.f, advance.f, len(advance.accepted)) == (2, 1, 6)
+
+
+# --- Results for the trainer ----------------------------------------------------------------------
+
+
+def test_results_outlive_the_two_rounds_in_the_ledger_state() -> None:
+    driver = started(machine=UncheckedMachine)
+    for number, members in enumerate([(A, B, C), (B, C, D), (A, B, C, D), (A, B, C, D)]):
+        driver.play_round(number, members)
+    assert driver.machine.results.get(0) == RoundResult(True, False, "", (A, B, C))
+    assert driver.machine.results.get(1) == RoundResult(False, False, "no-commitment", (B, C, D))
+
+
+def test_a_restart_recovers_only_the_results_in_the_ledger_state() -> None:
+    driver = decided_without_a()
+    driver.play_round(1, (B, C, D))
+    driver.restart()
+    assert driver.machine.results.get(1) == RoundResult(False, False, "no-commitment", (B, C, D))
+    assert driver.machine.results.get(0) == RoundResult(False, False, "late-commitment")
+
+
+def test_voiding_a_decided_round_replaces_its_result() -> None:
+    driver = started(machine=UncheckedMachine)
+    driver.play_round(0)
+    assert driver.machine.results.get(0).accepted
+    driver.block(*(driver.void(name, 0) for name in (B, C, D)))
+    assert driver.machine.results.get(0) == RoundResult(False, True, "voted-void")
+
+
+def test_the_round_that_an_early_stop_drops_is_not_void() -> None:
+    driver = decided_without_a(version=2)
+    driver.block(*(driver.stop(name) for name in (B, C, D)))
+    assert driver.machine.results.get(1) == RoundResult(False, False, "run-stopped")
+
+
+# --- Evidence and restarts ------------------------------------------------------------------------
+
+
+def test_evidence_is_submitted_until_the_conviction_also_after_a_restart() -> None:
+    checks = {Fault.DOUBLE_VOTE: lambda evidence, public: evidence.statements == (b"a", b"b")}
+    driver = started(7, checks=checks)
+
+    def find(accused: str, *votes: bytes) -> list:
+        return driver.give(io.EvidenceFound(Evidence(Fault.DOUBLE_VOTE, accused, 0, votes)))
+
+    effects = [*find("peer-5", b"a", b"b"), *find("peer-6", b"a", b"b")]
+    assert find("peer-4", b"a", b"a") == [], "this evidence proves nothing"
+    assert [s.evidence.accused for s in submitted(effects, m.EvidenceTx)] == ["peer-5", "peer-6"]
+    submissions = of(effects, io.SubmitTx)
+    assert of(driver.restart(driver.ready(A), *records(effects)), io.SubmitTx) == submissions
+    reports = of(driver.block(*(effect.tx for effect in submissions)), io.ReportFault)
+    assert {report.peer for report in reports if report.named} == {"peer-5", "peer-6"}
+    assert submitted(driver.give(Tick(), 9.0), m.EvidenceTx) == []
+
+
+def test_a_restart_completes_a_reveal_that_was_persisted_without_its_commitment() -> None:
+    driver = started()
+    reveal, commitment = records(driver.give(TRAINED))
+    assert (m.parse(reveal).slot, m.parse(commitment).slot) == ("open", "commit")
+    effects = driver.restart(driver.ready(A), reveal)
+    assert effects.index(Persist("statements", commitment)) < effects.index(io.SubmitTx(commitment))
+
+
+def test_a_peer_that_lost_its_log_halts_instead_of_signing_twice() -> None:
+    driver = started()
+    driver.block(driver.commit(A, 0))
+    [halt] = driver.restart(driver.ready(A))
+    assert halt.mute
+    assert "commit of round 0" in halt.reason
+    assert driver.give(Tick(), 1.0) == []
+    assert driver.machine.deadline() is None
+
+
+def test_a_log_record_that_is_not_a_statement_is_reported_with_its_index() -> None:
+    driver = Driver()
+    with raises(CorruptLogError, "corrupt-log") as caught:
+        driver.restart(driver.ready(A), b"junk")
+    assert (caught.value.where, caught.value.offset) == ("log statements", 1)
+
+
+def test_a_short_secret_is_rejected() -> None:
+    world = World()
+    with raises(MisuseError, "misuse") as caught:
+        RoundMachine(A, TIMING, world.keys[A], b"short", RoundApplication(world.genesis))
+    assert "5" in str(caught.value)

@@ -1,7 +1,7 @@
-"""A whole peer: what passes between its ordering engine, its round and its host.
+"""``PbftPeer``: what passes between PBFT, the round machine and the host.
 
-``Room`` hosts up to four machines in memory: every message arrives at once, in order, until a test
-holds one back; time moves from deadline to deadline.
+``Hosts`` runs up to four peers in memory. Every message arrives at once and in order unless a test
+drops it, and time jumps from deadline to deadline.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from torchbft.protocols.round.state import RoundPhase
 
 START_ROOT = sha256("test/start")
 LIMIT = 60.0
-"""Virtual seconds: a round of four takes below one where nothing is lost."""
+"""Virtual seconds. Without losses, a round of four takes less than one."""
 A, B, C, D = (PeerId(f"peer-{i}") for i in range(4))
 
 _T = TypeVar("_T")
@@ -62,7 +62,7 @@ def key_of(name: str) -> SigningKey:
 def run_of(n: int = 4, number_of_rounds: int = 2) -> RunSpec:
     identity = b"\1" * 32
     run = RunSpec(
-        name="room",
+        name="test",
         seed="07" * 32,
         members=tuple(
             new_member(name, SigningKey.derive(identity, name), key_of(name))
@@ -89,21 +89,21 @@ def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
 
 
 def transactions(effects: Iterable[Effect]) -> list[bytes]:
-    """Transactions that are sent to all."""
+    """Return the broadcast transactions."""
     sent = [effect.message for effect in of_type(effects, Broadcast)]
     return [message[1:] for message in sent if message[:1] == TRANSACTION]
 
 
 @dataclass
-class Room:
-    """Hosts machines; ``gave[name]`` holds every effect that a peer gave."""
+class Hosts:
+    """Runs the peers. ``emitted[name]`` holds every effect of a peer."""
 
     run: RunSpec = RUN
     now: float = 0.0
     train: bool = False
-    """Whether to do the trainer's part of each round, too."""
+    """Whether to simulate training, payloads and aggregation too."""
     lost: Callable[[PeerId, PeerId, bytes], bool] = lambda sender, to, message: False
-    gave: dict[PeerId, list[Effect]] = field(default_factory=lambda: defaultdict(list))
+    emitted: dict[PeerId, list[Effect]] = field(default_factory=lambda: defaultdict(list))
     records: dict[PeerId, dict[str, list[bytes]]] = field(default_factory=dict)
     inbox: deque[tuple[PeerId, object]] = field(default_factory=deque)
 
@@ -115,17 +115,17 @@ class Room:
 
     def start(self) -> None:
         for name, each in self.machines.items():
-            self.take(name, each.start(self.now))
+            self.carry_out(name, each.start(self.now))
         for name in self.machines:
-            self.give(name, rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT))
+            self.deliver(name, rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT))
 
-    def give(self, name: PeerId, event: object) -> None:
+    def deliver(self, name: PeerId, event: object) -> None:
         self.inbox.append((name, event))
 
-    def take(self, name: PeerId, effects: list[Effect]) -> None:
-        """Carry out what a machine wants."""
+    def carry_out(self, name: PeerId, effects: list[Effect]) -> None:
+        """Carry out a peer's effects."""
         for effect in effects:
-            self.gave[name].append(effect)
+            self.emitted[name].append(effect)
             if isinstance(effect, Persist):
                 logs = self.records.setdefault(name, {})
                 logs.setdefault(effect.log, []).append(effect.record)
@@ -140,125 +140,123 @@ class Room:
 
     def post(self, sender: PeerId, to: PeerId, message: bytes) -> None:
         if not self.lost(sender, to, message):
-            self.give(to, Received(sender, message))
+            self.deliver(to, Received(sender, message))
 
     def work(self, name: PeerId, effect: Effect) -> None:
-        """The trainer, the data plane and the keeper of the state, all of them at once."""
+        """Stand in for the trainer, the data plane and the model store."""
         match effect:
             case rounds.StartTraining(number):
                 root = sha256("test/payload", name.encode(), bytes([number]))
-                self.give(name, rounds.Trained(number, 100, root, sha256("test/trace")))
+                self.deliver(name, rounds.Trained(number, 100, root, sha256("test/trace")))
             case rounds.OfferPayload(number, root):
                 for other in self.machines:
-                    self.give(other, rounds.PayloadStored(number, name, root))
+                    self.deliver(other, rounds.PayloadStored(number, name, root))
             case rounds.Advance():
                 parts = [item.payload_root for item in effect.accepted]
                 root = sha256("test/state", effect.from_root, *parts)
-                self.give(name, rounds.StateAdvanced(effect.round, root))
+                self.deliver(name, rounds.StateAdvanced(effect.round, root))
 
-    def settle(self) -> None:
+    def drain(self) -> None:
         while self.inbox:
             name, event = self.inbox.popleft()
-            self.take(name, self.machines[name].handle(event, self.now))
+            self.carry_out(name, self.machines[name].handle(event, self.now))
 
     def until(self, done: Callable[[], bool]) -> None:
-        """Let time pass until this holds."""
-        self.settle()
+        """Advance time until the condition holds."""
+        self.drain()
         while not done():
             deadlines = [at for each in self.machines.values() if (at := each.deadline())]
             self.now = max(self.now, min(deadlines))
-            assert self.now < LIMIT, "nothing came of it"
+            assert self.now < LIMIT, "the condition was never reached"
             for name, each in self.machines.items():
                 if (at := each.deadline()) is not None and at <= self.now:
-                    self.take(name, each.handle(Tick(), self.now))
-            self.settle()
+                    self.carry_out(name, each.handle(Tick(), self.now))
+            self.drain()
 
     def all_at(self, height: int) -> bool:
         return all(each.height >= height for each in self.machines.values())
 
     def of(self, name: PeerId, kind: type[_T]) -> list[_T]:
-        return of_type(self.gave[name], kind)
+        return of_type(self.emitted[name], kind)
 
 
-# --- in: who a message is for ---------------------------------------------------------------------
+# --- Inputs ---------------------------------------------------------------------------------------
 
 
 @dataclass
-class Noted:
-    """Stands in for one of the two protocols: notes what it is given, says what it is told to."""
+class Stub:
+    """Replaces one of the two machines: records its inputs and returns preset effects."""
 
     at: float | None = None
-    says: list[Effect] = field(default_factory=list)
-    heard: list[object] = field(default_factory=list)
+    effects: list[Effect] = field(default_factory=list)
+    inputs: list[object] = field(default_factory=list)
 
     def deadline(self) -> float | None:
         return self.at
 
     def start(self, now: float) -> list[Effect]:
-        return self.says
+        return self.effects
 
     def handle(self, event: object, now: float) -> list[Effect]:
-        self.heard.append(event)
-        said, self.says = self.says, []
-        return said
+        self.inputs.append(event)
+        found, self.effects = self.effects, []
+        return found
 
 
 @pytest.fixture
-def halves() -> tuple[PbftPeer, Noted, Noted]:
-    """A peer whose ledger and round are notebooks."""
-    peer, ledger, round_ = machine(), Noted(), Noted()
+def stubbed() -> tuple[PbftPeer, Stub, Stub]:
+    """Return a peer whose two machines are stubs, and the stubs."""
+    peer, ledger, round_ = machine(), Stub(), Stub()
     peer._ledger, peer._round = ledger, round_  # type: ignore[assignment]
     return peer, ledger, round_
 
 
-Halves = tuple[PbftPeer, Noted, Noted]
+Stubbed = tuple[PbftPeer, Stub, Stub]
 
 
 @pytest.mark.parametrize("body", [b"", b"x", b"\x00\x01\x02", bytes(1000)])
-def test_the_first_byte_says_for_whom_a_message_is(halves: Halves, body: bytes) -> None:
-    peer, ledger, round_ = halves
+def test_the_first_byte_selects_the_machine(stubbed: Stubbed, body: bytes) -> None:
+    peer, ledger, round_ = stubbed
     assert peer.handle(Received(B, LEDGER + body), 1.0) == []
-    assert (ledger.heard, round_.heard) == ([Received(B, body)], [])
-    ledger.heard.clear()
+    assert (ledger.inputs, round_.inputs) == ([Received(B, body)], [])
+    ledger.inputs.clear()
     assert peer.handle(Received(C, ROUND + body), 1.0) == []
-    assert (ledger.heard, round_.heard) == ([], [Received(C, body)])
+    assert (ledger.inputs, round_.inputs) == ([], [Received(C, body)])
 
 
-def test_a_transaction_is_heard_by_the_round_and_ordered_for_its_sender(halves: Halves) -> None:
-    peer, ledger, round_ = halves
+def test_a_transaction_goes_to_both_machines(stubbed: Stubbed) -> None:
+    peer, ledger, round_ = stubbed
     assert peer.handle(Received(B, TRANSACTION + b"tx"), 1.0) == []
-    assert round_.heard == [rounds.TxReceived(b"tx")]
-    assert ledger.heard == [Transaction(b"tx", B)]
+    assert round_.inputs == [rounds.TxReceived(b"tx")]
+    assert ledger.inputs == [Transaction(b"tx", B)]
 
 
 @pytest.mark.parametrize("message", [b"", b"\x03", b"\x7f" + bytes(100), b"\xff\x00\x01\x02"])
-def test_a_message_for_nobody_makes_its_sender_suspected_and_reaches_nothing(
-    halves: Halves, message: bytes
+def test_a_message_with_an_unknown_tag_only_makes_its_sender_suspected(
+    stubbed: Stubbed, message: bytes
 ) -> None:
-    peer, ledger, round_ = halves
-    (told,) = peer.handle(Received(D, message), 1.0)
-    assert isinstance(told, PeerSuspected)
-    assert (told.peer, told.fault) == (D, "malformed-message")
-    assert ledger.heard == round_.heard == []
+    peer, ledger, round_ = stubbed
+    (effect,) = peer.handle(Received(D, message), 1.0)
+    assert isinstance(effect, PeerSuspected)
+    assert (effect.peer, effect.fault) == (D, "malformed-message")
+    assert ledger.inputs == round_.inputs == []
 
 
 @pytest.mark.parametrize("kind", [LEDGER, ROUND, TRANSACTION])
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x00" * 64, bytes(range(256)) * 40])
-def test_garbage_for_either_protocol_raises_nothing_and_is_sent_on_to_nobody(
-    kind: bytes, body: bytes
-) -> None:
+def test_garbage_raises_nothing_and_is_not_forwarded(kind: bytes, body: bytes) -> None:
     peer = machine()
     peer.start(0.0)
     before = peer.application.state
     effects = peer.handle(Received(B, kind + body), 0.01)
     assert not [effect for effect in effects if isinstance(effect, Persist | Broadcast | Send)]
-    assert {told.peer for told in of_type(effects, PeerSuspected)} <= {B}
+    assert {effect.peer for effect in of_type(effects, PeerSuspected)} <= {B}
     assert bool(of_type(effects, PeerSuspected)) == (kind == LEDGER)
     assert peer.application.state == before
 
 
-def test_all_other_inputs_are_the_rounds(halves: Halves) -> None:
-    peer, ledger, round_ = halves
+def test_all_other_inputs_go_to_the_round_machine(stubbed: Stubbed) -> None:
+    peer, ledger, round_ = stubbed
     given = [
         rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT),
         rounds.Trained(Round(0), 1, START_ROOT, START_ROOT),
@@ -266,11 +264,11 @@ def test_all_other_inputs_are_the_rounds(halves: Halves) -> None:
     ]
     for event in given:
         peer.handle(event, 1.0)
-    assert round_.heard == given
-    assert ledger.heard == []
+    assert round_.inputs == given
+    assert ledger.inputs == []
 
 
-# --- time -----------------------------------------------------------------------------------------
+# --- Time -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -285,14 +283,14 @@ def test_all_other_inputs_are_the_rounds(halves: Halves) -> None:
         (None, None, (False, False)),
     ],
 )
-def test_a_tick_goes_to_whose_deadline_passed_and_to_no_other(
-    halves: Halves, ledger_at: float | None, round_at: float | None, ticked: tuple[bool, bool]
+def test_a_tick_goes_only_to_machines_whose_deadline_has_passed(
+    stubbed: Stubbed, ledger_at: float | None, round_at: float | None, ticked: tuple[bool, bool]
 ) -> None:
-    peer, ledger, round_ = halves
+    peer, ledger, round_ = stubbed
     ledger.at, round_.at = ledger_at, round_at
     peer.handle(Tick(), 5.0)
-    assert (ledger.heard == [Tick()], round_.heard == [Tick()]) == ticked
-    assert len(ledger.heard) + len(round_.heard) == sum(ticked)
+    assert (ledger.inputs == [Tick()], round_.inputs == [Tick()]) == ticked
+    assert len(ledger.inputs) + len(round_.inputs) == sum(ticked)
 
 
 @pytest.mark.parametrize(
@@ -300,23 +298,23 @@ def test_a_tick_goes_to_whose_deadline_passed_and_to_no_other(
     [(3.0, 2.0, 2.0), (1.0, 2.0, 1.0), (None, 2.0, 2.0), (1.0, None, 1.0), (None, None, None)],
 )
 def test_the_deadline_is_the_earlier_one(
-    halves: Halves, ledger_at: float | None, round_at: float | None, at: float | None
+    stubbed: Stubbed, ledger_at: float | None, round_at: float | None, at: float | None
 ) -> None:
-    peer, ledger, round_ = halves
+    peer, ledger, round_ = stubbed
     ledger.at, round_.at = ledger_at, round_at
     assert peer.deadline() == at
 
 
-# --- out: what one protocol wants of the other ----------------------------------------------------
+# --- Effects --------------------------------------------------------------------------------------
 
 
-def test_what_a_protocol_sends_carries_its_byte_and_all_else_passes_as_it_is(
-    halves: Halves,
+def test_outgoing_messages_are_tagged_and_other_effects_pass_through(
+    stubbed: Stubbed,
 ) -> None:
-    peer, ledger, round_ = halves
+    peer, ledger, round_ = stubbed
     record = Persist("votes", b"record")
-    ledger.says = [record, Broadcast(b"all"), Send(C, b"one")]
-    round_.says = [Broadcast(b"vote"), Send(B, b"root"), rounds.Finished(3)]
+    ledger.effects = [record, Broadcast(b"all"), Send(C, b"one")]
+    round_.effects = [Broadcast(b"vote"), Send(B, b"root"), rounds.Finished(3)]
     assert peer.start(0.0) == [
         record,
         Broadcast(LEDGER + b"all"),
@@ -327,31 +325,31 @@ def test_what_a_protocol_sends_carries_its_byte_and_all_else_passes_as_it_is(
     ]
 
 
-def test_a_submission_goes_to_all_and_to_the_own_engine_as_its_own(halves: Halves) -> None:
-    peer, ledger, round_ = halves
-    round_.says = [rounds.SubmitTx(b"mine")]
-    ledger.says = [Broadcast(b"proposal")]
+def test_a_submission_is_broadcast_and_given_to_the_peers_own_engine(stubbed: Stubbed) -> None:
+    peer, ledger, round_ = stubbed
+    round_.effects = [rounds.SubmitTx(b"mine")]
+    ledger.effects = [Broadcast(b"proposal")]
     effects = peer.handle(rounds.VoidRequested(Round(0), "slow"), 1.0)
     assert effects == [Broadcast(TRANSACTION + b"mine"), Broadcast(LEDGER + b"proposal")]
-    assert ledger.heard == [Transaction(b"mine", A)]
+    assert ledger.inputs == [Transaction(b"mine", A)]
 
 
-def test_suspicions_and_evidence_of_the_engine_go_to_host_and_round(halves: Halves) -> None:
-    peer, ledger, round_ = halves
+def test_suspicions_go_to_the_host_and_evidence_to_the_round_machine(stubbed: Stubbed) -> None:
+    peer, ledger, round_ = stubbed
     evidence = Evidence(Fault.DOUBLE_VOTE, D, 1, (b"one", b"two"))
-    ledger.says = [PbftSuspicion(C, "malformed-message", "no message"), PbftAccusation(evidence)]
+    ledger.effects = [PbftSuspicion(C, "malformed-message", "no message"), PbftAccusation(evidence)]
     effects = peer.handle(Received(B, LEDGER + b"x"), 1.0)
     assert effects == [PeerSuspected(C, "malformed-message", "no message")]
-    assert round_.heard == [rounds.EvidenceFound(evidence)]
+    assert round_.inputs == [rounds.EvidenceFound(evidence)]
 
 
 def test_a_peer_proposes_its_own_submission_when_it_leads() -> None:
-    room = Room()
-    leader = room.machines[A].leader
-    peer = room.machines[leader]
+    hosts = Hosts()
+    leader = hosts.machines[A].leader
+    peer = hosts.machines[leader]
     peer.start(0.0)
-    begun = rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT)
-    (ready,) = transactions(peer.handle(begun, 0.0))
+    initial = rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT)
+    (ready,) = transactions(peer.handle(initial, 0.0))
     statement = m.parse(ready).statement
     assert isinstance(statement, m.Ready)
     assert statement.author == leader
@@ -366,97 +364,97 @@ def test_a_peer_proposes_its_own_submission_when_it_leads() -> None:
     assert [proposal.block.txs for proposal in proposals] == [(ready,)]
 
 
-def test_a_peer_alone_orders_what_it_submits() -> None:
-    room = Room(run_of(1))
-    room.start()
-    room.until(lambda: room.all_at(1))
-    (block,) = room.of(A, BlockCommitted)
-    record = decode_finalized(room.records[A]["blocks"][0])
+def test_a_single_peer_orders_its_own_transactions() -> None:
+    hosts = Hosts(run_of(1))
+    hosts.start()
+    hosts.until(lambda: hosts.all_at(1))
+    (block,) = hosts.of(A, BlockCommitted)
+    record = decode_finalized(hosts.records[A]["blocks"][0])
     assert (block.height, block.txs) == (1, 1)
     assert block.size == sum(map(len, record.block.txs))
-    assert record.block.txs == (room.records[A]["statements"][0],)
+    assert record.block.txs == (hosts.records[A]["statements"][0],)
 
 
-# --- four peers -----------------------------------------------------------------------------------
+# --- Four peers -----------------------------------------------------------------------------------
 
 
-def test_a_block_is_told_to_the_host_and_moves_the_round() -> None:
-    room = Room()
-    room.start()
-    assert not any(room.of(name, rounds.StartTraining) for name in room.machines)
-    room.until(lambda: room.all_at(1))
-    for name, each in room.machines.items():
-        assert room.of(name, BlockCommitted)[0].height == 1
+def test_a_block_is_reported_to_the_host_and_advances_the_round() -> None:
+    hosts = Hosts()
+    hosts.start()
+    assert not any(hosts.of(name, rounds.StartTraining) for name in hosts.machines)
+    hosts.until(lambda: hosts.all_at(1))
+    for name, each in hosts.machines.items():
+        assert hosts.of(name, BlockCommitted)[0].height == 1
         assert each.application.state.phase == RoundPhase.COMMIT
-        (training,) = room.of(name, rounds.StartTraining)
+        (training,) = hosts.of(name, rounds.StartTraining)
         assert (training.round, training.from_root) == (0, START_ROOT)
-    assert len({each.application.state.digest() for each in room.machines.values()}) == 1
+    assert len({each.application.state.digest() for each in hosts.machines.values()}) == 1
 
 
-def test_two_rounds_pass_through_ledger_and_round_to_one_root_at_all() -> None:
-    room = Room(train=True)
-    room.start()
-    room.until(lambda: all(room.of(name, rounds.Finished) for name in room.machines))
+def test_four_peers_agree_on_the_roots_of_two_rounds() -> None:
+    hosts = Hosts(train=True)
+    hosts.start()
+    hosts.until(lambda: all(hosts.of(name, rounds.Finished) for name in hosts.machines))
     agreed = {
-        name: {(told.round, told.root) for told in room.of(name, rounds.RootAgreed)}
-        for name in room.machines
+        name: {(effect.round, effect.root) for effect in hosts.of(name, rounds.RootAgreed)}
+        for name in hosts.machines
     }
     assert len({frozenset(roots) for roots in agreed.values()}) == 1
     assert {number for number, _ in agreed[A]} == {0, 1}
-    for name in room.machines:
-        (first, second) = room.of(name, rounds.Advance)
+    for name in hosts.machines:
+        (first, second) = hosts.of(name, rounds.Advance)
         assert [item.author for item in first.accepted] == [A, B, C, D]
         assert second.from_root in {root for _, root in agreed[A]}
-        assert not room.of(name, PeerSuspected)
-        assert not room.of(name, rounds.ReportFault)
+        assert hosts.machines[name].round_result(1).members == (A, B, C, D)
+        assert not hosts.of(name, PeerSuspected)
+        assert not hosts.of(name, rounds.ReportFault)
 
 
-def test_when_the_last_commitment_came_is_known_once_it_came() -> None:
-    room = Room(train=True)
-    assert room.machines[A].last_commitment(0) is None
-    room.start()
-    room.until(lambda: bool(room.of(A, rounds.Advance)))
-    heard = room.machines[A].last_commitment(0)
-    assert heard is not None
-    assert 0.0 <= heard <= room.now
-    assert room.machines[A].last_commitment(7) is None
+def test_the_arrival_of_the_last_commitment_is_reported() -> None:
+    hosts = Hosts(train=True)
+    assert hosts.machines[A].last_commitment(0) is None
+    hosts.start()
+    hosts.until(lambda: bool(hosts.of(A, rounds.Advance)))
+    inputs = hosts.machines[A].last_commitment(0)
+    assert inputs is not None
+    assert 0.0 <= inputs <= hosts.now
+    assert hosts.machines[A].last_commitment(7) is None
 
 
-def test_a_peer_that_nobody_hears_is_not_missed() -> None:
-    room = Room(lost=lambda sender, to, message: sender == D)
-    room.start()
-    room.until(lambda: all(room.machines[name].height >= 1 for name in (A, B, C)))
-    first = {decode_finalized(room.records[name]["blocks"][0]).block for name in (A, B, C)}
+def test_the_others_continue_without_a_peer_whose_messages_are_lost() -> None:
+    hosts = Hosts(lost=lambda sender, to, message: sender == D)
+    hosts.start()
+    hosts.until(lambda: all(hosts.machines[name].height >= 1 for name in (A, B, C)))
+    first = {decode_finalized(hosts.records[name]["blocks"][0]).block for name in (A, B, C)}
     assert len(first) == 1
     assert {m.parse(tx).statement.author for tx in first.pop().txs} == {A, B, C}
 
 
-def test_transactions_that_no_engine_passes_on_still_reach_every_peer_from_their_author() -> None:
-    """They do not depend on the engine: with its messages lost, all items are at hand."""
-    room = Room(lost=lambda sender, to, message: message[:1] == LEDGER)
-    room.start()
-    room.settle()
-    for name in room.machines:
-        heard = room.machines[name]._round._seen
-        assert heard.arrivals(0, "ready", -1.0), f"{name} heard nobody"
-    assert not any(each.height for each in room.machines.values())
+def test_transactions_reach_every_peer_without_the_engine() -> None:
+    """Authors broadcast them, so they arrive even if all PBFT messages are lost."""
+    hosts = Hosts(lost=lambda sender, to, message: message[:1] == LEDGER)
+    hosts.start()
+    hosts.drain()
+    for name in hosts.machines:
+        assert hosts.machines[name]._round.last_arrival(0, "ready") is not None, name
+    assert not any(each.height for each in hosts.machines.values())
 
 
-def test_a_restarted_peer_stands_where_its_logs_end() -> None:
-    room = Room(train=True)
-    room.start()
-    room.until(lambda: bool(room.of(A, rounds.Advance)))
-    old = room.machines[A]
-    again = machine(A, records=room.records[A])
+def test_a_restarted_peer_resumes_where_its_logs_end() -> None:
+    hosts = Hosts(train=True)
+    hosts.start()
+    hosts.until(lambda: bool(hosts.of(A, rounds.Advance)))
+    old = hosts.machines[A]
+    again = machine(A, records=hosts.records[A])
     assert again.height == old.height > 0
     assert again.application.state == old.application.state
-    for effect in again.start(room.now):
-        if isinstance(effect, Persist):  # nothing that was signed is signed anew
-            assert effect.record not in room.records[A].get(effect.log, [])
+    for effect in again.start(hosts.now):
+        if isinstance(effect, Persist):  # Nothing is signed again.
+            assert effect.record not in hosts.records[A].get(effect.log, [])
             assert effect.log != "votes"
 
 
-# --- a double vote --------------------------------------------------------------------------------
+# --- A double vote --------------------------------------------------------------------------------
 
 
 def vote(
@@ -475,11 +473,11 @@ OTHER = sha256("b")
 
 
 def evidence_in(effects: Iterable[Effect]) -> list[Evidence]:
-    said = [m.parse(tx).statement for tx in transactions(effects)]
-    return [statement.evidence for statement in said if isinstance(statement, m.EvidenceTx)]
+    found = [m.parse(tx).statement for tx in transactions(effects)]
+    return [statement.evidence for statement in found if isinstance(statement, m.EvidenceTx)]
 
 
-def hear(peer: PbftPeer, *votes: Vote, sender: PeerId = D) -> list[Effect]:
+def receive(peer: PbftPeer, *votes: Vote, sender: PeerId = D) -> list[Effect]:
     return [
         effect
         for each in votes
@@ -487,41 +485,41 @@ def hear(peer: PbftPeer, *votes: Vote, sender: PeerId = D) -> list[Effect]:
     ]
 
 
-def test_two_votes_in_one_slot_end_on_the_ledger_as_evidence_and_convict() -> None:
-    room = Room()
-    room.start()
+def test_a_double_vote_reaches_the_ledger_as_evidence_and_convicts() -> None:
+    hosts = Hosts()
+    hosts.start()
     for each in (vote(), vote(digest=OTHER)):
-        room.take(A, room.machines[A].handle(Received(D, LEDGER + encode(each)), room.now))
-    (evidence,) = evidence_in(room.gave[A])
+        hosts.carry_out(A, hosts.machines[A].handle(Received(D, LEDGER + encode(each)), hosts.now))
+    (evidence,) = evidence_in(hosts.emitted[A])
     assert (evidence.fault, evidence.accused, evidence.round) == (Fault.DOUBLE_VOTE, D, 1)
     assert evidence_checks(RUN)[Fault.DOUBLE_VOTE](evidence, key_of(D).public)
-    persisted = [m.parse(record).statement for record in room.records[A]["statements"]]
+    persisted = [m.parse(record).statement for record in hosts.records[A]["statements"]]
     assert any(isinstance(statement, m.EvidenceTx) for statement in persisted)
 
     def convicted() -> bool:
-        members = [each.application.state.member(D) for each in room.machines.values()]
+        members = [each.application.state.member(D) for each in hosts.machines.values()]
         return all(member is not None and member.convicted for member in members)
 
-    room.until(convicted)
+    hosts.until(convicted)
     on_ledger = {
         tx
-        for record in room.records[B]["blocks"]
+        for record in hosts.records[B]["blocks"]
         for tx in decode_finalized(record).block.txs
         if isinstance(m.parse(tx).statement, m.EvidenceTx)
     }
     assert {m.parse(tx).statement.author for tx in on_ledger} == {A}
     for name in (A, B, C):
-        (told,) = room.of(name, rounds.ReportFault)
-        assert (told.peer, told.fault, told.named) == (D, Fault.DOUBLE_VOTE, True)
-        assert told.evidence == evidence
+        (effect,) = hosts.of(name, rounds.ReportFault)
+        assert (effect.peer, effect.fault, effect.named) == (D, Fault.DOUBLE_VOTE, True)
+        assert effect.evidence == evidence
 
 
-def test_evidence_is_told_once_however_often_the_votes_come() -> None:
+def test_evidence_is_submitted_once_however_often_the_votes_arrive() -> None:
     peer = machine()
     peer.start(0.0)
     both = (vote(), vote(digest=OTHER))
-    assert len(evidence_in(hear(peer, *both))) == 1
-    assert evidence_in(hear(peer, *both, vote(digest=sha256("c")))) == []
+    assert len(evidence_in(receive(peer, *both))) == 1
+    assert evidence_in(receive(peer, *both, vote(digest=sha256("c")))) == []
 
 
 @pytest.mark.parametrize(
@@ -539,12 +537,12 @@ def test_evidence_is_told_once_however_often_the_votes_come() -> None:
 def test_votes_that_do_not_contradict_accuse_nobody(votes: tuple[Vote, Vote]) -> None:
     peer = machine()
     peer.start(0.0)
-    effects = hear(peer, *votes)
+    effects = receive(peer, *votes)
     assert evidence_in(effects) == []
     assert peer.application.state.member(D).convicted is False  # type: ignore[union-attr]
 
 
-def test_evidence_counts_in_its_own_run_alone() -> None:
+def test_evidence_is_valid_only_in_its_own_run() -> None:
     def proof(run_id: bytes) -> Evidence:
         pair = (vote(run_id=run_id), vote(digest=OTHER, run_id=run_id))
         signed = tuple(encode(SignedVote(run_id, each)) for each in pair)
@@ -556,10 +554,10 @@ def test_evidence_counts_in_its_own_run_alone() -> None:
     assert not check(proof(RUN.run_id), key_of(C).public)
 
 
-# --- genesis --------------------------------------------------------------------------------------
+# --- Genesis --------------------------------------------------------------------------------------
 
 
-def test_the_engine_is_run_by_the_validators_of_the_roster() -> None:
+def test_the_genesis_validators_come_from_the_run_file() -> None:
     changed: dict[PeerId, dict[str, Any]] = {A: {"power": 2}, D: {"validator": False}}
     members = tuple(
         msgspec.structs.replace(member, **changed.get(PeerId(member.name), {}))

@@ -1,9 +1,10 @@
-"""Version 2 of the round protocol: counted rounds, abstentions and early stop."""
+"""How a run ends under each run file version: counted rounds, abstentions and early stop."""
 
 import pytest
 from msgspec.structs import replace
 
-from round_swarm import TIMING, Peer, Swarm
+from checks import raises
+from round_scenario import HONEST, TIMING, Scenario, Script
 from round_world import World
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.primitives.evidence import ContributionOutcome
@@ -11,6 +12,7 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
+from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import progress
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.changes import Remove
@@ -23,32 +25,20 @@ A, B, C, D = NAMES = World().names
 STOPPED = "stopped early by vote"
 
 
-def abstaining(*numbers: int) -> type[Peer]:
-    class Abstaining(Peer):
-        def train(self, effect: io.StartTraining) -> None:
-            if effect.round in numbers:
-                self.after(self.train_seconds, lambda: self.tell(io.Abstained(effect.round, "NaN")))
-            else:
-                super().train(effect)
-
-    return Abstaining
+STOPS = Script(seconds=0.0, stops_in=3)
+"""Votes as a training loop does: when it gets the model of round 2. It keeps training."""
 
 
-class StopsAfterRound2(Peer):
-    """Votes like a training loop does: when it gets round 2's model, and then it trains on."""
-
-    train_seconds = 0.0
-
-    def train(self, effect: io.StartTraining) -> None:
-        if effect.round == 3:
-            self.after(0.0, lambda: self.tell(io.StopRequested()))
-        super().train(effect)
+def abstaining(*numbers: int) -> Script:
+    return Script(abstains=numbers)
 
 
-def swarm_of(*kinds: type[Peer], rounds: int = 4, version: int = 2, seed: int = 0) -> Swarm:
-    return Swarm(
-        len(kinds), rounds=rounds, seed=seed, liars=dict(enumerate(kinds)), version=version
-    )
+def scenario(*scripts: Script, version: int = 2, **options: int) -> Scenario:
+    return Scenario(*scripts, version=version, **options)
+
+
+def endings(run: Scenario) -> set[io.Finished]:
+    return {effect for name in run.names for effect in run.of(name, io.Finished)}
 
 
 def outcomes_of(event: ev.RoundDecided | ev.RoundVoid) -> dict[str, ContributionOutcome]:
@@ -73,14 +63,14 @@ def test_a_state_whose_parts_are_of_different_versions_is_rejected() -> None:
     for mixed in (replace(one.state, genesis=two.genesis), replace(two.state, genesis=one.genesis)):
         with pytest.raises(DecodeError):
             decode_state(encode(mixed))
-    with pytest.raises(MisuseError):
+    with raises(MisuseError, "genesis-mismatch"):
         RoundApplication(one.genesis).init_chain(encode(two.genesis))
 
 
 def test_saved_states_and_snapshots_keep_the_count_and_the_stop_votes() -> None:
-    swarm = swarm_of(StopsAfterRound2, Peer, Peer, Peer, rounds=8).start()
-    source = swarm.run(lambda: 5 in swarm.fixed).reference
-    resumed, joined = RoundApplication(swarm.world.genesis), RoundApplication(swarm.world.genesis)
+    run = scenario(STOPS, HONEST, HONEST, HONEST, rounds=8).begin()
+    source = run.until(lambda: run.round_of(A) == 6).application(A)
+    resumed, joined = (RoundApplication(source.state.genesis) for _ in range(2))
     resumed.resume(source.saved())
     snapshot = source.list_snapshots()[-1]
     assert joined.offer_snapshot(snapshot, source.info().last_app_hash)
@@ -101,9 +91,9 @@ def test_only_version_2_admits_abstentions_and_stop_votes(version: int) -> None:
 
 @pytest.mark.parametrize(("version", "counted"), [(1, [0, 3]), (2, [0, 3, 4, 5])])
 def test_void_rounds_use_up_the_run_only_in_version_1(version: int, counted: list[int]) -> None:
-    swarm = swarm_of(*[abstaining(1, 2)] * 4, version=version).start().play().check()
-    assert (sorted(swarm.fixed), sorted(swarm.void)) == (counted, [1, 2])
-    assert {peer.finished for peer in swarm.peers} == {io.Finished(4)}
+    run = scenario(*[abstaining(1, 2)] * 4, version=version).begin().finish()
+    assert (sorted(run.decided), sorted(run.void)) == (counted, [1, 2])
+    assert endings(run) == {io.Finished(4)}
 
 
 @pytest.mark.parametrize("voided", [0, 1])
@@ -118,48 +108,43 @@ def test_a_round_voided_by_vote_is_made_up_for(voided: int) -> None:
         world.play_round(world.state.current.number)
     world.block(world.rooted(A, world.state.current.number))
     assert world.state.phase == RoundPhase.FINISHED
-    assert len(world.told(ev.RootSigned)) == 2
+    assert len(world.events_of(ev.RootSigned)) == 2
 
 
 @pytest.mark.parametrize(("version", "void"), [(1, 2), (2, MAX_VOID_STREAK)])
 def test_a_run_in_which_no_round_counted_halts(version: int, void: int) -> None:
-    swarm = swarm_of(*[abstaining(*range(9))] * 4, rounds=2, version=version).start()
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers))
-    assert len(swarm.void) == void
-    assert not any(peer.finished for peer in swarm.peers)
-    assert "void" in swarm.peers[0].halted
+    run = scenario(*[abstaining(*range(9))] * 4, rounds=2, version=version).begin()
+    assert "void" in run.until_halted()
+    assert len(run.void) == void
+    assert not run.finished
 
 
-def test_a_member_too_slow_to_speak_in_the_void_rounds_halts_with_the_others() -> None:
-    class Slow(Peer):
-        train_seconds = 100.0
-
-    swarm = swarm_of(Slow, *[abstaining(*range(9))] * 3).start()
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers), limit=60.0)
+def test_a_member_too_slow_to_sign_in_the_void_rounds_halts_with_the_others() -> None:
+    run = scenario(Script(seconds=100.0), *[abstaining(*range(9))] * 3).begin()
+    assert "void" in run.until_halted(60.0)
 
 
 # --- abstention -----------------------------------------------------------------------------------
 
 
-def test_an_abstaining_member_is_neither_awaited_nor_accused_nor_parked() -> None:
-    swarm = swarm_of(Peer, Peer, Peer, abstaining(1, 2, 3), rounds=5).start().play().check()
-    assert [swarm.outcomes[r][D].outcome for r in (1, 2, 3)] == [ContributionOutcome.ABSTAINED] * 3
-    assert swarm.fixed[4] == NAMES
-    assert not swarm.accused(named=False)
-    assert not any(member.inactive_count for member in swarm.reference.state.members)
-    assert not any(kind.startswith("close") for peer in swarm.peers for _, kind in peer.said)
+def test_an_abstaining_member_is_not_awaited_accused_or_marked_inactive() -> None:
+    run = scenario(HONEST, HONEST, HONEST, abstaining(1, 2, 3), rounds=5).begin().finish()
+    assert {run.outcome(r, D).outcome for r in (1, 2, 3)} == {ContributionOutcome.ABSTAINED}
+    assert run.decided[4] == NAMES
+    assert not run.accusations.suspected
+    assert not any(member.inactive_count for member in run.state.members)
+    assert not any(isinstance(s, m.WindowTimeout) for name in NAMES for s in run.signed_by(name))
 
 
-def test_in_version_1_an_abstaining_member_only_does_not_commit() -> None:
-    swarm = swarm_of(Peer, Peer, Peer, abstaining(1), version=1).start().play().check()
-    assert swarm.outcomes[1][D].outcome == ContributionOutcome.ABSENT
-    assert swarm.fixed[2] == NAMES
+def test_in_version_1_an_abstaining_member_is_absent() -> None:
+    run = scenario(HONEST, HONEST, HONEST, abstaining(1), version=1).begin().finish()
+    assert run.outcome(1, D).outcome == ContributionOutcome.ABSENT
+    assert run.decided[2] == NAMES
 
 
 def test_version_1_voids_a_round_in_which_the_live_majority_abstains() -> None:
-    swarm = swarm_of(Peer, abstaining(1), abstaining(1), Peer, version=1).start(but=(3,))
-    swarm.run(lambda: 2 in swarm.fixed, limit=10 * TIMING.first_round)
-    assert list(swarm.void) == [1]
+    run = scenario(HONEST, abstaining(1), abstaining(1), HONEST, version=1).begin(but=(D,))
+    assert list(run.until(lambda: 2 in run.decided, 10 * TIMING.first_round).void) == [1]
 
 
 def test_too_many_abstentions_void_the_round_at_once_and_blame_nobody() -> None:
@@ -185,7 +170,7 @@ def test_a_commitment_overrides_an_abstention_only_while_the_window_is_open(in_t
     world.block(*(world.commit(name, 0) for name in NAMES[:3]))
     world.block(world.commit(D, 0), *(world.open(name, 0) for name in NAMES))
     world.block(*(world.attest(name, 0) for name in NAMES))
-    [fixed] = world.told(ev.RoundDecided)
+    [fixed] = world.events_of(ev.RoundDecided)
     assert outcomes_of(fixed)[D] == (
         ContributionOutcome.ACCEPTED if in_time else ContributionOutcome.ABSTAINED
     )
@@ -201,65 +186,49 @@ def test_a_leader_cannot_turn_an_abstention_into_an_absence() -> None:
 
 
 def test_a_member_that_abstained_does_not_train_that_round_again_after_a_restart() -> None:
-    class Slow(Peer):
-        train_seconds = 0.4
-
-    swarm = swarm_of(Slow, Slow, Slow, abstaining(0)).start()
-    peer = swarm.run(lambda: (0, "abstain") in swarm.peers[3].said).peers[3]
-    peer.crash()
-    peer.start()
-    swarm.play().check()
-    assert [e.round for e in peer.effects if isinstance(e, io.StartTraining)] == [0, 1, 2, 3]
+    run = scenario(*[Script(seconds=0.4)] * 3, abstaining(0)).begin()
+    run.until(lambda: any(isinstance(s, m.Abstention) for s in run.signed_by(D))).restart(D)
+    assert [effect.round for effect in run.finish().of(D, io.StartTraining)] == [0, 1, 2, 3]
 
 
 # --- early stop -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("last", [StopsAfterRound2, Peer])
-def test_votes_after_a_round_end_the_run_with_that_rounds_model(last: type, seed: int) -> None:
-    swarm = swarm_of(*[StopsAfterRound2] * 3, last, rounds=40, seed=seed).start().play().check()
-    assert {(peer.finished, peer.disk.at) for peer in swarm.peers} == {(io.Finished(3, STOPPED), 2)}
-    assert not swarm.void
-    assert not swarm.accused(named=False)
+@pytest.mark.parametrize("last", [STOPS, HONEST], ids=["all-vote", "three-vote"])
+def test_votes_after_a_round_end_the_run_with_that_rounds_model(last: Script, seed: int) -> None:
+    run = scenario(STOPS, STOPS, STOPS, last, rounds=40, seed=seed).begin().finish()
+    assert endings(run) == {io.Finished(3, STOPPED)}
+    assert {model.number for model in run.models.values()} == {2}
+    assert not run.void
+    assert not run.accusations.suspected
 
 
 @pytest.mark.parametrize(("version", "voters"), [(2, 1), (2, 2), (1, 4)])
 def test_too_few_votes_and_votes_in_version_1_do_not_stop_a_run(version: int, voters: int) -> None:
-    kinds = [StopsAfterRound2] * voters + [Peer] * (4 - voters)
-    swarm = swarm_of(*kinds, rounds=6, version=version).start().play().check().honest_never_lost()
-    assert {peer.finished for peer in swarm.peers} == {io.Finished(6)}
+    run = scenario(*[STOPS] * voters, *[HONEST] * (4 - voters), rounds=6, version=version)
+    assert endings(run.begin().finish().check_no_honest_update_lost()) == {io.Finished(6)}
 
 
 def test_a_member_that_starts_after_the_stop_gets_the_final_model() -> None:
-    swarm = swarm_of(*[StopsAfterRound2] * 3, Peer, rounds=40).start(but=(3,))
-    swarm.run(lambda: all(peer.finished for peer in swarm.peers[:3])).peers[3].start()
-    swarm.play().check()
-    assert (swarm.peers[3].finished, swarm.peers[3].disk.at) == (io.Finished(3, STOPPED), 2)
+    run = scenario(STOPS, STOPS, STOPS, HONEST, rounds=40).begin(but=(D,))
+    run.until(lambda: len(run.finished) == 3).start(D)
+    assert run.finish().of(D, io.Finished) == [io.Finished(3, STOPPED)]
+    assert run.models[D].number == 2
 
 
-def test_a_vote_that_never_left_its_node_is_cast_again_many_rounds_after_a_restart() -> None:
-    class Unheard(StopsAfterRound2):
-        def submit(self, tx: bytes) -> None:
-            if self.life == 1 and (3, "stop") in self.said:
-                self.crash()
-            else:
-                super().submit(tx)
-
-    swarm = swarm_of(StopsAfterRound2, StopsAfterRound2, Unheard, Peer, rounds=40).start()
-    swarm.run(lambda: 8 in swarm.fixed)
-    assert progress.stop_voters(swarm.reference.state) == (A, B)
-    swarm.peers[2].start()
-    swarm.play().check()
-    assert {peer.finished.reason for peer in swarm.peers} == {STOPPED}
+def test_a_vote_that_was_never_sent_is_cast_again_after_a_restart_many_rounds_later() -> None:
+    run = scenario(STOPS, STOPS, HONEST, HONEST, rounds=40).begin()
+    run.until(lambda: any(effect.round == 3 for effect in run.of(C, io.StartTraining)))
+    run.crash_after_signing_stop_vote(C)
+    assert progress.stop_voters(run.until(lambda: 8 in run.decided).state) == (A, B)
+    run.start(C)
+    assert {ending.reason for ending in endings(run.finish())} == {STOPPED}
 
 
 def test_a_stop_before_any_round_counted_halts() -> None:
-    swarm = swarm_of(*[Peer] * 4).start()
-    for peer in swarm.peers:
-        swarm.at(0.02, lambda peer=peer: peer.tell(io.StopRequested()))
-    swarm.run(lambda: all(peer.halted for peer in swarm.peers))
-    assert "no round counted" in swarm.peers[0].halted
+    run = scenario(*[Script(stops_in=0)] * 4).begin()
+    assert "no round counted" in run.until_halted()
 
 
 @pytest.mark.parametrize("blocks", [0, 1, 2])
@@ -283,7 +252,7 @@ def test_a_stopped_run_waits_until_its_last_root_is_signed_or_voided(signed: boo
     world.block(*([world.rooted(A, 1)] if signed else [world.void(name, 1) for name in NAMES]))
     assert world.state.phase == RoundPhase.FINISHED
     assert progress.rounds_used(world.state) == world.state.signed.round + 1 == 1 + signed
-    assert [event.round for event in world.told(ev.RoundVoid)] == ([] if signed else [1])
+    assert [event.round for event in world.events_of(ev.RoundVoid)] == ([] if signed else [1])
 
 
 def test_votes_outlive_an_epoch_but_not_their_authors_membership() -> None:
@@ -291,7 +260,7 @@ def test_votes_outlive_an_epoch_but_not_their_authors_membership() -> None:
     world.block(world.stop(A), world.stop("peer-4"))
     world.pass_change(Remove("peer-4"))
     world.play_round(0)
-    world.get_ready()
+    world.start_epoch()
     world.play_round(1)
     assert tx_error(world.stop(A), world.state) is not None
     assert not world.block(world.stop(B)).events

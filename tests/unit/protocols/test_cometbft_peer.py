@@ -1,4 +1,4 @@
-"""A peer whose blocks an engine outside orders: what it is told, what it asks for, and when."""
+"""``CometBftPeer``: its inputs, its effects and their order."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from checks import raises
 from torchbft import attacks
 from torchbft.attacks.protocol.byzantine_peer import (
     ByzantineCometBftPeer,
@@ -48,7 +49,7 @@ def key_of(name: str) -> SigningKey:
 def run_of(kind: Any = "cometbft", seed: str = "07") -> RunSpec:
     identity = b"\1" * 32
     return RunSpec(
-        name="room",
+        name="test",
         seed=seed * 32,
         members=tuple(
             new_member(name, SigningKey.derive(identity, name), key_of(name)) for name in NAMES
@@ -72,8 +73,8 @@ def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def begun(name: PeerId = A) -> tuple[CometBftPeer, list[Effect]]:
-    """A peer that has started and has its model, and what it wants then."""
+def started(name: PeerId = A) -> tuple[CometBftPeer, list[Effect]]:
+    """Return a started peer that has its model, and its effects so far."""
     machine = peer(name)
     effects = machine.start(0.0)
     model = rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT)
@@ -81,135 +82,135 @@ def begun(name: PeerId = A) -> tuple[CometBftPeer, list[Effect]]:
 
 
 def ready_of(name: PeerId) -> bytes:
-    (order,) = of_type(begun(name)[1], SubmitToEngine)
+    (order,) = of_type(started(name)[1], SubmitToEngine)
     return order.tx
 
 
 READY = [ready_of(name) for name in NAMES]
 
 
-def closing_of(name: PeerId) -> bytes:
-    """What a member says in round 0 once it has abstained and waited long enough."""
-    machine, _ = begun(name)
+def timeout_vote_of(name: PeerId) -> bytes:
+    """Return the timeout vote that a member signs in round 0 after abstaining."""
+    machine, _ = started(name)
     machine.handle(finalized(machine, READY), 0.0)
     machine.handle(rounds.Abstained(Round(0), "NaN"), 0.0)
     while (at := machine.deadline()) is not None:
         for order in of_type(machine.handle(Tick(), at), SubmitToEngine):
             return order.tx
-    raise AssertionError("it waits for ever")
+    raise AssertionError("the peer never votes")
 
 
 def finalized(machine: CometBftPeer, txs: list[bytes]) -> CommitBlock:
-    """What an engine does before it commits the next block."""
+    """Finalize the next block as CometBFT would, and return the input that commits it."""
     height = Height(machine.application.info().last_height + 1)
     result = machine.application.finalize_block(height, txs)
     return CommitBlock(len(txs), sum(map(len, txs)), 0.5, result.events)
 
 
-def test_a_run_file_chooses_the_engine() -> None:
+def test_the_run_file_selects_the_engine() -> None:
     made = create_peer(run_of("embedded"), A, key_of(A), bytes(32), {})
     assert isinstance(made, PbftPeer)
     assert not isinstance(peer(), PbftPeer)
 
 
-def test_an_own_statement_is_durable_then_sent_to_all_then_ordered() -> None:
-    _, effects = begun()
+def test_a_statement_is_persisted_then_broadcast_then_submitted() -> None:
+    _, effects = started()
     kinds = [type(e) for e in effects if isinstance(e, Persist | Broadcast | SubmitToEngine)]
     assert kinds == [Persist, Broadcast, SubmitToEngine]
     (sent,), (order,) = of_type(effects, Broadcast), of_type(effects, SubmitToEngine)
     assert sent.message == TRANSACTION + order.tx == TRANSACTION + READY[0]
 
 
-def test_an_authors_transaction_is_handed_to_the_own_engine_each_time_it_comes() -> None:
-    machine, _ = begun()
-    for _ in range(2):  # an engine that was restarted has forgotten it
-        heard = machine.handle(Received(B, TRANSACTION + READY[1]), 0.1)
-        assert of_type(heard, SubmitToEngine) == [SubmitToEngine(READY[1])]
-        assert not of_type(heard, Broadcast)
+def test_a_received_transaction_is_submitted_each_time_it_arrives() -> None:
+    machine, _ = started()
+    for _ in range(2):  # A restarted engine has lost its mempool.
+        effects = machine.handle(Received(B, TRANSACTION + READY[1]), 0.1)
+        assert of_type(effects, SubmitToEngine) == [SubmitToEngine(READY[1])]
+        assert not of_type(effects, Broadcast)
     assert machine.application.pending() == [READY[0], READY[1]]
 
 
 @pytest.mark.parametrize("tx", [b"", b"junk", bytes(5000), READY[1][:-1] + b"x"])
-def test_what_is_not_admissible_never_reaches_the_engine(tx: bytes) -> None:
-    machine, _ = begun()
+def test_an_invalid_transaction_never_reaches_the_engine(tx: bytes) -> None:
+    machine, _ = started()
     assert of_type(machine.handle(Received(B, TRANSACTION + tx), 0.1), SubmitToEngine) == []
     assert machine.application.pending() == [READY[0]]
 
 
 @pytest.mark.parametrize("message", [b"", LEDGER + b"x", b"\x7f", b"\xff\x00"])
-def test_a_message_for_nobody_makes_its_sender_suspected(message: bytes) -> None:
+def test_a_message_with_an_unknown_tag_makes_its_sender_suspected(message: bytes) -> None:
     machine = peer()
-    (told,) = machine.handle(Received(D, message), 1.0)
-    assert isinstance(told, PeerSuspected)
-    assert told.peer == D
+    (effect,) = machine.handle(Received(D, message), 1.0)
+    assert isinstance(effect, PeerSuspected)
+    assert effect.peer == D
 
 
-def test_a_message_for_the_round_is_not_ordered() -> None:
-    machine, _ = begun()
+def test_a_round_message_is_not_submitted() -> None:
+    machine, _ = started()
     assert machine.handle(Received(B, ROUND + READY[1]), 0.1) == []
 
 
-def test_a_committed_block_is_told_before_what_follows_from_it() -> None:
-    machine, _ = begun()
+def test_a_block_is_reported_before_its_consequences() -> None:
+    machine, _ = started()
     block = finalized(machine, READY)
     assert machine.height == 0
     effects = machine.handle(block, 1.0)
     assert machine.height == 1
     assert effects[0] == BlockCommitted(Height(1), 0, 4, block.size, 0.5, block.events)
-    assert [told.round for told in of_type(effects, rounds.StartTraining)] == [0]
+    assert [effect.round for effect in of_type(effects, rounds.StartTraining)] == [0]
     assert machine.application.pending() == []
 
 
-def test_the_state_is_saved_with_the_block_that_settles_a_round() -> None:
-    machine, _ = begun()
+def test_the_state_is_saved_with_the_block_that_ends_a_round() -> None:
+    machine, _ = started()
     assert not of_type(machine.handle(finalized(machine, READY), 1.0), SaveApplication)
-    effects = machine.handle(finalized(machine, [closing_of(name) for name in NAMES]), 2.0)
+    effects = machine.handle(finalized(machine, [timeout_vote_of(name) for name in NAMES]), 2.0)
     assert machine.application.state.current.number == 1, "round 0 is void"
     assert effects[0] == SaveApplication(machine.application.saved())
     assert len(of_type(effects, SaveApplication)) == 1
 
 
-def test_a_commit_without_a_finalized_block_is_our_mistake() -> None:
-    with pytest.raises(MisuseError, match="no block was finalized"):
+def test_a_commit_without_a_finalized_block_raises() -> None:
+    with raises(MisuseError, "commit-without-block"):
         peer().handle(CommitBlock(0, 0, 0.0, ()), 0.0)
 
 
-def test_a_restarted_peer_stands_where_its_last_round_was_settled() -> None:
+def test_a_restarted_peer_resumes_from_the_end_of_the_last_round() -> None:
     machine = peer()
     done = machine.start(0.0)
     done += machine.handle(finalized(machine, READY), 1.0)
-    done += machine.handle(finalized(machine, [closing_of(name) for name in NAMES]), 2.0)
+    done += machine.handle(finalized(machine, [timeout_vote_of(name) for name in NAMES]), 2.0)
     (saved,) = of_type(done, SaveApplication)
-    done += machine.handle(finalized(machine, []), 3.0)  # and dies
+    done += machine.handle(finalized(machine, []), 3.0)  # Then it crashes.
     statements = [e.record for e in of_type(done, Persist)]
     again = peer(records={"statements": statements, "application": [saved.record]})
     assert (again.height, again.application.state.phase) == (2, RoundPhase.COMMIT)
-    assert not of_type(again.start(4.0), Persist), "nothing that was signed is signed anew"
+    assert not of_type(again.start(4.0), Persist), "nothing is signed again"
     again.handle(finalized(again, []), 5.0)
     assert again.height == 3
     assert again.application.saved() == machine.application.saved()
 
 
-def test_without_a_saved_state_it_starts_at_genesis_and_is_handed_the_blocks_again() -> None:
+def test_without_a_saved_state_a_peer_replays_from_genesis() -> None:
     machine = peer()
-    begun = machine.start(0.0)
+    started = machine.start(0.0)
     machine.handle(finalized(machine, READY), 1.0)
-    again = peer(records={"statements": [e.record for e in of_type(begun, Persist)]})
+    again = peer(records={"statements": [e.record for e in of_type(started, Persist)]})
     assert again.height == 0
     again.start(2.0)
     again.handle(finalized(again, READY), 2.0)
     assert again.application.saved() == machine.application.saved()
 
 
-def test_a_saved_state_of_another_run_stops_the_peer_with_a_hint() -> None:
+def test_a_saved_state_of_another_run_is_rejected_with_a_hint() -> None:
     other = create_peer(run_of(seed="08"), A, key_of(A), bytes(32), {})
-    with pytest.raises(StorageError, match="another run") as caught:
+    with raises(StorageError, "bad-saved-application") as caught:
         peer(records={"application": [other.application.saved()]})
-    assert "hands its blocks over again" in caught.value.hint
+    assert caught.value.hint
 
 
-def test_an_engine_that_starts_again_gets_all_that_waits() -> None:
-    machine, _ = begun()
+def test_a_restarted_engine_gets_the_whole_mempool() -> None:
+    machine, _ = started()
     assert machine.handle(EngineStarted(), 0.1) == [SubmitToEngine(READY[0])]
     machine.handle(Received(C, TRANSACTION + READY[2]), 0.1)
     assert machine.handle(EngineStarted(), 0.2) == [
@@ -220,8 +221,8 @@ def test_an_engine_that_starts_again_gets_all_that_waits() -> None:
     assert machine.handle(EngineStarted(), 0.4) == []
 
 
-def test_own_statements_are_sent_again_until_they_are_on_the_ledger() -> None:
-    machine, _ = begun()
+def test_statements_are_resubmitted_until_they_are_final() -> None:
+    machine, _ = started()
     at = machine.deadline()
     assert at is not None
     assert machine.handle(Tick(), at / 2) == []
@@ -234,20 +235,20 @@ def test_own_statements_are_sent_again_until_they_are_on_the_ledger() -> None:
     assert of_type(machine.handle(Tick(), late), SubmitToEngine) == []
 
 
-def test_a_liar_under_an_engine_outside_does_not_stop_and_screens_its_own() -> None:
+def test_a_byzantine_peer_does_not_halt_and_screens_its_own_transactions() -> None:
     build = peer_builder(attacks.get("forger"), seed=b"s", liars=[A])
-    liar = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
-    assert isinstance(liar.machine, ByzantineCometBftPeer)
+    attacker = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
+    assert isinstance(attacker.machine, ByzantineCometBftPeer)
     embedded = build(run_of("embedded"), A, key_of(A), bytes(32), {})
     assert isinstance(embedded.machine, ByzantinePbftPeer)
-    for machine in (peer(), liar):
-        block = finalized(machine, READY)  # with a statement of its own that no log of it has
-        stops = of_type(machine.handle(block, 1.0), rounds.Halt)
-        assert bool(stops) == (machine is not liar)
-    liar = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
-    liar.machine.screen = lambda tx: False
-    liar.start(0.0)
-    effects = liar.handle(rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT), 0.0)
+    for machine in (peer(), attacker):
+        block = finalized(machine, READY)  # Holds a statement that is not in its log.
+        halts = of_type(machine.handle(block, 1.0), rounds.Halt)
+        assert bool(halts) == (machine is not attacker)
+    attacker = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
+    attacker.machine.screen = lambda tx: False
+    attacker.start(0.0)
+    effects = attacker.handle(rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT), 0.0)
     assert of_type(effects, Broadcast)
     assert not of_type(effects, SubmitToEngine)
-    assert of_type(liar.handle(Received(B, TRANSACTION + READY[1]), 0.1), SubmitToEngine)
+    assert of_type(attacker.handle(Received(B, TRANSACTION + READY[1]), 0.1), SubmitToEngine)

@@ -1,0 +1,52 @@
+"""The table of statement kinds is complete, and the ledger follows it."""
+
+from dataclasses import MISSING, fields
+from dataclasses import replace as replace_field
+from typing import get_args
+
+import pytest
+
+from round_world import World
+from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.kinds import CONVICTABLE, KINDS, Role, StatementKind
+from torchbft.protocols.round.validation import tx_error
+
+
+def test_every_statement_has_a_row() -> None:
+    assert set(KINDS) == set(get_args(m.Statement)) == set(m._Header.__subclasses__())
+
+
+def test_no_column_has_a_default() -> None:
+    for column in fields(StatementKind):
+        assert column.default is column.default_factory is MISSING, column.name
+
+
+def test_a_kind_that_chooses_its_own_slot_name_cannot_convict() -> None:
+    """``CONVICTABLE`` lists tags, and is compared with slot names."""
+    assert CONVICTABLE == ("attest", "commit", "open")
+    assert not [cls for cls, kind in KINDS.items() if kind.convicts and "slot" in vars(cls)]
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        {"role": Role.NOBODY},
+        {"min_version": 2},
+        {"limit": 0},
+        {"check": lambda statement, state: "bad content"},
+        {"verify": lambda statement, state, checks: "bad proof"},
+    ],
+    ids=lambda column: next(iter(column)),
+)
+def test_validation_follows_the_table(column: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World().start()
+    tx = world.commit("peer-0", 0)
+    assert tx_error(tx, world.state) is None
+    monkeypatch.setitem(KINDS, m.Commitment, replace_field(KINDS[m.Commitment], **column))
+    assert tx_error(tx, world.state) is not None
+
+
+def test_a_root_vote_is_not_a_valid_transaction() -> None:
+    world = World().start()
+    world.play_round(0)
+    assert "not transactions" in tx_error(world.root_vote("peer-0", 0), world.state)
