@@ -160,17 +160,17 @@ def plausible(rng: random.Random, world: World, name: str, number: int) -> Item:
         return ("ready", name, number, None)
     if phase == RoundPhase.COMMIT:
         if rng.random() < 0.3:
-            return closing(rng, world, name, number, "commit")
+            return timeout_vote(rng, world, name, number, "commit")
         return ("commit", name, number, b"")
     if phase == RoundPhase.REVEAL:
         if rng.random() < 0.3:
-            return closing(rng, world, name, number, "open")
+            return timeout_vote(rng, world, name, number, "open")
         return ("open", name, number, b"")
     held = {author: PayloadStatus.HELD for author in world.names_in(number)}
     return ("attest", name, number, Attest(held))
 
 
-def closing(rng: random.Random, world: World, name: str, number: int, window: str) -> Item:
+def timeout_vote(rng: random.Random, world: World, name: str, number: int, window: str) -> Item:
     known = world.state.round_of(number)
     here = [slot.author for slot in known.of_kind(window)] if known else []
     if rng.random() < 0.3:
@@ -181,7 +181,7 @@ def closing(rng: random.Random, world: World, name: str, number: int, window: st
 def anything(rng: random.Random, world: World, name: str, number: int, is_byzantine: bool) -> Item:
     kind = rng.choice(("commit", "commit", "open", "open", "attest", "close"))
     if kind == "close":
-        return closing(rng, world, name, number, rng.choice(("commit", "open")))
+        return timeout_vote(rng, world, name, number, rng.choice(("commit", "open")))
     if kind == "attest":
         members = world.names_in(number)
         statuses = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.messages import ParsedTx, RootVote, encode_bitmap
-from torchbft.protocols.round.messages import try_parse as try_parse
 from torchbft.protocols.round.state import RoundState
 
 

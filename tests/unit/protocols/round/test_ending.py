@@ -180,8 +180,8 @@ def test_a_commitment_overrides_an_abstention_only_while_the_window_is_open(in_t
 def test_a_leader_cannot_turn_an_abstention_into_an_absence() -> None:
     world = World(7, version=2).start()
     honest, abstainer = world.names[:5], world.names[5]
-    closings = [world.closing(name, 0, "commit", (*honest, abstainer)) for name in honest]
-    assert not world.block(*(world.commit(name, 0) for name in honest), *closings).events
+    votes = [world.closing(name, 0, "commit", (*honest, abstainer)) for name in honest]
+    assert not world.block(*(world.commit(name, 0) for name in honest), *votes).events
     assert world.block(world.abstain(abstainer, 0)).events == (ev.CommitmentsClosed(0, honest),)
 
 
