@@ -236,7 +236,7 @@ class LocalSwarm:
             lambda: all(self.phase(name) == "finished" for name in names or self.names)
         )
 
-    # --- what the peers wrote -----------------------------------------------------------------------
+    # --- what the peers wrote ---------------------------------------------------------------------
 
     def status(self, name: PeerId) -> Mapping[str, Any]:
         path = self.folder / name / "status.json"

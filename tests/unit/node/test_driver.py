@@ -1,4 +1,4 @@
-"""The peer host with real sockets and disks: trainer failures, restarts, state sync and bad input."""
+"""The peer host on real sockets and disks: failures, restarts, state sync and bad input."""
 
 from __future__ import annotations
 
@@ -387,7 +387,7 @@ def test_a_peer_that_joins_after_the_end_still_gets_the_model(tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_a_lagging_peer_learns_why_the_run_halted(tmp_path: Path) -> None:
-    """Two of four validators double-vote. Halted nodes must still serve the blocks that prove it."""
+    """Two of four validators double-vote. Halted nodes must still serve the proof."""
 
     async def story(swarm: LocalSwarm) -> None:
         shutdown.LINGER_SECONDS = LIMIT
@@ -704,7 +704,7 @@ def test_pushes_of_old_rounds_are_cancelled(tmp_path: Path) -> None:
 def test_a_repeated_payload_is_kept_while_a_round_needs_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A later round reveals an old payload again without pushing it. Files stay for the verifier."""
+    """A later round reveals an old payload again without pushing it. Its file must stay."""
     monkeypatch.setattr(plane, "ROUNDS_SERVED", 1)
     push = plane.DataPlane.push
 

@@ -189,7 +189,7 @@ def test_the_previous_state_can_be_served_after_a_restart(started: Any) -> None:
         assert found.root() == root
 
 
-# --- payload validation -----------------------------------------------------------------------------
+# --- payload validation ---------------------------------------------------------------------------
 
 
 def test_a_well_formed_payload_is_valid(started: Any) -> None:

@@ -112,7 +112,7 @@ def test_a_full_disk_does_not_make_a_request_raise(
 def test_requests_for_unknown_roots_load_no_state(
     holder: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise each would cost reading and hashing a model, if the run file names no start root."""
+    """In a run without a start root, each could otherwise cost reading and hashing a model."""
     source, server = holder
     source.model_store._run = msgspec.structs.replace(source.model_store._run, task=Task())
     read, load = [], AgreedState.load

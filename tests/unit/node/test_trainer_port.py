@@ -1,4 +1,4 @@
-"""The order of a node's messages to its trainer: late submissions, void rounds, restarts, the end."""
+"""The order of a node's messages to its trainer: late submissions, void rounds and restarts."""
 
 from __future__ import annotations
 
@@ -259,7 +259,7 @@ def test_the_reader_thread_exits_when_the_event_loop_is_closed(wired: Wired) -> 
     assert not wired.reader.is_alive()
 
 
-# --- the trainer's end of the socket ----------------------------------------------------------------
+# --- the trainer's end of the socket --------------------------------------------------------------
 
 
 @pytest.fixture

@@ -304,7 +304,7 @@ def test_a_run_file_from_which_no_run_can_start_is_found(copied: Path) -> None:
     member = new_member("x", key, SigningKey.derive(bytes(32), "x/voting"))
     run = RunSpec(name="x", seed="11" * 32, members=(member,), aggregation=Aggregation(rule="mean"))
     (copied / "run.toml").write_text(dump_run(run.signed("x", key)))
-    assert reports(verify(copied), "samples")
+    assert reports(verify(copied), "assigned data")
 
 
 def test_logs_of_another_run_are_found(copied: Path) -> None:
@@ -314,7 +314,7 @@ def test_logs_of_another_run_are_found(copied: Path) -> None:
         other = other.signed(name, SigningKey.derive(bytes(32), name))
     (copied / "run.toml").write_text(dump_run(other))
     verdict = verify(copied)
-    assert reports(verdict, "of another run or version", "blocks.log")
+    assert reports(verdict, "wrong run id", "blocks.log")
     assert reports(verdict, "belongs to another run", "votes.log")
     assert reports(verdict, "belongs to another run", "statements.log")
 

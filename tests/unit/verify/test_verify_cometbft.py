@@ -204,7 +204,7 @@ def test_a_log_of_another_run_is_found(copy: Path) -> None:
         records[0] = replace(records[0], header=header)
 
     edit(copy, tamper, "peer-b")
-    assert reports(verify(copy), "is of chain 'another'", "record 0")
+    assert reports(verify(copy), "wrong chain id 'another'", "record 0")
 
 
 def test_a_run_without_logs_fails(copy: Path) -> None:
@@ -259,7 +259,7 @@ def test_the_unmodified_chain_passes_without_models(ordered_run: Ordered) -> Non
     [
         ({"app_hash": bytes(32)}, "wrong application hash"),
         ({"last_results_hash": bytes(32)}, "wrong results hash"),
-        ({"next_validators_hash": bytes(32)}, "announces other validators"),
+        ({"next_validators_hash": bytes(32)}, "next validators differ"),
         ({"consensus_hash": bytes(32)}, "consensus parameters"),
     ],
 )
@@ -307,7 +307,7 @@ def test_a_chain_with_made_up_validators_does_not_displace_the_real_one(
     findings, replay = verified(run, forger, run.chain())
     assert len(replay.rounds) == 3
     first = next(p for p in findings.problems if p.where == "log 0, record 0")
-    assert first.what == "block 1: its validators are not the genesis file's"
+    assert first.what == "block 1: validators differ from the genesis file"
     assert replay.convicted == verified(run, run.chain())[1].convicted
 
 
@@ -369,11 +369,11 @@ def test_evidence_in_a_block_convicts(ordered_run: Ordered) -> None:
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        ({"power": 9}, "false powers"),
-        ({"total_power": 30}, "false powers"),
-        ({"signature": bytes(64)}, "false signature"),
+        ({"power": 9}, "wrong voting power"),
+        ({"total_power": 30}, "wrong voting power"),
+        ({"signature": bytes(64)}, "invalid signature"),
         ({"height": 9}, "a future height"),
-        ({"round": 1}, "not two contradicting votes"),
+        ({"round": 1}, "not conflicting votes"),
     ],
 )
 def test_invalid_evidence_that_a_quorum_signed_is_found(
@@ -402,7 +402,7 @@ def test_a_log_that_continues_from_a_different_block_is_found(ordered_run: Order
     two.records = two.records[2:]
     findings, _ = verified(run, one, two)
     (problem,) = findings.problems
-    assert problem.what == "block 3: in its last commit, the commit is for another block"
+    assert problem.what == "block 3: last commit: the commit is for another block"
 
 
 def test_a_fork_convicts_the_validators_that_signed_both_blocks(ordered_run: Ordered) -> None:
