@@ -159,7 +159,7 @@ class NeverDone(AllReduceMachine):
         return 0
 
 
-@pytest.mark.parametrize("at_once", [1, 3])
+@pytest.mark.parametrize("at_once", [1, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("bound", ["bytes", "calls"])
 def test_a_member_that_never_releases_parts_cannot_exhaust_memory(
     at_once: int, bound: str, monkeypatch: pytest.MonkeyPatch

@@ -701,6 +701,7 @@ def test_pushes_of_old_rounds_are_cancelled(tmp_path: Path) -> None:
     run_swarm(swarm, story)
 
 
+@pytest.mark.slow
 def test_a_repeated_payload_is_kept_while_a_round_needs_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

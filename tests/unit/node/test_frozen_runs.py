@@ -124,6 +124,7 @@ def test_a_member_with_different_frozen_weights_is_reported_and_halts(
     assert members.agree(A, B, C)
 
 
+@pytest.mark.slow
 def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypatch):
     root = initial_state(build(), local_run()).root().hex()
     members = FrozenRun(tmp_path, monkeypatch, task=Task(start_root=root))
@@ -133,7 +134,7 @@ def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypat
     assert verify(tmp_path).ok
 
 
-@pytest.mark.parametrize("differs", [True, False])
+@pytest.mark.parametrize("differs", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_member_with_different_data_is_reported(tmp_path, monkeypatch, caplog, differs):
     members = FrozenRun(tmp_path, monkeypatch)
     members.samples[C] = SAMPLES + differs

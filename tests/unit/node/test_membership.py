@@ -86,6 +86,7 @@ def test_a_rotation_and_an_admission_take_effect_and_verify_offline(tmp_path: Pa
     assert verdict.checked["signed roots"] == 24
 
 
+@pytest.mark.slow
 def test_a_removed_member_is_disconnected_and_exits(tmp_path: Path) -> None:
     async def story(swarm: LocalSwarm) -> None:
         for name in swarm.names:
