@@ -1,4 +1,4 @@
-"""Whatever bytes lie in a run folder, reports show them and commands name them in one line."""
+"""Reports and commands survive arbitrary content in a run directory."""
 
 import random
 from collections.abc import Callable
@@ -10,10 +10,11 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
+from checks import raises
 from torchbft.cli.admit import with_member
 from torchbft.cli.main import main
 from torchbft.cli.request import parse_request
-from torchbft.primitives.errors import ConfigError, TorchbftError
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.primitives.telemetry import (
@@ -26,10 +27,10 @@ from torchbft.primitives.telemetry import (
     TraceWriter,
 )
 from torchbft.report.chart import Series, line_chart, nice_ticks, stacked_bars
-from torchbft.report.formatting import printable, seconds, size, span
+from torchbft.report.formatting import format_bytes, format_rounds, format_seconds, printable
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
-from torchbft.report.terminal import LiveView, picture, sparkline
+from torchbft.report.terminal import LiveView, render_status, sparkline
 
 QUICK = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -37,7 +38,7 @@ QUICK = settings(
 Names = st.text(max_size=12)
 Floats = st.floats(width=32)
 Counts = st.integers(min_value=0, max_value=2**40)
-Refusals = st.lists(st.builds(Exclusion, Names, Names, Names, Names), max_size=3).map(tuple)
+Exclusions = st.lists(st.builds(Exclusion, Names, Names, Names, Names), max_size=3).map(tuple)
 Rounds = st.one_of(st.integers(0, 3), st.sampled_from((-1, 10**9, 2**62)))
 Times = st.one_of(Floats, st.just(1.0))
 Records = st.one_of(
@@ -52,7 +53,7 @@ Records = st.one_of(
     st.builds(
         RoundEnded,
         at=Times, round=Rounds, void=st.booleans(), reason=Names,
-        accepted=st.lists(Names, max_size=4).map(tuple), refusals=Refusals,
+        accepted=st.lists(Names, max_size=4).map(tuple), refusals=Exclusions,
         weights=st.dictionaries(Names, Floats, max_size=3), root=Names, blocks=Counts,
         sent_control=Counts, sent_payload=Counts, train_seconds=Floats, consensus_seconds=Floats,
         members=st.lists(Names, max_size=4).map(tuple), contributors=st.integers(0, 9),
@@ -68,15 +69,15 @@ Records = st.one_of(
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Callable[..., Path]:
-    """``folder(trace=b"…", status=b"…", demo=b"…", run=b"…")`` writes a run folder."""
-    places = {"trace": "peers/a/trace.jsonl", "status": "peers/a/status.json",
+def directory(tmp_path: Path) -> Callable[..., Path]:
+    """``directory(trace=b"…", status=b"…", demo=b"…", run=b"…")`` writes a run directory."""
+    files = {"trace": "peers/a/trace.jsonl", "status": "peers/a/status.json",
               "demo": "demo.json", "run": "run.toml"}  # fmt: skip
 
     def make(**contents: bytes) -> Path:
         (tmp_path / "peers" / "a").mkdir(parents=True, exist_ok=True)
-        for name, place in places.items():
-            path = tmp_path / place
+        for name, file in files.items():
+            path = tmp_path / file
             path.unlink(missing_ok=True)
             if name in contents:
                 path.write_bytes(contents[name])
@@ -87,21 +88,21 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
 
 @QUICK
 @given(trace=st.binary(max_size=300), status=st.binary(max_size=80), demo=st.binary(max_size=80))
-def test_any_bytes_in_a_folder_are_shown(
-    folder: Callable[..., Path], trace: bytes, status: bytes, demo: bytes
+def test_any_bytes_in_a_run_directory_can_be_rendered(
+    directory: Callable[..., Path], trace: bytes, status: bytes, demo: bytes
 ) -> None:
-    view = load_run_view(folder(trace=trace, status=status, demo=demo))
+    view = load_run_view(directory(trace=trace, status=status, demo=demo))
     assert render(view).startswith("<!doctype html>")
-    picture(view, now=1.0)
+    render_status(view, now=1.0)
 
 
 @QUICK
 @example(records=[RoundEnded(at=1.0, round=2**62, void=False, consensus_seconds=1.0)])
 @given(records=st.lists(Records, max_size=8))
-def test_any_records_are_shown_and_never_as_markup(
-    folder: Callable[..., Path], records: list[object]
+def test_any_records_are_rendered_as_text(
+    directory: Callable[..., Path], records: list[object]
 ) -> None:
-    run_dir = folder()
+    run_dir = directory()
     writer = TraceWriter(run_dir / "peers" / "a" / "trace.jsonl")
     for record in records:
         writer.write(record)  # type: ignore[arg-type]
@@ -111,7 +112,7 @@ def test_any_records_are_shown_and_never_as_markup(
     assert text.count("<script>") == 1
     assert text.count("<html") == 1
     stream = StringIO()
-    Console(file=stream, width=100).print(picture(view, now=1.0, total=3))
+    Console(file=stream, width=100).print(render_status(view, now=1.0, total=3))
     with LiveView(run_dir, console=Console(file=stream, width=100)) as live:
         live.refresh()
     assert "\x1b" not in stream.getvalue()
@@ -119,9 +120,10 @@ def test_any_records_are_shown_and_never_as_markup(
 
 @QUICK
 @given(text=st.one_of(st.text(max_size=200), st.binary(max_size=200).map(repr)))
-def test_any_text_that_is_no_request_is_one_error(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"x\.toml: is no request"):
+def test_arbitrary_text_is_rejected_as_a_request(text: str) -> None:
+    with raises(ConfigError, "invalid-request") as caught:
         parse_request(text, "x.toml")
+    assert caught.value.where == "x.toml"
 
 
 COMMANDS = ("status", "report", "verify")
@@ -129,12 +131,12 @@ COMMANDS = ("status", "report", "verify")
 
 @pytest.mark.parametrize("seed", range(12))
 def test_any_run_file_ends_in_a_documented_exit_code(
-    folder: Callable[..., Path], seed: int, capsys: pytest.CaptureFixture[str]
+    directory: Callable[..., Path], seed: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     pieces = ["name", "=", '"', "[members]", "[[members]]", "1", "\n", "port", "{", "é", "\0", "''"]
-    run = "".join(draw.choice(pieces) for _ in range(draw.randint(0, 40))).encode()
-    run_dir = folder(run=run + draw.randbytes(draw.choice([0, 3])))
+    run = "".join(rng.choice(pieces) for _ in range(rng.randint(0, 40))).encode()
+    run_dir = directory(run=run + rng.randbytes(rng.choice([0, 3])))
     for command in COMMANDS:
         code = main([command, str(run_dir), "--json"])
         assert code in (0, 1, 2), capsys.readouterr().err
@@ -172,9 +174,9 @@ def test_ticks_always_span(low: float, spread: float) -> None:
 
 @QUICK
 @given(numbers=st.sets(st.integers(0, 60)))
-def test_a_span_names_exactly_its_rounds(numbers: set[int]) -> None:
+def test_formatted_ranges_cover_exactly_the_given_rounds(numbers: set[int]) -> None:
     found: set[int] = set()
-    for part in filter(None, span(tuple(numbers)).split(", ")):
+    for part in filter(None, format_rounds(tuple(numbers)).split(", ")):
         first, _, last = part.partition("–")
         found |= set(range(int(first), int(last or first) + 1))
     assert found == numbers
@@ -182,7 +184,7 @@ def test_a_span_names_exactly_its_rounds(numbers: set[int]) -> None:
 
 @QUICK
 @given(text=st.text())
-def test_printable_text_steers_no_terminal(text: str) -> None:
+def test_printable_text_has_no_control_characters(text: str) -> None:
     assert printable(text).isprintable()
     assert len(printable(text)) == len(text)
 
@@ -190,8 +192,8 @@ def test_printable_text_steers_no_terminal(text: str) -> None:
 @QUICK
 @given(value=st.floats(0, 1e12))
 def test_durations_and_sizes_have_a_unit(value: float) -> None:
-    assert seconds(value).split()[-1] in {"µs", "ms", "s"}
-    assert size(value).split()[-1] in {"B", "KiB", "MiB", "GiB"}
+    assert format_seconds(value).split()[-1] in {"µs", "ms", "s"}
+    assert format_bytes(value).split()[-1] in {"B", "KiB", "MiB", "GiB"}
 
 
 @QUICK
@@ -209,6 +211,6 @@ def test_a_roster_does_not_depend_on_the_order_of_admission(order: list[str]) ->
     run.check()
     assert [each.name for each in run.members] == ["a", "b", "c", "d", "m"]
     other = SigningKey.derive(bytes(32), "other")
-    stranger = new_member("a", other, SigningKey.derive(bytes(32), "other/v"))
-    with pytest.raises(TorchbftError, match="taken by another key"):
-        with_member(run, stranger, "x")
+    impostor = new_member("a", other, SigningKey.derive(bytes(32), "other/v"))
+    with raises(ConfigError, "name-taken"):
+        with_member(run, impostor, "x")

@@ -1,4 +1,4 @@
-"""Start ranks as ``torchrun`` does, but faster, by forking a process that has imported torch."""
+"""Start ranks as ``torchrun`` does, but quickly, by forking a process that has torch loaded."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Ranks:
     """Runs one job at a time. ``close`` ends the process that the ranks are forked from."""
 
     def __init__(self) -> None:
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        self._socket, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end:
             self._parent = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno())], pass_fds=[theirs.fileno()]
+                [sys.executable, __file__, str(child_end.fileno())], pass_fds=[child_end.fileno()]
             )
         self._socket.settimeout(SECONDS)
 

@@ -1,5 +1,4 @@
-"""What a member does wrong when it joins: one line that names what and where, one that says what
-to do, an exit code, nothing lost, and no process left (issue "the main job", *Bad input*)."""
+"""``torchbft join`` with bad input: one error and one hint, no data lost, no process left."""
 
 from __future__ import annotations
 
@@ -26,143 +25,147 @@ from torchbft.storage.wal import AppendLog
 NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")
 
 SECONDS, PAUSE = 60.0, 0.05
-"""Bound of the wait for a refused node's end, which takes a moment, and between two looks."""
+"""Time limit and polling interval of the wait for a failed node to exit."""
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
 
 
 @dataclass
-class Place:
-    """A member's folder on its machine: the signed run file, and its own keys beside it."""
+class MemberSetup:
+    """One member's run directory, with the signed run file and its own keys."""
 
-    folder: Path
+    directory: Path
     keys: dict[str, PeerKeys]
     run: RunSpec
 
     @property
     def run_file(self) -> Path:
-        return self.folder / "run.toml"
+        return self.directory / "run.toml"
 
     @property
     def peer(self) -> Path:
-        return self.folder / "peers" / "bank-a"
+        return self.directory / "peers" / "bank-a"
 
     def write(self, run: RunSpec) -> None:
-        """Another run file, signed by all."""
+        """Replace the run file with ``run``, signed by all members."""
         for name, keys in self.keys.items():
             run = run.signed(name, keys.identity)
         self.run_file.write_text(dump_run(run))
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory) -> Place:
-    folder = tmp_path_factory.mktemp("original")
-    keys = {name: PeerKeys.create(folder / "all" / name) for name in NAMES}
-    (port,) = free_ports(1)
+def original(tmp_path_factory: pytest.TempPathFactory) -> MemberSetup:
+    directory = tmp_path_factory.mktemp("original")
+    keys = {name: PeerKeys.create(directory / "all" / name) for name in NAMES}
+
     members = tuple(
-        new_member(name, mine.identity, mine.voting, port=port if name == "bank-a" else 9 + number)
-        for number, (name, mine) in enumerate(keys.items())
+        new_member(name, own.identity, own.voting, port=port)
+        for (name, own), port in zip(keys.items(), free_ports(len(keys)), strict=True)
     )
-    bare = RunSpec(name="bad", seed="44" * 32, members=members, training=Training(rounds=2))
-    place = Place(folder, keys, pin_task(bare, "digits"))
-    shutil.copytree(folder / "all" / "bank-a", place.peer)
-    place.write(place.run)
-    return place
+    unsigned = RunSpec(name="bad", seed="44" * 32, members=members, training=Training(rounds=2))
+    setup = MemberSetup(directory, keys, pin_task(unsigned, "digits"))
+    shutil.copytree(directory / "all" / "bank-a", setup.peer)
+    setup.write(setup.run)
+    return setup
 
 
 @pytest.fixture
-def place(original: Place, tmp_path: Path) -> Iterator[Place]:
-    shutil.copytree(original.folder, tmp_path / "mine")
+def setup(original: MemberSetup, tmp_path: Path) -> Iterator[MemberSetup]:
+    shutil.copytree(original.directory, tmp_path / "own")
     threads = torch.get_num_threads()
-    made = Place(tmp_path / "mine", original.keys, original.run)
-    yield made
+    copy = MemberSetup(tmp_path / "own", original.keys, original.run)
+    yield copy
     torch.set_num_threads(threads)
     end = time.monotonic() + SECONDS
-    while lock_holder(made.peer) is not None:
+    while lock_holder(copy.peer) is not None:
         assert time.monotonic() < end, "a node was left behind"
         time.sleep(PAUSE)
 
 
-Refused = Callable[..., str]
+Rejected = Callable[..., str]
 
 
 @pytest.fixture
-def refused(place: Place, capsys: pytest.CaptureFixture[str]) -> Refused:
-    """``refused(2, "--name", "eve")``: join is refused with this code; returns what it said."""
+def rejected(setup: MemberSetup, capsys: pytest.CaptureFixture[str]) -> Rejected:
+    """``rejected(code, *options)`` asserts that join fails with this code, and returns stderr."""
 
-    def join(code: int, *options: object) -> str:
+    def join(code: str, *options: object, exit_code: int = 2) -> str:
         capsys.readouterr()
-        assert main(["join", str(place.run_file), *map(str, options)]) == code
+        assert main(["join", str(setup.run_file), *map(str, options)]) == exit_code
         captured = capsys.readouterr()
         assert captured.out == ""
         lines = captured.err.splitlines()
         assert [line.startswith("error: ") for line in lines].count(True) == 1, captured.err
         assert [line.startswith("hint: ") for line in lines].count(True) == 1, captured.err
+        assert f" [{code}]\n" in captured.err
         assert "Traceback" not in captured.err
         return captured.err
 
     return join
 
 
-def test_an_edited_run_file(place: Place, refused: Refused) -> None:
-    text = place.run_file.read_text()
-    place.run_file.write_text(text.replace("rounds = 2", "rounds = 3"))
-    said = refused(2)
-    assert "0 of 3 needed members signed this content" in said
-    assert "edited after signing" in said
-    assert not (place.peer / "status.json").exists(), "nothing was started"
+def test_an_edited_run_file_is_rejected(setup: MemberSetup, rejected: Rejected) -> None:
+    text = setup.run_file.read_text()
+    setup.run_file.write_text(text.replace("rounds = 2", "rounds = 3"))
+    stderr = rejected("not-signed")
+    assert "0 of the 3" in stderr
+    assert not (setup.peer / "status.json").exists(), "nothing was started"
 
 
-def test_another_task(place: Place, refused: Refused) -> None:
+def test_a_modified_task_is_rejected(setup: MemberSetup, rejected: Rejected) -> None:
     source = Path(digits.__file__).read_text()
-    other = place.folder / "task.py"
+    other = setup.directory / "task.py"
     other.write_text(source.replace("class Digits", "# my own\nclass Digits"))
-    said = refused(2, "--task", f"{other}:Digits")
-    assert "sha256" in said
-    assert not (place.peer / "status.json").exists()
+    stderr = rejected("task-digest-mismatch", "--task", f"{other}:Digits")
+    assert str(other) in stderr
+    assert not (setup.peer / "status.json").exists()
 
 
-def test_another_data_set(place: Place, refused: Refused) -> None:
-    data = msgspec.structs.replace(place.run.data, digest="ab" * 32)
-    place.write(msgspec.structs.replace(place.run, data=data, signatures=()))
-    said = refused(2)
-    assert "its digest is not abababab" in said
-    assert "compare with the others" in said
+@pytest.mark.slow
+def test_a_different_dataset_is_rejected(setup: MemberSetup, rejected: Rejected) -> None:
+    data = msgspec.structs.replace(setup.run.data, digest="ab" * 32)
+    setup.write(msgspec.structs.replace(setup.run, data=data, signatures=()))
+    stderr = rejected("dataset-digest-mismatch")
+    assert "abababab" in stderr
 
 
-def test_a_peer_that_is_not_in_the_roster(place: Place, refused: Refused) -> None:
-    PeerKeys.create(place.folder / "peers" / "eve")
-    said = refused(2, "--name", "eve")
-    assert "'eve' is not in the roster" in said
-    assert "torchbft request" in said
+def test_a_non_member_is_rejected(setup: MemberSetup, rejected: Rejected) -> None:
+    PeerKeys.create(setup.directory / "peers" / "eve")
+    stderr = rejected("unknown-member", "--name", "eve")
+    assert "'eve'" in stderr
+    assert "torchbft request" in stderr
 
 
-def test_a_name_with_somebody_elses_keys(place: Place, refused: Refused) -> None:
-    shutil.rmtree(place.peer)
-    PeerKeys.create(place.peer)
-    said = refused(2)
-    assert f"{place.peer}: the identity key of 'bank-a' is not the one in the roster" in said
+def test_a_members_name_with_other_keys_is_rejected(setup: MemberSetup, rejected: Rejected) -> None:
+    shutil.rmtree(setup.peer)
+    PeerKeys.create(setup.peer)
+    stderr = rejected("key-not-in-roster")
+    assert f"{setup.peer}: " in stderr
+    assert "'bank-a'" in stderr
 
 
-def test_an_occupied_port(place: Place, refused: Refused) -> None:
-    port = place.run.member("bank-a").port
+def test_an_occupied_port_is_reported(setup: MemberSetup, rejected: Rejected) -> None:
+    port = setup.run.member("bank-a").port
     with socket.create_server(("127.0.0.1", port)):
-        said = refused(2)
-    assert f"127.0.0.1:{port}: the port is in use by process " in said
-    assert "--listen" in said
+        stderr = rejected("port-in-use")
+    assert f"127.0.0.1:{port}: " in stderr
+    assert "--listen" in stderr
 
 
-def test_c28_a_damaged_log(place: Place, refused: Refused) -> None:
-    path = place.peer / "blocks.log"
+@pytest.mark.slow
+def test_a_corrupt_log_is_reported_and_not_truncated(
+    setup: MemberSetup, rejected: Rejected
+) -> None:
+    path = setup.peer / "blocks.log"
     log = AppendLog(path)
     for index in range(4):
         log.append(bytes([index]) * 50)
     log.sync()
     log.close()
-    whole = path.read_bytes()
+    intact = path.read_bytes()
     at = 120
-    path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
-    said = refused(4)
-    assert f"{path}: a record is damaged at byte " in said
-    assert "restore this file from a backup" in said
-    assert path.stat().st_size == len(whole)
+    path.write_bytes(intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :])
+    stderr = rejected("node-start-failed", exit_code=4)
+    assert f"{path}: " in stderr
+    assert "at byte " in stderr
+    assert path.stat().st_size == len(intact)

@@ -1,4 +1,4 @@
-"""Whole swarms in processes of their own: what `torchbft demo` promises, on small runs."""
+"""``torchbft demo`` end to end, with real processes and small runs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torchbft.verify.run import verify
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 240
-"""Bound of one swarm on a busy machine; on an idle one it takes a twentieth."""
+"""Time limit of one run. It is about twenty times what an idle machine needs."""
 FLIPS = 24
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
@@ -32,7 +32,7 @@ def demo(out: Path, *options: str) -> tuple[int, dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
+def equivocated(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]]:
     """A run of four peers of which one equivocates."""
     out = tmp_path_factory.mktemp("demo") / "run"
     code, result = demo(
@@ -42,10 +42,21 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, 
     return out, result
 
 
+def test_a_minimal_demo_ends_with_one_model_and_a_verified_ledger(tmp_path: Path) -> None:
+    options = ("--peers", "4", "--byzantine", "1", "--rounds", "2", "--inner-steps", "2")
+    code, result = demo(tmp_path / "run", *options)
+    assert code == 0, result
+    assert (result["honest_finished"], result["rounds_counted"]) == (3, 2)
+    assert result["honest_roots_equal"]
+    assert result["ledger_verified"], result["problems"]
+    assert result["root"][:16] in Path(result["report"]).read_text()
+
+
+@pytest.mark.slow
 def test_honest_peers_end_with_one_model_and_the_equivocator_is_convicted(
-    finished: tuple[Path, dict[str, Any]],
+    equivocated: tuple[Path, dict[str, Any]],
 ) -> None:
-    _, result = finished
+    _, result = equivocated
     assert result["honest_roots_equal"]
     assert result["ledger_verified"], result["problems"]
     assert not result["finalized_wrong"]
@@ -53,7 +64,8 @@ def test_honest_peers_end_with_one_model_and_the_equivocator_is_convicted(
     assert result["accuracy"] > 80
 
 
-def test_c07_a_sign_flipper_is_held_down_and_nobody_honest_is_named(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_sign_flipper_is_down_weighted_and_no_peer_is_proven_faulty(tmp_path: Path) -> None:
     options = ("--peers", "4", "--byzantine", "1", "--rounds", "6", "--attack", "sign_flip")
     code, result = demo(tmp_path / "run", *options)
     assert code == 0, result
@@ -63,7 +75,8 @@ def test_c07_a_sign_flipper_is_held_down_and_nobody_honest_is_named(tmp_path: Pa
     assert result["accuracy"] > 80
 
 
-def test_a_withholder_is_suspected_and_never_named(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_withholder_is_suspected_but_not_proven_faulty(tmp_path: Path) -> None:
     options = ("--peers", "4", "--byzantine", "1", "--rounds", "4", "--attack", "withholder")
     code, result = demo(tmp_path / "run", *options)
     assert code == 0, result
@@ -73,7 +86,8 @@ def test_a_withholder_is_suspected_and_never_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("attack", ["withholder", "nan", "double_voter"])
-def test_beyond_f_the_run_halts_voids_or_convicts_and_finalizes_nothing_wrong(
+@pytest.mark.slow
+def test_more_than_f_attackers_stop_progress_but_cause_no_safety_violation(
     attack: str, tmp_path: Path
 ) -> None:
     options = ("--peers", "4", "--byzantine", "2", "--rounds", "4", "--attack", attack)
@@ -85,26 +99,28 @@ def test_beyond_f_the_run_halts_voids_or_convicts_and_finalizes_nothing_wrong(
     assert set(result["named"]) <= set(result["liars"])
 
 
-def test_any_flipped_byte_of_a_log_or_payload_is_found_and_placed(
-    finished: tuple[Path, dict[str, Any]],
+@pytest.mark.slow
+def test_verify_locates_any_flipped_byte_in_a_log_or_payload(
+    equivocated: tuple[Path, dict[str, Any]],
 ) -> None:
-    out, _ = finished
+    out, _ = equivocated
     assert verify(out).ok
     files = [
         p for p in sorted(out.glob("peers/*/*.log")) if p.stem in ("blocks", "votes", "statements")
     ]
     files += [p for p in sorted(out.glob("peers/*/payloads/*/*")) if p.is_file()]
-    draw = random.Random("flips")
-    for path in draw.sample(files, min(FLIPS, len(files))):
+    rng = random.Random("flips")
+    for path in rng.sample(files, min(FLIPS, len(files))):
         before = path.read_bytes()
-        place = draw.randrange(len(before))
-        path.write_bytes(before[:place] + bytes([before[place] ^ 0x10]) + before[place + 1 :])
+        offset = rng.randrange(len(before))
+        path.write_bytes(before[:offset] + bytes([before[offset] ^ 0x10]) + before[offset + 1 :])
         verdict = verify(out)
         path.write_bytes(before)
-        assert not verdict.ok, f"{path} at {place}"
-        assert any(str(path) in problem.where for problem in verdict.problems), (path, place)
+        assert not verdict.ok, f"{path} at {offset}"
+        assert any(str(path) in problem.where for problem in verdict.problems), (path, offset)
 
 
+@pytest.mark.slow
 def test_killed_peers_return_with_the_same_root_and_sign_nothing_twice() -> None:
     command = [sys.executable, "benchmarks/kill.py", "--kills", "4", "--peers", "4"]
     command += ["--rounds", "15", "--json"]

@@ -1,4 +1,8 @@
-"""Run folders: one of invented traces (five honest peers, a withholder, a poisoner), one proven."""
+"""Fixtures that write run directories.
+
+``make_run`` writes synthetic traces of five honest peers, a withholder and a poisoner. The other
+fixtures write the real logs, payloads and checkpoints of a simulated run.
+"""
 
 import math
 import shutil
@@ -87,12 +91,12 @@ def started(peer: str) -> RunStarted:
 
 
 def outcome(number: int) -> tuple[tuple[str, ...], tuple[Exclusion, ...], dict[str, float]]:
-    """The withholder never opens; every fourth round the poisoner sends NaN, else it is weighed."""
+    """The withholder never reveals. The poisoner is down-weighted, or sends NaN every 4th round."""
     refusals = [Exclusion(WITHHOLDER, "unopened", "committed, did not open")]
     if number % 4 == 3:
         refusals.append(Exclusion(POISONER, "malformed", NAN, "f+1 signed observations"))
-    gone = {refusal.peer for refusal in refusals}
-    accepted = tuple(name for name in NAMES if name not in gone)
+    excluded = {refusal.peer for refusal in refusals}
+    accepted = tuple(name for name in NAMES if name not in excluded)
     honest = [name for name in accepted if name != POISONER]
     weights = {name: 0.98 / len(honest) for name in honest}
     weights |= {POISONER: 0.02} if POISONER in accepted else {}
@@ -123,13 +127,13 @@ def round_records(peer: str, number: int, *, void: bool = False) -> list[Record]
 
 
 def write_peer(run_dir: Path, peer: str, records: list[Record]) -> Path:
-    folder = run_dir / "peers" / peer
-    folder.mkdir(parents=True, exist_ok=True)
-    writer = TraceWriter(folder / "trace.jsonl")
+    directory = run_dir / "peers" / peer
+    directory.mkdir(parents=True, exist_ok=True)
+    writer = TraceWriter(directory / "trace.jsonl")
     for record in records:
         writer.write(record)
     writer.close()
-    return folder / "trace.jsonl"
+    return directory / "trace.jsonl"
 
 
 def peer_records(peer: str, rounds: int, *, void: frozenset[int] = frozenset()) -> list[Record]:
@@ -148,7 +152,7 @@ def peer_records(peer: str, rounds: int, *, void: frozenset[int] = frozenset()) 
 
 @pytest.fixture
 def make_run(tmp_path: Path) -> Callable[..., Path]:
-    """``make_run(rounds=20, void={7})`` writes a run folder and gives its path."""
+    """``make_run(rounds=20, void={7})`` writes a run directory and returns its path."""
 
     def make(rounds: int = 20, *, void: frozenset[int] = frozenset()) -> Path:
         (tmp_path / "run.toml").write_text(dump_run(make_spec(rounds=rounds)))
@@ -159,26 +163,31 @@ def make_run(tmp_path: Path) -> Callable[..., Path]:
     return make
 
 
-# A run folder with real logs: four peers' machines on the simulated network, a tiny model.
+# Real logs: four peers train a tiny model on the simulated network.
 
 VERIFIED = tuple(f"peer-{letter}" for letter in "abcd")
-LIAR = "peer-d"
+ATTACKER = "peer-d"
 
 
 class SimulatedRun:
-    """Hosts ``PbftPeer`` s, does their payloads and models, and writes what a node would.
+    """Simulates four peers, handling their payloads and models as a node would.
 
-    ``spoilt``: rounds in which the liar's payload holds NaN. ``attack``: the agent that the liar's
-    machine is given to. ``away``: so many rounds go by before that peer, honest then, comes and
-    copies the agreed state. ``engine``: what the run file names; ``write`` has the blocks as that
-    would have left them, though the simulated ledger ordered them.
+    Args:
+        rounds: Number of rounds.
+        nan_rounds: Rounds in which the attacker's payload contains NaN.
+        attack: Name of the protocol attack that the attacker runs.
+        seed: Seed of the model and the network.
+        engine: The engine in the run file. PBFT always orders the blocks, but ``write`` stores
+            them in this engine's format.
+        away: If positive, the fourth peer is honest, joins after this many rounds, and fetches
+            the agreed state.
     """
 
     def __init__(
-        self, rounds: int = 3, *, spoilt: tuple[int, ...] = (), attack: str = "", seed: int = 1,
+        self, rounds: int = 3, *, nan_rounds: tuple[int, ...] = (), attack: str = "", seed: int = 1,
         engine: str = "embedded", away: int = 0,
     ) -> None:  # fmt: skip
-        self.spoilt = spoilt
+        self.nan_rounds = nan_rounds
         self.away = away
         self.held: dict[str, set[bytes]] = {name: set() for name in VERIFIED}
         self.copies: list[AgreedState] = []
@@ -222,7 +231,7 @@ class SimulatedRun:
     def _build(self, name: PeerId, records: Records) -> PbftPeer:
         secret = sha256("test/secret", name.encode())
         make: Any = PbftPeer
-        if name == LIAR and self.attack:
+        if name == ATTACKER and self.attack:
             make = peer_builder(registry.get(self.attack), seed=bytes(32), liars=[name])
         machine = make(self.spec, name, self.voting[name], secret, records)
         self.machines[name] = machine
@@ -242,7 +251,7 @@ class SimulatedRun:
             self.cluster.feed(PeerId(name), genesis)
 
     def _finished(self) -> bool:
-        honest = [m for name, m in self.machines.items() if name != LIAR or self.away]
+        honest = [m for name, m in self.machines.items() if name != ATTACKER or self.away]
         phases = {machine.application.state.phase for machine in honest}
         return phases == {LedgerPhase.FINISHED}
 
@@ -263,17 +272,17 @@ class SimulatedRun:
                 return [(0.001, self._advanced(peer, effect))]
             case interface.CatchUp():
                 kept = [s for s in self.states.values() if s.root() == effect.root]
-                if kept:  # else nobody has it any more, and a later one is asked for
+                if kept:  # otherwise no peer still has it, and a later one will be requested
                     self.states[peer] = kept[0]
                     self.copies.append(kept[0])
                     return [(0.001, interface.StateAdvanced(effect.round, effect.root))]
         return []
 
     def _trained(self, peer: PeerId, number: int) -> object:
-        spread = torch.Generator().manual_seed(1000 * number + VERIFIED.index(peer))
+        generator = torch.Generator().manual_seed(1000 * number + VERIFIED.index(peer))
         layout, state = self.start.layout, self.states[peer]
-        parameters = torch.randn(layout.parameter_count, generator=spread)
-        if peer == LIAR and number in self.spoilt:
+        parameters = torch.randn(layout.parameter_count, generator=generator)
+        if peer == ATTACKER and number in self.nan_rounds:
             parameters[3] = math.nan
         update = Update(parameters, state.float_buffers_B, state.int_buffers_I)
         payload, _ = self.recipe.codec.encode(update)
@@ -306,34 +315,34 @@ class SimulatedRun:
         return interface.StateAdvanced(effect.round, after.root())
 
     def write(self, run_dir: Path) -> Path:
-        """Everything as a node leaves it."""
+        """Write the files that real nodes would have left, and return ``run_dir``."""
         (run_dir / "run.toml").write_text(dump_run(self.spec))
         for name in VERIFIED:
-            folder = run_dir / "peers" / name
-            folder.mkdir(parents=True)
+            directory = run_dir / "peers" / name
+            directory.mkdir(parents=True)
             for log, records in self.cluster.nodes[PeerId(name)].disk.read().items():
-                written = AppendLog(folder / f"{log}.log")
+                written = AppendLog(directory / f"{log}.log")
                 for record in records:
                     written.append(record)
                 written.close()
             if self.engine == "cometbft":
-                self._reordered(folder)
-            self.start.save(folder / START)
+                self._replace_logs_with_chain(directory)
+            self.start.save(directory / START)
             for root in self.held[name]:
                 payload = self.payloads[root]
-                path = folder / "payloads" / str(self.rounds[root]) / root.hex()
+                path = directory / "payloads" / str(self.rounds[root]) / root.hex()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(payload)
-            CheckpointStore(folder / "checkpoints").save(
+            CheckpointStore(directory / "checkpoints").save(
                 Round(self.states[name].round), self.states[name].encode()
             )
         for state in self.copies:
-            kept = CheckpointStore(run_dir / "peers" / LIAR / "checkpoints")
+            kept = CheckpointStore(run_dir / "peers" / ATTACKER / "checkpoints")
             kept.save(Round(state.round), state.encode())
         return run_dir
 
     def chain(self, peer: str = "peer-a") -> ChainBuilder:
-        """The same blocks as CometBFT would have made them, signed by all four."""
+        """Rebuild a peer's blocks in CometBFT's format, signed by all four validators."""
         application = create_application(self.spec)
         maker = ChainBuilder(
             chain_genesis(self.spec, application.info().last_app_hash), self.voting.values()
@@ -342,11 +351,11 @@ class SimulatedRun:
         maker.drive(application, [decode_finalized(record).block.txs for record in records])
         return maker
 
-    def _reordered(self, folder: Path) -> None:
-        """Replace the embedded ledger's logs by the follower's."""
+    def _replace_logs_with_chain(self, directory: Path) -> None:
+        """Replace the embedded ledger's logs with a log of CometBFT blocks."""
         for name in ("blocks.log", "votes.log"):
-            (folder / name).unlink()
-        written = AppendLog(folder / CHAIN_LOG)
+            (directory / name).unlink()
+        written = AppendLog(directory / CHAIN_LOG)
         for record in self.chain().records:
             written.append(encode(record))
         written.close()
@@ -354,34 +363,34 @@ class SimulatedRun:
 
 @pytest.fixture(scope="session")
 def ordered_run(tmp_path_factory: pytest.TempPathFactory) -> tuple[SimulatedRun, Path]:
-    """The same as ``proven`` under CometBFT: the run and its folder; do not change it."""
-    run = SimulatedRun(3, spoilt=(1,), engine="cometbft")
+    """Like ``proven``, but on CometBFT. Returns the run and its directory. Do not modify."""
+    run = SimulatedRun(3, nan_rounds=(1,), engine="cometbft")
     run.run()
     return run, run.write(tmp_path_factory.mktemp("ordered"))
 
 
 @pytest.fixture(scope="session")
 def proven(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A finished run of four peers and three rounds; do not change it (see ``copied``)."""
-    run = SimulatedRun(3, spoilt=(1,))
+    """A finished run of four peers and three rounds. Do not modify; use ``copied``."""
+    run = SimulatedRun(3, nan_rounds=(1,))
     run.run()
     return run.write(tmp_path_factory.mktemp("proven"))
 
 
 @pytest.fixture(scope="session")
 def away(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a peer alone that missed the first of 5 rounds; do not change it."""
+    """A run directory with only the peer that missed the first 2 of 5 rounds. Do not modify."""
     run = SimulatedRun(5, away=2)
     run.run()
-    folder = run.write(tmp_path_factory.mktemp("away"))
+    directory = run.write(tmp_path_factory.mktemp("away"))
     for name in VERIFIED[:3]:
-        shutil.rmtree(folder / "peers" / name)
-    return folder
+        shutil.rmtree(directory / "peers" / name)
+    return directory
 
 
 @pytest.fixture
 def attacked(tmp_path: Path) -> Callable[[str], Path]:
-    """``attacked("equivocator")``: a finished run in which one of four peers did that."""
+    """``attacked("equivocator")`` writes a finished run in which one of four peers attacks so."""
 
     def make(attack: str) -> Path:
         run = SimulatedRun(3, attack=attack)

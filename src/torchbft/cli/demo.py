@@ -156,7 +156,7 @@ def choose_attackers(names: Sequence[PeerId], byzantine: int, seed: int) -> tupl
     """Select ``byzantine`` of the peers by ``seed``. Raises ConfigError if there are too few."""
     if byzantine > len(names):
         what = f"must be at most --peers ({len(names)}), got {byzantine}"
-        raise ConfigError(what, code="too-many-attackers", where="--byzantine")
+        raise ConfigError(what, code="too-many-byzantine", where="--byzantine")
     # Changing this seed string would change which peers attack in every published result.
     return tuple(sorted(random.Random(f"liars/{seed}").sample(list(names), byzantine)))
 

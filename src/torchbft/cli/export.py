@@ -90,14 +90,14 @@ def export(
     print_result(result, as_json=as_json, text=text)
 
 
-def _common_config(folders: list[Path]) -> ModelConfig | None:
+def _common_config(directories: list[Path]) -> ModelConfig | None:
     """Return the config that most members stored. Unlike the weights, it is not signed."""
     from torchbft.pytorch.model_config import load_model_config
 
     configs = []
-    for folder in folders:
+    for directory in directories:
         try:
-            if (config := load_model_config(folder)) is not None:
+            if (config := load_model_config(directory)) is not None:
                 configs.append(config)
         except DecodeError as error:
             print_status(f"warning: {error}")

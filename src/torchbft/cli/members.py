@@ -123,7 +123,9 @@ def _removal(name: str) -> Remove:
     try:
         return Remove(msgspec.convert(name, wire.Name))
     except msgspec.ValidationError:
-        raise ConfigError(f"{name!r} is not a valid member name", code="invalid-name") from None
+        raise ConfigError(
+            f"{name!r} is not a valid member name", code="invalid-peer-name"
+        ) from None
 
 
 def _admission(run: RunSpec, path: str) -> Admit:
@@ -133,7 +135,7 @@ def _admission(run: RunSpec, path: str) -> Admit:
     if run.ledger.kind == "cometbft" and not member.ledger_id:
         raise ConfigError(
             f"{member.name!r} has no ledger_id, which CometBFT requires",
-            code="missing-ledger-id",
+            code="ledger-id",
             where=path,
             hint="ask the member to run torchbft init and torchbft request again",
         )

@@ -1,6 +1,8 @@
-"""The program as a function: arguments in, exit code, stdout and stderr out."""
+"""Fixtures that run the command line in this process."""
 
 import json
+import re
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,14 +10,15 @@ from typing import Any
 
 import pytest
 
-import torchbft.cli.output as output
+from run_directories import away, copied, proven  # noqa: F401
+from torchbft.cli import output
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 
 
 @dataclass(frozen=True)
-class Ran:
-    """What a command left."""
+class CommandResult:
+    """The exit code, stdout and stderr of a command."""
 
     code: int
     out: str
@@ -25,47 +28,65 @@ class Ran:
     def data(self) -> Any:
         return json.loads(self.out)
 
+    def assert_error(self, error_code: str, *values: object, exit_code: int = 2) -> None:
+        """Assert a clean failure with this error code, whose message mentions all ``values``."""
+        assert (self.code, self.out) == (exit_code, ""), self.err
+        assert re.findall(r"(?m)^error: .+ \[([a-z0-9-]+)\]$", self.err) == [error_code], self.err
+        assert "Traceback" not in self.err
+        assert [value for value in values if str(value) not in self.err] == [], self.err
 
-Torchbft = Callable[..., Ran]
+
+Torchbft = Callable[..., CommandResult]
 
 
 @pytest.fixture
 def torchbft(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Torchbft:
-    """``torchbft("init", "--name", "a")`` runs the program in this process. What it says of being
-    slow is left out: that depends on the machine."""
-    monkeypatch.setattr(output, "SILENCE_SECONDS", 3600.0)
+    """Run a command, as in ``torchbft("init", "--name", "a")``."""
+    monkeypatch.setattr(output, "SLOW_SECONDS", 3600.0)  # these messages depend on the machine
 
-    def run(*arguments: object) -> Ran:
+    def run(*arguments: object) -> CommandResult:
         capsys.readouterr()
         code = main([str(argument) for argument in arguments])
         captured = capsys.readouterr()
-        return Ran(int(code), captured.out, captured.err)
+        return CommandResult(int(code), captured.out, captured.err)
 
     return run
 
 
+def create_members(torchbft: Torchbft, root: Path, count: int) -> None:
+    first, *others = (root / f"lab-{index}" / "run.toml" for index in range(count))
+    for file, port in zip((first, *others), free_ports(count), strict=True):
+        file.parent.mkdir()
+        if file != first:
+            shutil.copy(first, file)
+        assert torchbft("init", file, "--name", file.parent.name, "--port", port).code == 0
+        if file != first:
+            request = torchbft("request", file, "--json").data["request"]
+            assert torchbft("admit", first, request).code == 0
+    for file in others:
+        shutil.copy(first, file)
+        assert torchbft("admit", file).code == 0
+    assert torchbft("admit", first, *others).code == 0
+
+
+@pytest.fixture(scope="session")
+def member_templates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Cache of the ``members`` fixture, with one subdirectory per member count."""
+    return tmp_path_factory.mktemp("members")
+
+
 @pytest.fixture
-def members(torchbft: Torchbft, tmp_path: Path) -> Callable[[int], list[Path]]:
-    """``members(4)`` makes run files of n members, each in its own folder, all signed."""
+def members(
+    torchbft: Torchbft, tmp_path: Path, member_templates: Path
+) -> Callable[[int], list[Path]]:
+    """``members(n)`` returns the run files of n members. The first has everyone's signature."""
 
     def make(count: int) -> list[Path]:
-        names = [f"lab-{index}" for index in range(count)]
-        folders = [tmp_path / name for name in names]
-        first = folders[0] / "run.toml"
-        for index, (name, folder) in enumerate(zip(names, folders, strict=True)):
-            folder.mkdir()
-            if index:
-                (folder / "run.toml").write_bytes(first.read_bytes())
-            (port,) = free_ports(1)
-            assert torchbft("init", folder / "run.toml", "--name", name, "--port", port).code == 0
-            if index:
-                asked = torchbft("request", folder / "run.toml", "--json").data["request"]
-                assert torchbft("admit", first, asked).code == 0
-        for folder in folders[1:]:
-            (folder / "run.toml").write_bytes(first.read_bytes())
-            assert torchbft("admit", folder / "run.toml").code == 0
-        copies = [folder / "run.toml" for folder in folders[1:]]
-        assert torchbft("admit", first, *copies).code == 0
-        return [folder / "run.toml" for folder in folders]
+        template = member_templates / str(count)
+        if not template.exists():
+            template.mkdir()
+            create_members(torchbft, template, count)
+        shutil.copytree(template, tmp_path, dirs_exist_ok=True)
+        return [tmp_path / f"lab-{index}" / "run.toml" for index in range(count)]
 
     return make

@@ -1,4 +1,4 @@
-"""``torchbft calibrate``: a small model, measured with several threads, batches and precisions."""
+"""``torchbft calibrate`` on a small model."""
 
 import json
 from collections.abc import Callable
@@ -11,7 +11,8 @@ from torchbft.bench import calibration
 from torchbft.tensors.verification.tolerance import Tolerance
 
 
-def test_the_command_measures_a_model_and_writes_the_file(
+@pytest.mark.slow
+def test_the_tolerance_separates_honest_workers_from_cheats(
     torchbft: Callable[..., Any], tmp_path: Path
 ) -> None:
     path = tmp_path / "run" / "distance.json"
@@ -19,21 +20,30 @@ def test_the_command_measures_a_model_and_writes_the_file(
     ran = torchbft("calibrate", "distance", *options, "--json")
     assert ran.code == 0, ran.err
     rows = {row["distance"]: row for row in json.loads(ran.out)["distances"]}
-    kept = Tolerance.load(path)
-    assert kept.distance == "relative_l2"
-    assert 0 < rows["relative_l2"]["honest"] < kept.epsilon < min(kept.measured["lies"].values())
-    assert kept.measured["task"] == "digits"
-    assert torchbft("calibrate", "speed").code == 2
-    assert torchbft("calibrate", "distance", "--dtypes", "float8").code == 2
+    tolerance = Tolerance.load(path)
+    assert tolerance.distance == "relative_l2"
+    assert (
+        0
+        < rows["relative_l2"]["honest"]
+        < tolerance.epsilon
+        < min(tolerance.measured["lies"].values())
+    )
+    assert tolerance.measured["task"] == "digits"
 
 
-def test_a_process_that_dies_without_a_word_is_told(
+@pytest.mark.parametrize(
+    "arguments", [("speed",), ("distance", "--dtypes", "float8"), ("distance", "--distance", "l7")]
+)
+def test_an_unknown_choice_is_rejected(torchbft: Callable[..., Any], arguments: list[str]) -> None:
+    torchbft("calibrate", *arguments).assert_error("invalid-choice", arguments[-1])
+
+
+def test_a_crashed_measurement_process_is_reported_with_its_exit_code(
     torchbft: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dying = tmp_path / "dying.py"
-    dying.write_text("import os\nos.kill(os.getpid(), 4)\n")  # as on an unknown instruction
+    dying.write_text("import os\nos.kill(os.getpid(), 4)\n")  # SIGILL
     monkeypatch.setattr(calibration, "__name__", "dying")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     ran = torchbft("calibrate", "distance", "--samples", "2", "--steps", "1")
-    assert ran.code != 0
-    assert "does not run with vectors 'default': exit code -4" in ran.err
+    ran.assert_error("measurement-failed", "default", "-4")

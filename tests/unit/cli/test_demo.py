@@ -1,9 +1,8 @@
-"""The demo: who lies and how they are armed, and what is made of the honest peers' records."""
+"""``torchbft demo``: choosing and installing attackers, and assessing the outcome."""
 
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -12,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-import typer
 
+from checks import raises
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary, HonestWitness
 from torchbft.attacks.declaration import Knowledge
@@ -21,22 +20,24 @@ from torchbft.attacks.gradient.view import VectorAttack
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.cli import demo as module
 from torchbft.cli.demo import (
-    References,
-    accused,
     choose_attackers,
-    final_accuracy,
-    finalized_wrong,
-    halted_because,
+    format_summary,
     install_attack,
-    judge,
-    known_rule,
-    raise_for,
     run_demo,
-    summary,
     train_undefended,
 )
+from torchbft.cli.finetuning import DIVERGED_LOSS
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run
-from torchbft.primitives import telemetry as trace
+from torchbft.cli.outcome import (
+    References,
+    assess_run,
+    final_accuracy,
+    flagged_peers,
+    halt_reason,
+    has_safety_violation,
+    outcome_exit_code,
+)
+from torchbft.primitives import telemetry
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
@@ -51,11 +52,13 @@ from torchbft.verify.logs import LogRecord
 from torchbft.verify.replay import PbftChain
 
 NAMES = tuple(PeerId(f"peer-{number}") for number in range(1, 8))
-LIARS = (NAMES[1], NAMES[4])
-HONEST = tuple(name for name in NAMES if name not in LIARS)
+ATTACKERS = (NAMES[1], NAMES[4])
+HONEST = tuple(name for name in NAMES if name not in ATTACKERS)
 ROOT, OTHER_ROOT = "aa" * 32, "bb" * 32
-VECTORS = [name for name, kind in attacks.known().items() if issubclass(kind, VectorAttack)]
-AGENTS = [name for name, kind in attacks.known().items() if issubclass(kind, Agent)]
+GRADIENT_ATTACKS = [
+    name for name, kind in attacks.known().items() if issubclass(kind, VectorAttack)
+]
+PROTOCOL_ATTACKS = [name for name, kind in attacks.known().items() if issubclass(kind, Agent)]
 
 
 def key_of(name: str) -> SigningKey:
@@ -75,44 +78,45 @@ RUN = RunSpec(
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> LocalRun:
-    """Seven peers whose task is not needed."""
+    """A local run of seven peers, without a task."""
     return LocalRun(SwarmPlan(out=tmp_path / "run", peers=7, seed=3), RUN, None, {})  # type: ignore[arg-type]
 
 
-# --- who lies -------------------------------------------------------------------------------------
+# Choosing the attackers
 
 
 @pytest.mark.parametrize("byzantine", [0, 1, 2, 7])
-def test_the_seed_draws_the_liars(byzantine: int) -> None:
-    drawn = choose_attackers(NAMES, byzantine, 5)
-    assert drawn == choose_attackers(NAMES, byzantine, 5)
-    assert list(drawn) == sorted(set(drawn))
-    assert len(drawn) == byzantine
-    assert set(drawn) <= set(NAMES)
+def test_the_seed_determines_the_attackers(byzantine: int) -> None:
+    chosen = choose_attackers(NAMES, byzantine, 5)
+    assert chosen == choose_attackers(NAMES, byzantine, 5)
+    assert list(chosen) == sorted(set(chosen))
+    assert len(chosen) == byzantine
+    assert set(chosen) <= set(NAMES)
 
 
-def test_other_seeds_draw_others_and_anyone_may_be_drawn() -> None:
-    drawn = [choose_attackers(NAMES, 2, seed) for seed in range(60)]
-    assert len(set(drawn)) > 10
-    assert {name for pair in drawn for name in pair} == set(NAMES)
+def test_any_peer_can_be_chosen_as_an_attacker() -> None:
+    chosen = [choose_attackers(NAMES, 2, seed) for seed in range(60)]
+    assert len(set(chosen)) > 10
+    assert {name for pair in chosen for name in pair} == set(NAMES)
 
 
-def test_more_liars_than_peers_are_refused() -> None:
-    with pytest.raises(ConfigError, match="8 of 7 peers cannot lie") as refused:
+def test_more_attackers_than_peers_are_rejected() -> None:
+    with raises(ConfigError, "too-many-byzantine") as caught:
         choose_attackers(NAMES, 8, 0)
-    assert refused.value.where == "--byzantine"
+    assert caught.value.where == "--byzantine"
+    assert "8" in caught.value.what
 
 
-# --- arming ---------------------------------------------------------------------------------------
+# Installing the attack
 
 
 @pytest.fixture
-def armed(swarm: LocalRun) -> Iterator[Callable[..., tuple[LocalRun, Any]]]:
-    """``armed("sign_flip")``: the swarm with its liars' attack, and the oracle if there is one."""
+def install(swarm: LocalRun) -> Iterator[Callable[..., tuple[LocalRun, Any]]]:
+    """``install("sign_flip")`` installs an attack, and returns the run and its oracle, if any."""
     oracles: list[Any] = []
 
     def make(attack: str, strength: float | None = None) -> tuple[LocalRun, Any]:
-        oracles.append(install_attack(swarm, attack, LIARS, strength))
+        oracles.append(install_attack(swarm, attack, ATTACKERS, strength))
         return swarm, oracles[-1]
 
     yield make
@@ -121,49 +125,49 @@ def armed(swarm: LocalRun) -> Iterator[Callable[..., tuple[LocalRun, Any]]]:
             oracle.close()
 
 
-Armed = Callable[..., tuple[LocalRun, Any]]
+Install = Callable[..., tuple[LocalRun, Any]]
 
 
-@pytest.mark.parametrize("attack", VECTORS)
-def test_a_vector_attack_sits_in_the_liars_trainers(armed: Armed, attack: str) -> None:
-    swarm, oracle = armed(attack)
+@pytest.mark.parametrize("attack", GRADIENT_ATTACKS)
+def test_a_gradient_attack_is_installed_in_the_trainers(install: Install, attack: str) -> None:
+    swarm, oracle = install(attack)
     assert swarm.builds == {}
-    liars = {name: hook for name, hook in swarm.hooks.items() if isinstance(hook, Adversary)}
-    assert tuple(sorted(liars)) == LIARS
+    attackers = {name: hook for name, hook in swarm.hooks.items() if isinstance(hook, Adversary)}
+    assert tuple(sorted(attackers)) == ATTACKERS
     kind = attacks.get(attack)
-    assert all(type(hook.attack) is kind for hook in liars.values())
-    omniscient = any(hook.attack.knowledge is Knowledge.OMNISCIENT for hook in liars.values())
+    assert all(type(hook.attack) is kind for hook in attackers.values())
+    omniscient = any(hook.attack.knowledge is Knowledge.OMNISCIENT for hook in attackers.values())
     witnesses = {name for name, hook in swarm.hooks.items() if isinstance(hook, HonestWitness)}
     assert witnesses == (set(HONEST) if omniscient else set())
     assert (oracle is not None) == omniscient
 
 
-def test_some_attacks_are_omniscient_and_some_are_not(armed: Armed) -> None:
-    """So that both sides of the test above are met."""
-    knowing = {armed(attack)[1] is not None for attack in VECTORS}
-    assert knowing == {True, False}
+def test_some_attacks_are_omniscient_and_some_are_not(install: Install) -> None:
+    """Ensures that the test above exercises both branches."""
+    is_omniscient = {install(attack)[1] is not None for attack in GRADIENT_ATTACKS}
+    assert is_omniscient == {True, False}
 
 
-def test_liars_differ_in_their_randomness_and_runs_in_theirs(armed: Armed) -> None:
+def test_attacker_seeds_differ_by_peer_and_by_run(install: Install) -> None:
     def seeds(swarm: LocalRun) -> set[bytes]:
-        return {swarm.hooks[name]._seed for name in LIARS}  # type: ignore[attr-defined]
+        return {swarm.hooks[name]._seed for name in ATTACKERS}  # type: ignore[attr-defined]
 
-    swarm, _ = armed("gaussian")
+    swarm, _ = install("gaussian")
     first = seeds(swarm)
     swarm.plan = replace(swarm.plan, seed=4)
-    armed("gaussian")
+    install("gaussian")
     assert len(first | seeds(swarm)) == 4
 
 
-def test_the_strength_is_the_one_asked_for(armed: Armed) -> None:
-    swarm, _ = armed("sign_flip", 2.5)
-    assert {swarm.hooks[name].attack.strength for name in LIARS} == {2.5}  # type: ignore[attr-defined]
+def test_the_strength_is_passed_to_the_attack(install: Install) -> None:
+    swarm, _ = install("sign_flip", 2.5)
+    assert {swarm.hooks[name].attack.strength for name in ATTACKERS} == {2.5}  # type: ignore[attr-defined]
 
 
-def test_an_omniscient_liar_is_given_the_honest_updates_and_that_is_said(
-    armed: Armed, capsys: pytest.CaptureFixture[str]
+def test_an_omniscient_attack_gets_an_oracle_and_prints_a_note(
+    install: Install, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    _, oracle = armed("alie")
+    _, oracle = install("alie")
     assert "outside the protocol" in capsys.readouterr().err.replace("\n", " ")
     assert oracle.folder.is_dir()
     assert oracle.honest == HONEST
@@ -171,75 +175,77 @@ def test_an_omniscient_liar_is_given_the_honest_updates_and_that_is_said(
     assert oracle._read(0, HONEST[0], 3) is not None
 
 
-@pytest.mark.parametrize("attack", AGENTS)
-def test_an_agent_sits_in_the_liars_nodes(armed: Armed, attack: str) -> None:
-    swarm, oracle = armed(attack)
+@pytest.mark.parametrize("attack", PROTOCOL_ATTACKS)
+def test_a_protocol_attack_is_installed_in_the_nodes(install: Install, attack: str) -> None:
+    swarm, oracle = install(attack)
     assert oracle is None
     assert swarm.hooks == {}
-    assert tuple(sorted(swarm.builds)) == LIARS
+    assert tuple(sorted(swarm.builds)) == ATTACKERS
     secret = sha256("secret", b"x")
-    made: Any = swarm.builds[LIARS[0]](RUN, LIARS[0], key_of(LIARS[0]), secret, {})
-    assert (made.me, made.victims) == (LIARS[0], HONEST)
+    made: Any = swarm.builds[ATTACKERS[0]](RUN, ATTACKERS[0], key_of(ATTACKERS[0]), secret, {})
+    assert (made.me, made.victims) == (ATTACKERS[0], HONEST)
     assert type(made) is attacks.get(attack)
 
 
-def test_an_attack_that_nobody_knows_is_refused_and_arms_nobody(
-    armed: Armed, swarm: LocalRun
+def test_an_unknown_attack_is_rejected_and_installs_nothing(
+    install: Install, swarm: LocalRun
 ) -> None:
-    with pytest.raises(ConfigError, match="no attack is named 'telepathy'") as refused:
-        armed("telepathy")
-    assert "sign_flip" in refused.value.hint
+    with raises(ConfigError, "unknown-attack") as caught:
+        install("telepathy")
+    assert "'telepathy'" in caught.value.what
+    assert "sign_flip" in caught.value.hint
     assert not swarm.hooks
     assert not swarm.builds
 
 
-def test_an_attack_of_neither_kind_is_refused(
+def test_an_unsupported_kind_of_attack_is_rejected(
     swarm: LocalRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attacks, "get", lambda name: attacks.Attack)
-    with pytest.raises(ConfigError, match="neither a vector nor an agent"):
-        install_attack(swarm, "sign_flip", LIARS, None)
+    with raises(ConfigError, "unsupported-attack"):
+        install_attack(swarm, "sign_flip", ATTACKERS, None)
 
 
-def test_a_liar_knows_the_rule_of_the_swarm_and_its_f(swarm: LocalRun) -> None:
+def test_an_attacker_knows_the_rule_and_its_f(install: Install) -> None:
     updates_ND = torch.randn(7, 5, generator=torch.Generator().manual_seed(1))
     rule = aggregation.get("nnm+trimmed_mean")
-    guessed_D = known_rule(swarm)(updates_ND)
+    swarm, _ = install("sign_flip")
+    guessed_D = swarm.hooks[ATTACKERS[0]]._rule(updates_ND)  # type: ignore[attr-defined]
     torch.testing.assert_close(guessed_D, rule(updates_ND, 2))
-    assert not torch.allclose(guessed_D, rule(updates_ND, 0)), "f would not matter"
+    assert not torch.allclose(guessed_D, rule(updates_ND, 0)), "the result must depend on f"
 
 
-# --- hand-made records ----------------------------------------------------------------------------
+# Synthetic trace records
 
 
-Records = dict[PeerId, list[trace.TraceRecord]]
+Records = dict[PeerId, list[telemetry.TraceRecord]]
 
 
-def peer(name: PeerId, *records: trace.TraceRecord) -> PeerView:
+def peer(name: PeerId, *records: telemetry.TraceRecord) -> PeerView:
     made = PeerView(name)
     for record in records:
         made.add(record)
     return made
 
 
-def started(f: int = 2) -> trace.RunStarted:
-    return trace.RunStarted(
+def started(f: int = 2) -> telemetry.RunStarted:
+    return telemetry.RunStarted(
         at=0.0, peer="", run_id="", name="demo", members=NAMES, validators=7, contributors=7, f=f,
         quorum=5, rule="", codec="", engine="", inner_steps=1, batch_size=1, encrypted=True,
         parameters=1, machine="", versions={},
     )  # fmt: skip
 
 
-def told(accused_: PeerId, *, named: bool = False, fault: str = "late") -> trace.Accused:
-    return trace.Accused(at=0.0, peer=accused_, fault=fault, round=0, named=named, reason="x")
+def accusation(accused: PeerId, *, named: bool = False, fault: str = "late") -> telemetry.Accused:
+    return telemetry.Accused(at=0.0, peer=accused, fault=fault, round=0, named=named, reason="x")
 
 
-def rooted(number: int, root: str, **fields: Any) -> trace.RoundEnded:
-    return trace.RoundEnded(at=0.0, round=number, void=not root, root=root, **fields)
+def round_ended(number: int, root: str, **fields: Any) -> telemetry.RoundEnded:
+    return telemetry.RoundEnded(at=0.0, round=number, void=not root, root=root, **fields)
 
 
-def measured(number: int, accuracy: float | None) -> trace.Evaluated:
-    return trace.Evaluated(at=0.0, round=number, loss=1.0, accuracy=accuracy)
+def evaluated(number: int, accuracy: float | None) -> telemetry.Evaluated:
+    return telemetry.Evaluated(at=0.0, round=number, loss=1.0, accuracy=accuracy)
 
 
 def view_of(records: Records) -> RunView:
@@ -248,15 +254,15 @@ def view_of(records: Records) -> RunView:
 
 
 def verdict(*problems: str, convicted: tuple[str, ...] = (), blocks: int = 9) -> Verdict:
-    found = tuple(Problem("blocks.log", what) for what in problems)
-    return Verdict({"blocks": blocks}, found, convicted=convicted)
+    result = tuple(Problem("blocks.log", what) for what in problems)
+    return Verdict({"blocks": blocks}, result, convicted=convicted)
 
 
-# --- who is accused -------------------------------------------------------------------------------
+# Flagged peers
 
 
-def test_nobody_is_accused_where_nobody_tells() -> None:
-    assert accused(view_of({}), verdict(), HONEST) == {
+def test_no_peer_is_flagged_without_accusations() -> None:
+    assert flagged_peers(view_of({}), verdict(), HONEST) == {
         "named": [],
         "suspected": [],
         "down_weighted": [],
@@ -266,159 +272,166 @@ def test_nobody_is_accused_where_nobody_tells() -> None:
 @pytest.mark.parametrize(("accusers", "listed"), [(1, False), (2, False), (3, True), (5, True)])
 @pytest.mark.parametrize("named", [True, False])
 def test_it_takes_f_plus_1_honest_accusers(accusers: int, listed: bool, named: bool) -> None:
-    records: Records = {name: [told(LIARS[0], named=named)] for name in HONEST[:accusers]}
-    found = accused(view_of(records), verdict(), HONEST)
-    assert found["named"] == ([LIARS[0]] if listed and named else [])
-    assert found["suspected"] == ([LIARS[0]] if listed and not named else [])
+    records: Records = {name: [accusation(ATTACKERS[0], named=named)] for name in HONEST[:accusers]}
+    result = flagged_peers(view_of(records), verdict(), HONEST)
+    assert result["named"] == ([ATTACKERS[0]] if listed and named else [])
+    assert result["suspected"] == ([ATTACKERS[0]] if listed and not named else [])
 
 
-def test_liars_cannot_get_an_honest_peer_listed() -> None:
-    """f liars and f honest peers who are mistaken: not f+1 honest ones."""
+def test_attackers_cannot_get_an_honest_peer_flagged() -> None:
+    """f attackers and f mistaken honest peers are still fewer than f+1 honest accusers."""
     victim = HONEST[0]
-    accusers = (*LIARS, *HONEST[1:3])
-    records: Records = {name: [told(victim, named=True)] for name in accusers}
-    found = accused(view_of(records), verdict(), HONEST)
-    assert found["named"] == found["suspected"] == []
+    accusers = (*ATTACKERS, *HONEST[1:3])
+    records: Records = {name: [accusation(victim, named=True)] for name in accusers}
+    result = flagged_peers(view_of(records), verdict(), HONEST)
+    assert result["named"] == result["suspected"] == []
 
 
-def test_the_accused_own_trace_and_repetitions_do_not_count() -> None:
+def test_self_accusations_and_repetitions_do_not_count() -> None:
     victim = HONEST[0]
-    records: Records = {name: [told(victim)] * 3 for name in HONEST[:3]}
-    assert accused(view_of(records), verdict(), HONEST)["suspected"] == []
+    records: Records = {name: [accusation(victim)] * 3 for name in HONEST[:3]}
+    assert flagged_peers(view_of(records), verdict(), HONEST)["suspected"] == []
 
 
 def test_different_faults_do_not_add_up() -> None:
     faults = zip(HONEST[:4], ("late", "late", "absent", "absent"), strict=True)
-    records: Records = {name: [told(LIARS[0], fault=fault)] for name, fault in faults}
-    assert accused(view_of(records), verdict(), HONEST)["suspected"] == []
+    records: Records = {name: [accusation(ATTACKERS[0], fault=fault)] for name, fault in faults}
+    assert flagged_peers(view_of(records), verdict(), HONEST)["suspected"] == []
 
 
-def test_who_is_named_is_not_suspected_as_well() -> None:
+def test_a_proven_faulty_peer_is_not_also_suspected() -> None:
     records: Records = {
-        name: [told(LIARS[0]), told(LIARS[0], named=True, fault="equivocation")] for name in HONEST
+        name: [accusation(ATTACKERS[0]), accusation(ATTACKERS[0], named=True, fault="equivocation")]
+        for name in HONEST
     }
-    found = accused(view_of(records), verdict(), HONEST)
-    assert (found["named"], found["suspected"]) == ([LIARS[0]], [])
+    result = flagged_peers(view_of(records), verdict(), HONEST)
+    assert (result["named"], result["suspected"]) == ([ATTACKERS[0]], [])
 
 
-def test_who_is_convicted_on_the_ledger_is_named_without_any_trace() -> None:
-    found = accused(view_of({}), verdict(convicted=(LIARS[1],)), HONEST)
-    assert found["named"] == [LIARS[1]]
+def test_a_conviction_on_the_ledger_needs_no_accusations() -> None:
+    result = flagged_peers(view_of({}), verdict(convicted=(ATTACKERS[1],)), HONEST)
+    assert result["named"] == [ATTACKERS[1]]
 
 
-def test_a_demo_with_fewer_honest_peers_than_f_plus_1_hears_all_of_them() -> None:
-    records: Records = {name: [told(LIARS[0])] for name in HONEST[:2]}
-    assert accused(view_of(records), verdict(), HONEST[:2])["suspected"] == [LIARS[0]]
+def test_with_fewer_than_f_plus_1_honest_peers_all_of_them_suffice() -> None:
+    records: Records = {name: [accusation(ATTACKERS[0])] for name in HONEST[:2]}
+    assert flagged_peers(view_of(records), verdict(), HONEST[:2])["suspected"] == [ATTACKERS[0]]
 
 
-def test_down_weighted_is_who_gets_less_than_half_a_share_on_average() -> None:
-    weights = {name: 1 / 7 for name in NAMES} | {LIARS[0]: 0.05, LIARS[1]: 0.06}
-    heavier = {**weights, LIARS[1]: 0.14}
-    rounds: list[trace.TraceRecord] = [
-        rooted(number, ROOT, accepted=NAMES, weights=shares)
+def test_down_weighted_means_less_than_half_an_equal_weight_on_average() -> None:
+    weights = {name: 1 / 7 for name in NAMES} | {ATTACKERS[0]: 0.05, ATTACKERS[1]: 0.06}
+    heavier = {**weights, ATTACKERS[1]: 0.14}
+    rounds: list[telemetry.TraceRecord] = [
+        round_ended(number, ROOT, accepted=NAMES, weights=shares)
         for number, shares in enumerate((weights, heavier))
     ]
-    found = accused(view_of(dict.fromkeys(NAMES, rounds)), verdict(), HONEST)
-    assert found["down_weighted"] == [LIARS[0]]
-    assert found["named"] == found["suspected"] == []
+    result = flagged_peers(view_of(dict.fromkeys(NAMES, rounds)), verdict(), HONEST)
+    assert result["down_weighted"] == [ATTACKERS[0]]
+    assert result["named"] == result["suspected"] == []
 
 
-# --- what they agreed on --------------------------------------------------------------------------
+# Safety violations and accuracy
 
 
-def test_honest_peers_with_one_root_a_round_agreed() -> None:
-    same: list[trace.TraceRecord] = [rooted(0, ROOT), rooted(1, ""), rooted(2, OTHER_ROOT)]
+def test_equal_roots_in_every_round_are_not_a_violation() -> None:
+    same: list[telemetry.TraceRecord] = [
+        round_ended(0, ROOT),
+        round_ended(1, ""),
+        round_ended(2, OTHER_ROOT),
+    ]
     view = view_of(dict.fromkeys(HONEST, same))
-    assert not finalized_wrong(verdict(), view, HONEST)
+    assert not has_safety_violation(verdict(), view, HONEST)
 
 
 def test_a_forked_pair_of_roots_is_reported() -> None:
-    records: Records = {name: [rooted(0, ROOT), rooted(1, ROOT)] for name in HONEST}
-    records[HONEST[3]] = [rooted(0, ROOT), rooted(1, OTHER_ROOT)]
-    assert finalized_wrong(verdict(), view_of(records), HONEST)
+    records: Records = {name: [round_ended(0, ROOT), round_ended(1, ROOT)] for name in HONEST}
+    records[HONEST[3]] = [round_ended(0, ROOT), round_ended(1, OTHER_ROOT)]
+    assert has_safety_violation(verdict(), view_of(records), HONEST)
 
 
-def test_what_a_liar_writes_and_what_is_not_signed_is_no_fork() -> None:
-    records: Records = {name: [rooted(0, ROOT)] for name in HONEST}
-    records[HONEST[0]] = [rooted(0, "")]
-    records[LIARS[0]] = [rooted(0, OTHER_ROOT)]
-    assert not finalized_wrong(verdict(), view_of(records), HONEST)
-    assert finalized_wrong(verdict(), view_of(records), (*HONEST, LIARS[0]))
+def test_an_attackers_root_or_a_void_round_is_not_a_fork() -> None:
+    records: Records = {name: [round_ended(0, ROOT)] for name in HONEST}
+    records[HONEST[0]] = [round_ended(0, "")]
+    records[ATTACKERS[0]] = [round_ended(0, OTHER_ROOT)]
+    assert not has_safety_violation(verdict(), view_of(records), HONEST)
+    assert has_safety_violation(verdict(), view_of(records), (*HONEST, ATTACKERS[0]))
 
 
-def test_an_honest_peer_without_a_folder_is_no_fork() -> None:
+def test_a_missing_trace_is_not_a_fork() -> None:
     view = RunView(Path("nowhere"), {}, spec=RUN)
-    assert not finalized_wrong(verdict(), view, HONEST)
+    assert not has_safety_violation(verdict(), view, HONEST)
 
 
 @pytest.mark.parametrize("forked", [True, False])
 def test_two_certified_blocks_that_the_verifier_finds_are_reported(forked: bool) -> None:
-    puppets, findings = ScriptedValidators(4), Findings()
-    sets = SimpleNamespace(at=lambda height: puppets.validators, follow=lambda block: None)
-    chain = PbftChain(puppets.run_id, sets, findings)
-    blocks = [puppets.block(b"a"), puppets.block(b"b" if forked else b"a")]
+    validators, findings = ScriptedValidators(4), Findings()
+    sets = SimpleNamespace(at=lambda height: validators.validators, follow=lambda block: None)
+    chain = PbftChain(validators.run_id, sets, findings)
+    blocks = [validators.block(b"a"), validators.block(b"b" if forked else b"a")]
     for number, block in enumerate(blocks):
-        chain.add([LogRecord(f"peer-{number}", encode(puppets.finalized(block)))])
+        chain.add([LogRecord(f"peer-{number}", encode(validators.finalized(block)))])
     chain.convict([])
-    found = Verdict({"blocks": 1}, tuple(findings.problems))
-    assert found.ok == (not forked)
-    assert finalized_wrong(found, view_of({}), HONEST) == forked
+    result = Verdict({"blocks": 1}, tuple(findings.problems))
+    assert result.ok == (not forked)
+    assert has_safety_violation(result, view_of({}), HONEST) == forked
 
 
-def test_other_problems_of_a_log_are_no_fork() -> None:
-    assert not finalized_wrong(verdict("a torn record", "is no record"), view_of({}), HONEST)
+def test_other_verifier_problems_are_not_a_fork() -> None:
+    assert not has_safety_violation(verdict("a torn record", "is no record"), view_of({}), HONEST)
 
 
-def test_the_accuracy_is_the_last_round_s_in_percent() -> None:
-    records: Records = {name: [measured(3, 0.9), measured(2, 0.5)] for name in HONEST}
+def test_accuracy_is_taken_from_the_last_round() -> None:
+    records: Records = {name: [evaluated(3, 0.9), evaluated(2, 0.5)] for name in HONEST}
     assert final_accuracy(view_of(records), HONEST) == pytest.approx(90.0)
 
 
-def test_the_accuracy_is_the_median_of_those_who_finished() -> None:
+def test_accuracy_is_the_median_over_finished_peers() -> None:
     values = (0.1, 0.9, 0.8, None, 0.7)
     pairs = zip(HONEST, values, strict=True)
-    view = view_of({name: [measured(0, value)] for name, value in pairs})
+    view = view_of({name: [evaluated(0, value)] for name, value in pairs})
     assert final_accuracy(view, HONEST[1:]) == pytest.approx(80.0)
     assert final_accuracy(view, HONEST[3:4]) is None
     assert final_accuracy(view, ()) is None
     assert final_accuracy(view_of({}), HONEST) is None
 
 
-def test_the_reason_of_a_halt_is_an_honest_peer_s() -> None:
-    def end(status: str, reason: str) -> list[trace.TraceRecord]:
-        return [trace.RunEnded(at=1.0, status=status, reason=reason)]
+def test_the_halt_reason_comes_from_an_honest_peer() -> None:
+    def end(status: str, reason: str) -> list[telemetry.TraceRecord]:
+        return [telemetry.RunEnded(at=1.0, status=status, reason=reason)]
 
-    records = {LIARS[0]: end("halted", "a lie"), HONEST[1]: end("finished", "")}
-    assert halted_because(view_of(records), HONEST) == ""
+    records = {ATTACKERS[0]: end("halted", "a false reason"), HONEST[1]: end("finished", "")}
+    assert halt_reason(view_of(records), HONEST) == ""
     records[HONEST[3]] = end("halted", "no quorum")
-    assert halted_because(view_of(records), HONEST) == "no quorum"
-    assert halted_because(RunView(Path("nowhere"), {}), HONEST) == ""
+    assert halt_reason(view_of(records), HONEST) == "no quorum"
+    assert halt_reason(RunView(Path("nowhere"), {}), HONEST) == ""
 
 
-# --- the judgement --------------------------------------------------------------------------------
+# The assessment
 
 
 @pytest.fixture
-def left(swarm: LocalRun) -> Callable[..., dict[str, Any]]:
-    """``left({peer: root})``: the judgement of a folder whose honest peers ended so."""
+def assess(swarm: LocalRun) -> Callable[..., dict[str, Any]]:
+    """``assess({peer: root})`` assesses a run in which these peers ended with these roots."""
     swarm.plan.out.mkdir()
     (swarm.plan.out / "run.toml").write_text(dump_run(RUN))
     for name in NAMES:
         swarm.folder(name).mkdir(parents=True)
-    proof = Verdict({"blocks": 4}, rounds=(_counted(0, True), _counted(1, False)))
+    verification = Verdict({"blocks": 4}, rounds=(_counted(0, True), _counted(1, False)))
 
     def make(
         roots: dict[PeerId, str | None], references: References | None = None
     ) -> dict[str, Any]:
         for name, root in roots.items():
-            writer = trace.TraceWriter(swarm.folder(name) / "trace.jsonl")
+            writer = telemetry.TraceWriter(swarm.folder(name) / "trace.jsonl")
             writer.write(started())
-            writer.write(measured(1, 0.5))
+            writer.write(evaluated(1, 0.5))
             if root is not None:
-                writer.write(trace.RunEnded(at=2.0, status="finished", rounds=2, root=root))
+                writer.write(telemetry.RunEnded(at=2.0, status="finished", rounds=2, root=root))
             writer.close()
             (swarm.folder(name) / "status.json").write_text('{"phase": "finished"}')
-        return judge(swarm, {"attack": "alie"}, LIARS, "finished", references, proof)
+        return assess_run(
+            swarm, {"attack": "alie"}, ATTACKERS, "finished", references, verification
+        )
 
     return make
 
@@ -427,11 +440,11 @@ def _counted(number: int, counts: bool) -> VerifiedRound:
     return VerifiedRound(number, not counts, "", (), ())
 
 
-Left = Callable[..., dict[str, Any]]
+Assess = Callable[..., dict[str, Any]]
 
 
-def test_a_run_whose_honest_peers_end_alike_is_judged_so(left: Left) -> None:
-    result = left(dict.fromkeys(HONEST, ROOT))
+def test_honest_peers_with_the_same_final_root_pass(assess: Assess) -> None:
+    result = assess(dict.fromkeys(HONEST, ROOT))
     assert result["attack"] == "alie"
     assert (result["honest_finished"], result["honest_roots_equal"]) == (5, True)
     assert (result["root"], result["ledger_verified"]) == (ROOT, True)
@@ -445,33 +458,33 @@ def test_a_run_whose_honest_peers_end_alike_is_judged_so(left: Left) -> None:
     [{HONEST[0]: OTHER_ROOT}, {HONEST[0]: ""}, {HONEST[0]: None}, dict.fromkeys(HONEST, "")],
     ids=["another root", "no root", "no end", "no roots at all"],
 )
-def test_ends_that_differ_or_are_missing_are_not_equal(
-    left: Left, changed: dict[PeerId, str | None]
+def test_different_or_missing_final_roots_fail(
+    assess: Assess, changed: dict[PeerId, str | None]
 ) -> None:
-    result = left({**dict.fromkeys(HONEST, ROOT), **changed})
+    result = assess({**dict.fromkeys(HONEST, ROOT), **changed})
     assert result["honest_finished"] == 5
     assert not result["honest_roots_equal"]
 
 
-def test_an_honest_peer_that_did_not_finish_is_not_equal(left: Left) -> None:
-    result = left(dict.fromkeys(HONEST[1:], ROOT))
+def test_an_unfinished_honest_peer_fails_the_root_check(assess: Assess) -> None:
+    result = assess(dict.fromkeys(HONEST[1:], ROOT))
     assert (result["honest_finished"], result["honest_roots_equal"]) == (4, False)
 
 
-def test_what_liars_end_with_does_not_matter(left: Left) -> None:
-    roots = {**dict.fromkeys(HONEST, ROOT), **dict.fromkeys(LIARS, OTHER_ROOT)}
-    assert left(roots)["honest_roots_equal"]
+def test_the_attackers_final_roots_are_ignored(assess: Assess) -> None:
+    roots = {**dict.fromkeys(HONEST, ROOT), **dict.fromkeys(ATTACKERS, OTHER_ROOT)}
+    assert assess(roots)["honest_roots_equal"]
 
 
-def test_the_gap_is_to_the_trusted_mean_in_points(left: Left) -> None:
-    result = left(dict.fromkeys(HONEST, ROOT), References(58.0, 57.0, None))
+def test_the_gap_is_measured_against_the_baseline_without_attack(assess: Assess) -> None:
+    result = assess(dict.fromkeys(HONEST, ROOT), References(58.0, 57.0, None))
     assert result["gap"] == pytest.approx(8.0)
     assert (result["honest_only_accuracy"], result["undefended_accuracy"]) == (57.0, None)
 
 
 RESULT = {
     "peers": 7,
-    "liars": list(LIARS),
+    "liars": list(ATTACKERS),
     "attack": "alie",
     "status": "finished",
     "halted_because": "",
@@ -484,7 +497,7 @@ RESULT = {
     "honest_only_accuracy": 95.5,
     "undefended_accuracy": None,
     "named": [],
-    "suspected": [LIARS[0]],
+    "suspected": [ATTACKERS[0]],
     "down_weighted": [],
     "rounds_counted": 40,
     "rounds_void": 0,
@@ -497,7 +510,7 @@ RESULT = {
 @pytest.mark.parametrize(
     ("changed", "code"),
     [
-        ({}, None),
+        ({}, 0),
         ({"status": "halted"}, 3),
         ({"status": "timed out"}, 3),
         ({"status": "stopped"}, 3),
@@ -507,31 +520,52 @@ RESULT = {
         ({"status": "halted", "ledger_verified": False}, 3),
         ({"finalized_wrong": True}, 1),
         ({"finalized_wrong": True, "status": "halted"}, 1),
-        ({"rounds_void": 3, "suspected": list(HONEST)}, None),
+        ({"rounds_void": 3, "suspected": list(HONEST)}, 0),
     ],
 )
-def test_the_exit_code_is_the_outcome_s(changed: dict[str, Any], code: int | None) -> None:
-    if code is None:
-        raise_for({**RESULT, **changed})
-        return
-    with pytest.raises(typer.Exit) as ended:
-        raise_for({**RESULT, **changed})
-    assert ended.value.exit_code == code
+def test_the_exit_code_follows_the_outcome(changed: dict[str, Any], code: int) -> None:
+    assert outcome_exit_code({**RESULT, **changed}) == code
 
 
-def test_the_summary_tells_the_outcome() -> None:
-    text = summary(RESULT)
-    assert "7 peers; liars: peer-2, peer-5 (alie); finished\n" in text
-    assert f"the same model: yes (root {ROOT[:16]}…)" in text
-    assert "log verified offline: yes" in text
-    assert "accuracy 95.2 %; trusted mean 96.0 %" in text
-    assert "without defence –" in text
-    assert "named: nobody; suspected: peer-2; down-weighted: nobody" in text
-    assert "40 counted, 0 void; 12.5 s for the swarm, 20.0 s in all" in text
-    assert "DIFFERENT" not in text
+def summary_rows(result: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the lines of the summary by label, with runs of spaces collapsed."""
+    rows: dict[str, list[str]] = {}
+    for line in format_summary(result).splitlines():
+        if label := line[:17].strip(": "):
+            values = rows[label] = []
+        values.append(" ".join(line[17:].split()))
+    return rows
 
 
-def test_the_summary_does_not_hide_what_went_wrong() -> None:
+def test_the_summary_shows_the_outcome() -> None:
+    assert summary_rows(RESULT) == {
+        "status": ["finished"],
+        "rounds": ["40 counted, 0 void"],
+        "peers": ["7; Byzantine: peer-2, peer-5 (alie)"],
+        "accuracy": [
+            "95.2 % torchbft",
+            "96.0 % plain mean, no attack",
+            "95.5 % plain mean, honest peers only",
+        ],
+        "same model": [f"yes, on all honest peers (root {ROOT[:16]}…)"],
+        "ledger verified": ["yes"],
+        "proven faulty": ["none"],
+        "suspected": ["peer-2"],
+        "down-weighted": ["none"],
+        "time": ["12.5 s for the run, 20.0 s in total"],
+        "report": ["run/report.html"],
+    }
+
+
+def test_the_summary_of_a_fine_tuning_run_compares_losses() -> None:
+    losses = {"loss": 3.25, "loss_before": 4.5, "undefended_loss": DIVERGED_LOSS}
+    sizes = {"payload_bytes": 1000, "trainable_bytes": 4000, "folder": "run"}
+    rows = summary_rows(RESULT | losses | sizes)
+    assert [line.split()[0] for line in rows["held-out loss"]] == ["3.250", "diverged", "4.500"]
+    assert rows["get the adapter"] == ["torchbft export run"]
+
+
+def test_the_summary_shows_failures() -> None:
     bad = {
         **RESULT,
         "liars": [],
@@ -542,68 +576,67 @@ def test_the_summary_does_not_hide_what_went_wrong() -> None:
         "ledger_verified": False,
         "finalized_wrong": True,
     }
-    text = summary(bad)
-    assert "liars: nobody (alie); halted: no quorum" in text
-    assert "the same model: NO\n" in text
-    assert "log verified offline: NO" in text
-    assert "honest peers agreed on DIFFERENT things" in text
+    rows = summary_rows(bad)
+    assert (rows["status"], rows["peers"]) == (["halted: no quorum"], ["7; Byzantine: none"])
+    assert rows["same model"] == rows["ledger verified"] == ["NO"]
+    assert "SAFETY FAILURE" in rows
     without = {k: v for k, v in RESULT.items() if not k.endswith("_accuracy")}
-    assert "trusted mean –; honest peers alone –" in summary(without)
+    assert summary_rows(without)["accuracy"] == ["95.2 % torchbft"]
 
 
-# --- the whole, without processes -----------------------------------------------------------------
+# run_demo, without processes
 
 
 @pytest.fixture
 def staged(swarm: LocalRun, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """``run_demo`` without processes, verifier and page; what it did in order."""
-    done: list[Any] = []
+    """Stub out the processes, the verifier and the report. Returns the steps taken, in order."""
+    steps: list[Any] = []
     (swarm.plan.out / "peers").mkdir(parents=True)
 
     def create(plan: SwarmPlan) -> LocalRun:
-        done.append("create")
+        steps.append("create")
         return swarm
 
     def run(local: LocalRun, judged: list[PeerId], *, seconds: float, quiet: bool) -> Any:
-        assert seconds == module.DEMO_SECONDS
-        liars = tuple(name for name in local.names if name not in judged)
-        done.append(("swarm", liars, json.loads((local.plan.out / "demo.json").read_bytes())))
+        assert seconds == module.TIME_LIMIT_SECONDS
+        attackers = tuple(name for name in local.names if name not in judged)
+        steps.append(("swarm", attackers, json.loads((local.plan.out / "demo.json").read_bytes())))
         return "finished", 1.0
 
     def judged(
-        local: LocalRun, facts: Any, liars: Any, status: str, known: Any, proof: Verdict
+        local: LocalRun, facts: Any, attackers: Any, status: str, known: Any, verification: Verdict
     ) -> dict[str, Any]:
-        done.append(("judge", status, known, proof))
+        steps.append(("judge", status, known, verification))
         return {**facts, "status": status}
 
     def verified(folder: Path) -> Verdict:
-        done.append("verify")
+        steps.append("verify")
         return verdict()
 
-    def render(view: RunView, proof: Verdict) -> str:
-        done.append(("page", proof, view.demo["swarm_seconds"]))
+    def render(view: RunView, verification: Verdict) -> str:
+        steps.append(("page", verification, view.demo["swarm_seconds"]))
         return "the page"
 
     monkeypatch.setattr(module, "create_local_run", create)
     monkeypatch.setattr(module, "run_swarm", run)
-    monkeypatch.setattr(module, "judge", judged)
+    monkeypatch.setattr(module, "assess_run", judged)
     monkeypatch.setattr("torchbft.verify.run.verify", verified)
     monkeypatch.setattr("torchbft.report.html.render", render)
-    return done
+    return steps
 
 
-def test_a_demo_writes_what_it_is_before_and_what_came_of_it_after(
+def test_demo_json_has_the_settings_during_the_run_and_the_result_after(
     swarm: LocalRun, staged: list[Any]
 ) -> None:
     known = References(1.0, 2.0, None)
     result = run_demo(swarm.plan, "label-flip", 2, known=known, quiet=True)
-    liars = choose_attackers(NAMES, 2, swarm.plan.seed)
-    created, (_, lying, before), proven, judged, page = staged
-    assert (created, proven) == ("create", "verify"), "and verified once, for both that use it"
+    attackers = choose_attackers(NAMES, 2, swarm.plan.seed)
+    created, (_, excluded, before), proven, judged, page = staged
+    assert (created, proven) == ("create", "verify"), "the run is verified only once"
     assert (judged, page) == (("judge", "finished", known, verdict()), ("page", verdict(), 1.0))
     assert (swarm.plan.out / "report.html").read_text() == "the page"
-    assert lying == liars
-    assert (before["attack"], before["liars"]) == ("label-flip", list(liars))
+    assert excluded == attackers
+    assert (before["attack"], before["liars"]) == ("label-flip", list(attackers))
     assert before["oracle"] is False
     assert "status" not in before
     assert json.loads((swarm.plan.out / "demo.json").read_bytes()) == result
@@ -611,7 +644,7 @@ def test_a_demo_writes_what_it_is_before_and_what_came_of_it_after(
 
 
 @pytest.mark.parametrize(("attack", "byzantine"), [("none", 2), ("", 2), ("alie", 0)])
-def test_a_demo_without_liars_arms_nobody(
+def test_a_demo_without_attackers_installs_nothing(
     swarm: LocalRun, staged: list[Any], attack: str, byzantine: int
 ) -> None:
     result = run_demo(swarm.plan, attack, byzantine, references=False)
@@ -621,7 +654,7 @@ def test_a_demo_without_liars_arms_nobody(
 
 
 @pytest.mark.parametrize(("attack", "byzantine"), [("telepathy", 2), ("sign_flip", 8)])
-def test_a_demo_that_cannot_be_makes_nothing(
+def test_an_invalid_demo_creates_nothing(
     swarm: LocalRun, staged: list[Any], attack: str, byzantine: int
 ) -> None:
     with pytest.raises(ConfigError):
@@ -629,73 +662,75 @@ def test_a_demo_that_cannot_be_makes_nothing(
     assert staged == []
 
 
-def test_control_c_ends_the_demo_and_removes_the_oracle(
+def test_ctrl_c_ends_the_demo_and_removes_the_oracle(
     swarm: LocalRun, staged: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folders: list[Path] = []
+    directories: list[Path] = []
 
     def stopped(local: LocalRun, judged: Any, **options: Any) -> tuple[str, float]:
-        folders.extend(
+        directories.extend(
             hook._oracle.folder for hook in local.hooks.values() if isinstance(hook, HonestWitness)
         )
-        assert all(folder.is_dir() for folder in folders)
+        assert all(folder.is_dir() for folder in directories)
         return "stopped", 1.0
 
     monkeypatch.setattr(module, "run_swarm", stopped)
     with pytest.raises(KeyboardInterrupt):
         run_demo(swarm.plan, "alie", 2)
     assert staged == ["create"], "nothing is compared, verified or reported"
-    assert folders
-    assert not any(folder.exists() for folder in folders)
+    assert directories
+    assert not any(folder.exists() for folder in directories)
 
 
 @pytest.mark.parametrize(
     ("attack", "trains"),
     [("alie", True), ("label_flip", True), ("withholder", False), ("none", False)],
 )
-def test_only_a_vector_attack_has_an_undefended_reference(
+def test_only_a_gradient_attack_has_an_undefended_baseline(
     swarm: LocalRun, attack: str, trains: bool
 ) -> None:
-    asked: list[dict[str, Any]] = []
+    calls: list[dict[str, Any]] = []
 
     def percent(**options: Any) -> float:
-        asked.append(options)
+        calls.append(options)
         return 12.5
 
-    liars = () if attack == "none" else LIARS
-    found = train_undefended(swarm, attack, liars, None, percent)
-    assert found == (12.5 if trains else None)
-    assert [sorted(options["liars"]) for options in asked] == ([sorted(LIARS)] if trains else [])
-    assert all(options["checks"] is False for options in asked)
-    assert all((options["publish"] is not None) == (attack == "alie") for options in asked)
+    attackers = () if attack == "none" else ATTACKERS
+    result = train_undefended(swarm, attack, attackers, None, percent)
+    assert result == (12.5 if trains else None)
+    assert [sorted(options["liars"]) for options in calls] == (
+        [sorted(ATTACKERS)] if trains else []
+    )
+    assert all(options["checks"] is False for options in calls)
+    assert all((options["publish"] is not None) == (attack == "alie") for options in calls)
 
 
-# --- the command ----------------------------------------------------------------------------------
+# The command
 
 Torchbft = Callable[..., Any]
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What the command asks of ``run_demo``."""
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Record the calls of ``run_demo``."""
     calls: list[Any] = []
 
     def run(*given: Any, **options: Any) -> dict[str, Any]:
         calls.append((given, options))
-        return {**RESULT, "at": time.monotonic()}
+        return RESULT
 
     monkeypatch.setattr(module, "run_demo", run)
     return calls
 
 
-def test_options_become_a_plan(torchbft: Torchbft, asked: list[Any], tmp_path: Path) -> None:
+def test_options_become_a_plan(torchbft: Torchbft, calls: list[Any], tmp_path: Path) -> None:
     ran = torchbft(
         "demo", "--data", "kjv", "--attack", "alie", "--byzantine", 1, "--peers", 5, "--rounds", 3,
         "--inner-steps", 4, "--seed", 9, "--strength", 1.5, "--rule", "median", "--codec", "int8",
         "--alpha", 0.5, "--no-encrypt", "--no-references", "--out", tmp_path / "x", "--json",
     )  # fmt: skip
     assert ran.code == 0
-    ((plan, attack, byzantine), options) = asked[0]
+    ((plan, attack, byzantine), options) = calls[0]
     assert plan == SwarmPlan(
         out=tmp_path / "x", task="kjv", peers=5, seed=9, rounds=3, inner_steps=4, rule="median",
         codec="int8", encrypt=False, alpha=0.5,
@@ -705,42 +740,40 @@ def test_options_become_a_plan(torchbft: Torchbft, asked: list[Any], tmp_path: P
     assert ran.data["root"] == ROOT
 
 
-def test_without_json_people_read_the_summary(torchbft: Torchbft, asked: list[Any]) -> None:
-    assert torchbft("demo").out == summary(RESULT) + "\n"
+def test_the_summary_is_printed_without_json(torchbft: Torchbft, calls: list[Any]) -> None:
+    assert torchbft("demo").out == format_summary(RESULT) + "\n"
 
 
-def test_an_attack_that_is_not_known_costs_no_folder(
-    torchbft: Torchbft, asked: list[Any], tmp_path: Path
+def test_an_unknown_attack_leaves_the_directory_untouched(
+    torchbft: Torchbft, calls: list[Any], tmp_path: Path
 ) -> None:
     (tmp_path / "run.toml").touch()
     ran = torchbft("demo", "--out", tmp_path, "--force", "--attack", "sign-flop")
-    assert ran.code == 2
-    assert "sign_flip, ipm" in ran.err, "the values are listed"
+    ran.assert_error("unknown-attack", "sign-flop", "sign_flip")
     assert (tmp_path / "run.toml").exists()
-    assert asked == []
+    assert calls == []
 
 
 @pytest.mark.parametrize("arguments", [("--ledger", "raft"), ("--peers", 0), ("--rounds", 0),
                                        ("--byzantine", -1), ("--seed", -1)])  # fmt: skip
-def test_what_cannot_be_asked_is_one_line(
-    torchbft: Torchbft, asked: list[Any], arguments: tuple[object, ...]
+def test_invalid_options_print_one_error_and_a_hint(
+    torchbft: Torchbft, calls: list[Any], arguments: tuple[object, ...]
 ) -> None:
     ran = torchbft("demo", *arguments)
     assert ran.code == 2
     assert [line.split(":")[0] for line in ran.err.splitlines()] == ["error", "hint"]
-    assert asked == []
+    assert calls == []
 
 
-def test_an_engine_that_is_not_installed_costs_no_folder(
-    torchbft: Torchbft, asked: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_missing_engine_leaves_the_directory_untouched(
+    torchbft: Torchbft, calls: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "run.toml").touch()
     monkeypatch.setenv("TORCHBFT_COMETBFT", str(tmp_path / "nowhere"))
     ran = torchbft("demo", "--out", tmp_path, "--force", "--ledger", "cometbft")
-    assert ran.code == 2
-    assert "make cometbft" in ran.err
+    ran.assert_error("cometbft-unreadable", "make cometbft")
     assert (tmp_path / "run.toml").exists()
-    assert asked == []
+    assert calls == []
 
 
 def test_force_replaces_an_old_demo_and_nothing_else(tmp_path: Path) -> None:
@@ -748,8 +781,8 @@ def test_force_replaces_an_old_demo_and_nothing_else(tmp_path: Path) -> None:
     create_local_run(plan)
     (plan.out / "kept").touch()
     forced = replace(plan, replace=True)
-    with pytest.raises(ConfigError, match="holds a run already"):
-        create_local_run(forced)  # it may be a member's
+    with raises(ConfigError, "run-exists"):
+        create_local_run(forced)  # without demo.json, it could be a real member's run
     (plan.out / "demo.json").touch()
     for wrong in (plan, replace(forced, task="nowhere.py:Task")):
         with pytest.raises(ConfigError):

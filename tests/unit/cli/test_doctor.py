@@ -1,4 +1,4 @@
-"""doctor finds what would keep a member from taking part, names it, and says what to do."""
+"""``doctor`` finds what would keep a member from joining, and suggests a fix."""
 
 import os
 import socket
@@ -11,24 +11,27 @@ import msgspec
 import pytest
 
 import torchbft.cli.doctor as doctor
-from torchbft.cli.doctor import clock, examine, reachability
+from torchbft.cli.doctor import check_clock, check_reachability, run_checks
 from torchbft.cometbft import binary
 from torchbft.cometbft.genesis import chain_id
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.privval.sign_state import SignState, state_path
-from torchbft.net import clock_skew as clocks
+from torchbft.net import clock_skew
 from torchbft.net.clock_skew import ClockReading
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
-from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.keys import SigningKey, load_key
 from torchbft.primitives.runspec import (
+    Aggregation,
     Ledger,
     Member,
+    Task,
     connection_key,
     dump_run,
     load_run,
     new_member,
 )
+from torchbft.primitives.telemetry import Notice, TraceWriter
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.wal import AppendLog
 
@@ -42,24 +45,29 @@ def free_port() -> int:
 
 @pytest.fixture
 def run_file(torchbft: Torchbft, tmp_path: Path, free_port: int) -> Path:
-    """A run of one, whose port is free."""
+    """A run with one member, whose port is free."""
     file = tmp_path / "run.toml"
     assert torchbft("init", file, "--name", "a", "--port", free_port).code == 0
     return file
 
 
 def states(file: Path, **options: str) -> dict[str, str]:
-    return {finding.check: finding.state for finding in examine(file, **options)}
+    return {result.check: result.state for result in run_checks(file, **options)}
 
 
-def finding(file: Path, check: str, **options: str) -> doctor.Finding:
-    return next(f for f in examine(file, **options) if f.check == check)
+def result_of(file: Path, check: str, **options: str) -> doctor.CheckResult:
+    return next(f for f in run_checks(file, **options) if f.check == check)
+
+
+def assert_failed(result: doctor.CheckResult, code: str, *values: object) -> None:
+    """Assert that a check failed with this error code, and that it mentions all ``values``."""
+    assert (result.state, result.detail.rpartition(" ")[2]) == ("fail", f"[{code}]"), result
+    assert all(str(value) in str(result) for value in values), result
+    assert result.hint
 
 
 def edit(file: Path, **fields: object) -> None:
     """Change the run file and let its only member sign it again."""
-    from torchbft.primitives.keys import load_key
-
     run = msgspec.structs.replace(load_run(file), signatures=(), **fields)
     key = load_key(file.parent / "peers" / "a" / "identity.key")
     file.write_text(dump_run(run.signed("a", key)))
@@ -69,13 +77,13 @@ def test_a_healthy_member_passes(torchbft: Torchbft, run_file: Path, free_port: 
     ran = torchbft("doctor", run_file, "--json")
     assert ran.code == 0, ran.out
     assert ran.data["ok"] is True
-    found = {item["check"]: item["state"] for item in ran.data["findings"]}
+    result = {item["check"]: item["state"] for item in ran.data["findings"]}
     expected = {"run file", "signatures", "rule", "keys", f"port {free_port}", "clock", "versions"}
-    assert expected <= set(found)
-    assert set(found.values()) == {"ok"}
+    assert expected <= set(result)
+    assert set(result.values()) == {"ok"}
 
 
-def test_words_for_people(torchbft: Torchbft, run_file: Path) -> None:
+def test_text_output_has_one_line_per_check(torchbft: Torchbft, run_file: Path) -> None:
     out = torchbft("doctor", run_file).out
     assert "ok    run file: 'run', id " in out
     assert "GiB free" in out
@@ -85,65 +93,62 @@ def test_an_edited_run_file_fails(torchbft: Torchbft, run_file: Path) -> None:
     run_file.write_text(run_file.read_text().replace("rounds = 40", "rounds = 400"))
     ran = torchbft("doctor", run_file)
     assert ran.code == 1
-    assert "fail  signatures: run file 'run': 0 of 1 needed members signed this content" in ran.out
-    assert "hint: it was edited after signing" in ran.out
+    assert "fail  signatures: " in ran.out
+    assert "[not-signed]\n      hint: " in ran.out
 
 
 @pytest.mark.parametrize("content", ["", "name = 1", "[[["])
-def test_an_unreadable_run_file_still_examines_the_machine(run_file: Path, content: str) -> None:
+def test_machine_checks_run_even_if_the_run_file_is_unreadable(
+    run_file: Path, content: str
+) -> None:
     run_file.write_text(content)
-    found = states(run_file)
-    assert found["run file"] == "fail"
-    assert found["versions"] == "ok"
+    result = states(run_file)
+    assert result["run file"] == "fail"
+    assert result["versions"] == "ok"
 
 
-def test_a_member_that_is_not_in_the_roster_fails(run_file: Path) -> None:
-    found = finding(run_file, "roster", name="b")
-    assert found.state == "fail"
-    assert "'b' is not in the roster" in found.detail
-    assert "torchbft request" in found.hint
+def test_a_name_that_is_not_a_member_fails(run_file: Path) -> None:
+    result = result_of(run_file, "roster", name="b")
+    assert_failed(result, "unknown-member", "'b'", "torchbft request")
 
 
-def test_a_member_to_be_voted_in_is_looked_at_as_any_other(
+def test_a_member_awaiting_admission_gets_a_warning_and_all_checks(
     torchbft: Torchbft, run_file: Path
 ) -> None:
     assert torchbft("init", run_file, "--name", "b", "--port", free_ports(1)[0]).code == 0
-    found = finding(run_file, "roster", name="b")
-    assert found.state == "warn"
-    assert "once the members vote it in" in found.detail
-    assert finding(run_file, "keys", name="b").state == "ok"
+    result = result_of(run_file, "roster", name="b")
+    assert result.state == "warn"
+    assert "torchbft members" in result.hint
+    assert result_of(run_file, "keys", name="b").state == "ok"
 
 
-def test_keys_open_to_others_fail(run_file: Path) -> None:
+def test_keys_that_others_can_read_fail(run_file: Path) -> None:
     key = run_file.parent / "peers" / "a" / "secret.key"
     key.chmod(0o640)
-    found = finding(run_file, "keys")
-    assert found.state == "fail"
-    assert "secret.key: the key file is open to other users" in found.detail
-    assert "chmod 600" in found.hint
+    result = result_of(run_file, "keys")
+    assert_failed(result, "key-permissions", key, "chmod 600")
 
 
-def test_another_voting_key_than_the_admitted_one_fails(torchbft: Torchbft, run_file: Path) -> None:
+def test_a_voting_key_that_differs_from_the_run_file_fails(
+    torchbft: Torchbft, run_file: Path
+) -> None:
     (run_file.parent / "peers" / "a" / "voting.key").unlink()
     torchbft("init", run_file, "--name", "a")
-    found = finding(run_file, "keys")
-    assert found.state == "fail"
-    assert "voting key of 'a' is not the one in the roster" in found.detail
+    result = result_of(run_file, "keys")
+    assert_failed(result, "key-not-in-roster", "voting", "'a'")
 
 
 def test_an_occupied_port_fails(run_file: Path, free_port: int) -> None:
     with socket.create_server(("", free_port)):
-        found = finding(run_file, f"port {free_port}")
-    assert found.state == "fail"
-    assert f"the port is in use by process {os.getpid()}" in found.detail
-    assert "be admitted with another port" in found.hint
+        result = result_of(run_file, f"port {free_port}")
+    assert_failed(result, "port-in-use", free_port, os.getpid())
 
 
-def test_a_port_held_by_ones_own_running_node_is_fine(run_file: Path, free_port: int) -> None:
+def test_a_port_held_by_the_members_own_node_passes(run_file: Path, free_port: int) -> None:
     with socket.create_server(("", free_port)):
         with DirectoryLock(run_file.parent / "peers" / "a"):
-            assert finding(run_file, f"port {free_port}").state == "ok"
-        assert finding(run_file, f"port {free_port}").state == "fail"
+            assert result_of(run_file, f"port {free_port}").state == "ok"
+        assert result_of(run_file, f"port {free_port}").state == "fail"
 
 
 def member(name: str, host: str, port: int) -> Member:
@@ -153,54 +158,56 @@ def member(name: str, host: str, port: int) -> Member:
     )  # fmt: skip
 
 
-def test_reachability_tells_listening_from_refused_and_unknown(free_port: int) -> None:
+def test_reachability_distinguishes_listening_refused_and_unresolved(
+    free_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A refused connection is only a warning, so that doctor can pass before anyone has started."""
+    resolve = socket.getaddrinfo
+
+    def resolve_only_loopback(host: str, *arguments: Any) -> Any:
+        if host != "127.0.0.1":
+            raise socket.gaierror
+        return resolve(host, *arguments)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_only_loopback)
     with socket.create_server(("127.0.0.1", 0)) as listening:
-        port = listening.getsockname()[1]
-        found = reachability((
-            member("up", "127.0.0.1", port),
+        results = check_reachability((
+            member("up", "127.0.0.1", listening.getsockname()[1]),
             member("down", "127.0.0.1", free_port),
             member("lost", "no-such-host.invalid", 7700),
         ))  # fmt: skip
-    assert [f.state for f in found] == ["ok", "warn", "fail"]
-    assert "not started, or done" in found[1].detail
-    assert "is unknown" in found[2].detail
-    assert reachability(()) == []
+    assert [result.state for result in results] == ["ok", "warn", "fail"]
+    assert f"127.0.0.1:{free_port}" in results[1].detail
+    assert "no-such-host.invalid" in results[2].detail
+    assert check_reachability(()) == []
 
 
-def test_a_port_that_does_not_answer_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_connection_timeout_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def silent(place: object, timeout: float) -> None:
         raise TimeoutError
 
     monkeypatch.setattr(socket, "create_connection", silent)
-    (found,) = reachability((member("far", "192.0.2.1", 7700),))
-    assert found.state == "fail"
-    assert "192.0.2.1:7700: no answer within 2 s" in found.detail
-    assert "firewall" in found.hint
-
-
-def test_unstarted_others_are_only_a_warning(torchbft: Torchbft, tmp_path: Path) -> None:
-    """A doctor before the first start must be able to say yes."""
-    found = reachability((member("down", "127.0.0.1", 9),))
-    assert found[0].state == "warn"
+    (result,) = check_reachability((member("far", "192.0.2.1", 7700),))
+    assert result.state == "fail"
+    assert "192.0.2.1:7700" in result.detail
+    assert "firewall" in result.hint
 
 
 def test_a_clock_an_hour_behind_the_runs_files_fails(run_file: Path) -> None:
-    found = clock(run_file.parent, time.time() - 3600)
-    assert found.state == "fail"
-    assert "3600 s behind" in found.detail or "3599 s behind" in found.detail
-    assert clock(run_file.parent, time.time()).state == "ok"
+    result = check_clock(run_file.parent, run_file.stat().st_mtime - 3600)
+    assert result.state == "fail"
+    assert result.detail.startswith("3600 s")
+    assert check_clock(run_file.parent, time.time()).state == "ok"
 
 
 def test_a_clock_behind_another_members_trace_fails(run_file: Path) -> None:
-    from torchbft.primitives.telemetry import Notice, TraceWriter
-
     writer = TraceWriter(run_file.parent / "peers" / "a" / "trace.jsonl")
     writer.write(Notice(at=time.time() + 7200, text="from a member whose clock is right"))
     writer.close()
-    assert clock(run_file.parent, time.time()).state == "fail"
+    assert check_clock(run_file.parent, time.time()).state == "fail"
 
 
-# --- a run on CometBFT ----------------------------------------------------------------------------
+# A run on CometBFT
 
 
 @pytest.fixture
@@ -210,7 +217,7 @@ def engine_port() -> int:
 
 @pytest.fixture
 def engine_file(run_file: Path, monkeypatch: pytest.MonkeyPatch, engine_port: int) -> Path:
-    """The same run, ordered by a CometBFT that is there."""
+    """The same run on CometBFT, which appears to be installed."""
     monkeypatch.setattr(binary, "check_version", lambda path: None)
     monkeypatch.setenv(binary.BINARY_ENV_VAR, "/opt/cometbft")
     member = msgspec.structs.replace(load_run(run_file).members[0], ledger_port=engine_port)
@@ -218,62 +225,62 @@ def engine_file(run_file: Path, monkeypatch: pytest.MonkeyPatch, engine_port: in
     return run_file
 
 
-def test_a_run_on_cometbft_is_looked_at_too(engine_file: Path, engine_port: int) -> None:
-    found = finding(engine_file, "CometBFT")
-    assert (found.state, found.detail) == ("ok", "v0.40.0 at /opt/cometbft")
+def test_the_cometbft_binary_and_port_are_checked(engine_file: Path, engine_port: int) -> None:
+    result = result_of(engine_file, "CometBFT")
+    assert (result.state, result.detail) == ("ok", "v0.40.0 at /opt/cometbft")
     assert states(engine_file)[f"port {engine_port}"] == "ok"
     with socket.create_server(("127.0.0.1", engine_port)):
         assert states(engine_file)[f"port {engine_port}"] == "fail"
 
 
-def test_a_missing_cometbft_fails_with_what_to_run(
+def test_a_missing_cometbft_fails_with_a_hint(
     engine_file: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv(binary.BINARY_ENV_VAR)
     monkeypatch.setattr(binary, "TOOLS", tmp_path)
     monkeypatch.setenv("PATH", "")
-    found = finding(engine_file, "CometBFT")
-    assert found.state == "fail"
-    assert "make cometbft" in found.hint
+    result = result_of(engine_file, "CometBFT")
+    assert_failed(result, "cometbft-missing", "make cometbft")
 
 
-def test_a_lost_signing_state_and_another_genesis_fail(engine_file: Path) -> None:
+def test_a_lost_signing_state_or_a_different_genesis_fails(engine_file: Path) -> None:
     run = load_run(engine_file)
-    folder = engine_file.parent / "peers" / "a"
-    keys = PeerKeys.load(folder)
-    home = CometBftHome(folder / HOME_DIRNAME)
+    directory = engine_file.parent / "peers" / "a"
+    keys = PeerKeys.load(directory)
+    home = CometBftHome(directory / HOME_DIRNAME)
     assert "genesis" not in states(engine_file), "nothing was started yet"
     home.prepare(run, connection_key(keys.identity), {})
     assert states(engine_file)["genesis"] == "ok"
-    lost = finding(engine_file, "signing state")
-    assert (lost.state, "rotate" in lost.hint) == ("fail", True)
+    lost = result_of(engine_file, "signing state")
+    assert_failed(lost, "sign-state-lost", "rotate")
     state = state_path(home.folder, keys.voting.public)
     SignState.create(state, keys.voting.public, chain_id(run), height=7)
-    assert finding(engine_file, "signing state").detail == "up to height 7"
-    with DirectoryLock(folder):
+    assert result_of(engine_file, "signing state").detail == "signed up to height 7"
+    with DirectoryLock(directory):
         assert "signing state" not in states(engine_file), "its own node holds it"
     (home.config / "genesis.json").write_text("{}")
     assert states(engine_file)["genesis"] == "fail"
 
 
-def test_who_does_not_vote_needs_no_cometbft(engine_file: Path) -> None:
+def test_a_non_validator_needs_no_cometbft(engine_file: Path) -> None:
     silent = msgspec.structs.replace(load_run(engine_file).members[0], validator=False)
     keys = SigningKey.generate(), SigningKey.generate()
-    edit(engine_file, members=(silent, new_member("b", *keys, host="127.0.0.1", port=9)))
+    port, ledger_port = free_ports(2)
+    edit(engine_file, members=(silent, new_member("b", *keys, port=port, ledger_port=ledger_port)))
     assert "CometBFT" not in states(engine_file)
     assert "reach b's CometBFT" in states(engine_file)
 
 
-def test_engines_of_the_others_are_dialled(free_port: int, engine_port: int) -> None:
+def test_the_cometbft_ports_of_other_members_are_probed(free_port: int, engine_port: int) -> None:
     keys = SigningKey.generate(), SigningKey.generate()
     other = new_member("b", *keys, host="127.0.0.1", port=free_port, ledger_port=engine_port)
     with socket.create_server(("127.0.0.1", engine_port)):
-        found = {f.check: f.state for f in reachability((other,), "cometbft")}
-    assert found == {"reach b": "warn", "reach b's CometBFT": "ok"}
+        result = {f.check: f.state for f in check_reachability((other,), "cometbft")}
+    assert result == {"reach b": "warn", "reach b's CometBFT": "ok"}
 
 
 @pytest.mark.parametrize(("kind", "state"), [("embedded", "warn"), ("cometbft", "fail")])
-def test_a_clock_that_the_others_call_wrong_fails_where_blocks_carry_time(
+def test_clock_skew_fails_with_cometbft_and_warns_otherwise(
     run_file: Path, monkeypatch: pytest.MonkeyPatch, kind: Any, state: str
 ) -> None:
     edit(run_file, ledger=Ledger(kind=kind))
@@ -283,31 +290,29 @@ def test_a_clock_that_the_others_call_wrong_fails_where_blocks_carry_time(
         return [ClockReading(other, 61.0, 0.0)]
 
     assert states(run_file)["clock of others"] == "ok"
-    monkeypatch.setattr(clocks, "read_clocks", readings)
-    found = finding(run_file, "clock of others")
-    assert found.state == state
-    assert "61 s behind" in found.detail
+    monkeypatch.setattr(clock_skew, "read_clocks", readings)
+    result = result_of(run_file, "clock of others")
+    assert result.state == state
+    assert "61 s behind" in result.detail
 
 
-def test_a_rule_that_does_not_fit_fails_and_lists_those_that_do(run_file: Path) -> None:
-    from torchbft.primitives.runspec import Aggregation
-
+def test_a_rule_that_needs_more_members_fails(run_file: Path) -> None:
     edit(run_file, aggregation=Aggregation(rule="bulyan"))
-    found = finding(run_file, "rule")
-    assert found.state == "fail"
-    assert found.hint
+    result = result_of(run_file, "rule")
+    assert result.state == "fail"
+    assert result.hint
 
 
 def test_a_full_disk_fails(run_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "MIN_FREE_BYTES", 1 << 80)
-    assert finding(run_file, "disk").state == "fail"
+    assert result_of(run_file, "disk").state == "fail"
 
 
 def test_a_missing_package_fails(run_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "PACKAGES", ("torchbft", "no-such-package"))
-    found = finding(run_file, "versions")
-    assert found.state == "fail"
-    assert "no-such-package" in found.detail
+    result = result_of(run_file, "versions")
+    assert result.state == "fail"
+    assert "no-such-package" in result.detail
 
 
 def test_a_damaged_log_fails_and_a_torn_one_does_not(run_file: Path) -> None:
@@ -316,23 +321,18 @@ def test_a_damaged_log_fails_and_a_torn_one_does_not(run_file: Path) -> None:
     for index in range(3):
         log.append(bytes([index]) * 50)
     log.close()
-    whole = path.read_bytes()
-    assert finding(run_file, "votes.log").detail == "3 records"
-    path.write_bytes(whole[:-7])
-    assert finding(run_file, "votes.log").state == "ok", "the node drops a torn last record"
-    path.write_bytes(whole[:40] + bytes([whole[40] ^ 1]) + whole[41:])
-    found = finding(run_file, "votes.log")
-    assert found.state == "fail"
-    assert "at byte 16" in found.detail
-    assert "restore this file" in found.hint
+    intact = path.read_bytes()
+    assert result_of(run_file, "votes.log").detail == "3 records"
+    path.write_bytes(intact[:-7])
+    assert result_of(run_file, "votes.log").state == "ok", "the node drops a torn last record"
+    path.write_bytes(intact[:40] + bytes([intact[40] ^ 1]) + intact[41:])
+    result = result_of(run_file, "votes.log")
+    assert_failed(result, "corrupt-log", path, "byte 16")
 
 
-def test_another_task_fails(run_file: Path, tmp_path: Path) -> None:
-    from torchbft.primitives.runspec import Task
-
+def test_a_task_with_different_source_fails(run_file: Path, tmp_path: Path) -> None:
     edit(run_file, task=Task(name="X", digest="00" * 32, start_root="11" * 32))
     source = tmp_path / "task.py"
     source.write_text("raise SystemExit('never run')")
-    found = finding(run_file, "task", task=f"{source}:X")
-    assert found.state == "fail"
-    assert "its sha256 is" in found.detail
+    result = result_of(run_file, "task", task=f"{source}:X")
+    assert_failed(result, "task-digest-mismatch", source)

@@ -1,4 +1,4 @@
-"""doctor forecasts memory, disk and traffic, and warns when the machine is too small."""
+"""``doctor`` forecasts memory, disk and traffic, and warns if the machine is too small."""
 
 import shutil
 from collections.abc import Callable
@@ -12,10 +12,12 @@ from torch import nn
 
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import ModelSize, forecast
-from torchbft.cli.quantities import format_bytes, parse_bytes
+from torchbft.cli.quantities import parse_bytes
 from torchbft.net.ports import free_ports
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training, new_member
+from torchbft.pytorch.tasks import get_task
+from torchbft.report.formatting import format_bytes
 from torchbft.tensors.state import AgreedState
 
 Torchbft = Callable[..., Any]
@@ -142,7 +144,6 @@ def test_frozen_tensors_count_towards_the_model_and_match_the_start_file(tmp_pat
 
 
 def test_the_size_comes_from_the_runs_task(torchbft: Torchbft, tmp_path: Path) -> None:
-    from torchbft.pytorch.tasks import get_task
 
     file, port = tmp_path / "run.toml", free_ports(1)[0]
     assert torchbft("init", file, "--name", "a", "--port", port, "--task", "digits").code == 0
@@ -158,8 +159,7 @@ def test_a_bad_size_is_a_usage_error_that_names_it(
     torchbft: Torchbft, run_file: Path, options: tuple[str, ...]
 ) -> None:
     ran = torchbft("doctor", run_file, *options)
-    assert ran.code == 2
-    assert all(word in ran.err for word in options)
+    ran.assert_error("conflicting-options" if len(options) > 2 else "invalid-quantity", *options)
 
 
 @pytest.mark.parametrize(("limit", "is_limited"), [("4096\n", True), ("max\n", False)])

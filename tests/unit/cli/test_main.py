@@ -1,10 +1,12 @@
-"""Exit codes, one-line errors, a quick start, and help for every command."""
+"""Exit codes, error format, logging, lazy imports, and help for every command."""
 
 import errno
 import importlib
 import inspect
 import json
+import logging
 import os
+import queue
 import subprocess
 import sys
 import threading
@@ -15,12 +17,12 @@ from typing import Any
 import pytest
 import typer
 
-import torchbft.cli.main as program
+import torchbft.cli.main as entry_point
 import torchbft.cli.output as output
 from torchbft import __version__, attacks
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
-from torchbft.cli.output import ExitCode, emit, exit_code, print_error, print_status
+from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
 from torchbft.primitives.errors import (
     ConfigError,
     CorruptLogError,
@@ -34,13 +36,12 @@ from torchbft.pytorch import tasks
 from torchbft.tensors import aggregation
 from torchbft.tensors.compression import CODEC_NAMES
 
-PRESENT = [name for name in COMMANDS if importlib.util.find_spec(f"torchbft.cli.{name}")]
 Torchbft = Callable[..., Any]
 
 
 @pytest.fixture
 def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
-    """The program with one command that raises what it is given."""
+    """Replace the application by one whose command ``fail`` raises the given exception."""
 
     def install(error: BaseException) -> None:
         app = typer.Typer()
@@ -53,12 +54,12 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
         def fail() -> None:
             raise error
 
-        monkeypatch.setattr(program, "build", lambda: app)
+        monkeypatch.setattr(entry_point, "build", lambda: app)
 
     return install
 
 
-HELP = [["--help"], *([name, "--help"] for name in PRESENT)]
+HELP = [["--help"], *([name, "--help"] for name in COMMANDS)]
 LIGHT = [
     ["init", "--name", "a"],
     ["request"],
@@ -67,7 +68,7 @@ LIGHT = [
     ["sim", "--seeds", "1", "--peers", "1", "--byzantine", "0", "--jobs", "1"],
     ["sim", "--seeds", "1-1", "--peers", "4", "--byzantine", "1"],
 ]
-"""Commands that need no tensors, each on what those before it left in the folder."""
+"""Commands that need no tensors. Each uses the files that the previous ones wrote."""
 
 
 @pytest.mark.parametrize(
@@ -78,15 +79,15 @@ LIGHT = [
     ],
     ids=["help", "light"],
 )
-def test_what_needs_nothing_heavy_loads_nothing_heavy(
+def test_light_commands_do_not_import_heavy_packages(
     commands: list[list[str]], heavy: set[str], tmp_path: Path
 ) -> None:
-    """One process for all commands: whatever any of them loads stays there."""
+    """All commands run in one process, so a module imported by any of them is detected."""
     code = (
         "import sys; from torchbft.cli.main import main\n"
-        f"for words in {commands}:\n"
-        f"    code = main(words); loaded = {heavy} & set(sys.modules)\n"
-        "    if code or loaded: sys.exit(f'{words}: exit code {code}, loads {loaded}')\n"
+        f"for arguments in {commands}:\n"
+        f"    code = main(arguments); loaded = {heavy} & set(sys.modules)\n"
+        "    if code or loaded: sys.exit(f'{arguments}: exit code {code}, loads {loaded}')\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", code],
@@ -96,7 +97,7 @@ def test_what_needs_nothing_heavy_loads_nothing_heavy(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("name", PRESENT)
+@pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, name: str) -> None:
     shown = torchbft(name, "--help")
     assert shown.code == 0
@@ -105,20 +106,22 @@ def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, nam
     function = getattr(importlib.import_module(f"torchbft.cli.{name}"), name)
     first = (inspect.getdoc(function) or "").splitlines()[0]
     assert first.endswith(".")
-    assert len(first) <= 90, "one line of the list of commands"
+    assert len(first) <= 66, "must fit the list of commands without being cut off"
 
 
 @pytest.mark.parametrize("name", ["demo", "up", "init"])
 def test_help_lists_the_values_that_an_option_takes(torchbft: Torchbft, name: str) -> None:
     text = "".join(torchbft(name, "--help").out.split())
-    alone = [rule for rule in aggregation.known() if not aggregation.describe(rule).inputs]
-    assert sorted(alone) == sorted((*RULES, *STAGES))
-    values: dict[str, Sequence[str]] = {"--rule": alone, "--codec": CODEC_NAMES}
+    self_contained = [rule for rule in aggregation.known() if not aggregation.describe(rule).inputs]
+    assert sorted(self_contained) == sorted((*RULES, *STAGES))
+    values: dict[str, Sequence[str]] = {"--rule": self_contained, "--codec": CODEC_NAMES}
     values |= {"--attack": ("none", *attacks.names()), "--data": tasks.names()}
     values |= {"--task": tasks.names()}
     for option, known in values.items():
-        about = text.partition(f"{option}<str>")[2].split("--")[0]
-        assert not about or [value for value in known if value not in about] == [], option
+        option_help = text.partition(f"{option}<str>")[2].split("--")[0]
+        assert not option_help or [value for value in known if value not in option_help] == [], (
+            option
+        )
     assert "--rule<str>" in text
 
 
@@ -131,12 +134,11 @@ def test_version(torchbft: Torchbft) -> None:
 
 
 @pytest.mark.parametrize("arguments", [("bogus",), ("status", "--bogus"), ("init",)])
-def test_wrong_usage_is_one_error_and_a_hint(torchbft: Torchbft, arguments: list[str]) -> None:
+def test_invalid_usage_prints_one_error_and_a_hint(
+    torchbft: Torchbft, arguments: list[str]
+) -> None:
     ran = torchbft(*arguments)
-    assert ran.code == ExitCode.USAGE
-    assert ran.out == ""
-    assert ran.err.startswith("error: ")
-    assert "hint: " in ran.err
+    ran.assert_error("usage", "hint: ")
     assert len(ran.err.splitlines()) == 2
 
 
@@ -157,26 +159,20 @@ def test_each_error_has_its_exit_code(
 ) -> None:
     failing(error)
     ran = torchbft("fail")
-    assert ran.code == code == exit_code(error)
-    assert ran.err.startswith("error: ")
-    assert "Traceback" not in ran.err
-    assert ran.out == ""
+    ran.assert_error(error.code, exit_code=code)
+    assert exit_code(error) == code
 
 
-def test_error_names_what_where_and_what_to_do(torchbft: Torchbft, failing: Any) -> None:
-    failing(ConfigError("two members\nshare a key", where="run.toml", hint="let one\nmake another"))
-    assert torchbft("fail").err == (
-        "error: run.toml: two members share a key\nhint: let one make another\n"
-    )
+def test_an_error_prints_its_location_code_and_hint(torchbft: Torchbft, failing: Any) -> None:
+    failing(ConfigError("two\nlines", code="example", where="run.toml", hint="try\nagain"))
+    assert torchbft("fail").err == "error: run.toml: two lines [example]\nhint: try again\n"
 
 
-def test_unexpected_error_says_where_to_report(torchbft: Torchbft, failing: Any) -> None:
+def test_an_unexpected_exception_is_an_internal_error(torchbft: Torchbft, failing: Any) -> None:
     failing(ZeroDivisionError("division by zero"))
     ran = torchbft("fail")
-    assert ran.code == ExitCode.INTERNAL == 70
-    assert "error: unexpected ZeroDivisionError: division by zero" in ran.err
-    assert "report it at https://" in ran.err
-    assert "Traceback" not in ran.err
+    ran.assert_error("internal-error", "ZeroDivisionError", "TORCHBFT_DEBUG", exit_code=70)
+    assert "http" not in ran.err
 
 
 def test_debug_variable_shows_the_traceback(failing: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,27 +183,25 @@ def test_debug_variable_shows_the_traceback(failing: Any, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
-def test_a_full_disk_is_no_defect(torchbft: Torchbft, failing: Any, number: int) -> None:
+def test_a_full_disk_is_a_storage_error(torchbft: Torchbft, failing: Any, number: int) -> None:
     failing(OSError(number, "No space left on device", "/run/peers"))
     ran = torchbft("fail")
-    assert ran.code == ExitCode.STORAGE
-    assert ran.err.startswith("error: /run/peers: No space left on device\nhint: ")
+    ran.assert_error("disk-error", "error: /run/peers: No space left", "hint: ", exit_code=4)
 
 
 @pytest.mark.parametrize("number", [errno.ENOENT, errno.EACCES, errno.ENOTDIR, errno.EISDIR])
-def test_a_wrong_path_is_no_defect(torchbft: Torchbft, failing: Any, number: int) -> None:
+def test_a_bad_path_is_a_usage_error(torchbft: Torchbft, failing: Any, number: int) -> None:
     failing(OSError(number, os.strerror(number), "/no/such"))
     ran = torchbft("fail")
-    assert ran.code == ExitCode.USAGE
-    assert ran.err.startswith(f"error: /no/such: {os.strerror(number)}\nhint: ")
+    ran.assert_error("bad-path", f"error: /no/such: {os.strerror(number)}", "hint: ")
 
 
-def test_another_oserror_is_a_defect(torchbft: Torchbft, failing: Any) -> None:
+def test_any_other_oserror_is_an_internal_error(torchbft: Torchbft, failing: Any) -> None:
     failing(OSError(errno.EBADF, "Bad file descriptor"))
     assert torchbft("fail").code == ExitCode.INTERNAL
 
 
-def test_control_c_is_130(torchbft: Torchbft, failing: Any) -> None:
+def test_ctrl_c_exits_with_130(torchbft: Torchbft, failing: Any) -> None:
     failing(KeyboardInterrupt())
     assert torchbft("fail").code == ExitCode.INTERRUPTED == 130
 
@@ -224,51 +218,66 @@ def test_codes_are_documented_in_the_help(torchbft: Torchbft) -> None:
         assert f"{int(code)} " in text.split("Exit codes:")[1]
 
 
-def test_commands_are_listed_in_the_order_of_a_first_day() -> None:
-    assert [command.name for command in build().registered_commands] == PRESENT
+def test_commands_are_listed_in_order_and_aliases_last() -> None:
+    assert [command.name for command in build().registered_commands] == [*COMMANDS, "vote"]
 
 
-def test_emit_writes_json_or_text_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
-    emit({"b": 1, "path": program}, as_json=True, text="words")
+def test_a_result_is_printed_as_json_or_text(capsys: pytest.CaptureFixture[str]) -> None:
+    print_result({"b": 1, "path": entry_point}, as_json=True, text="text")
     assert json.loads(capsys.readouterr().out)["b"] == 1
-    emit({"b": 1}, as_json=False, text="words")
-    assert capsys.readouterr().out == "words\n"
-    emit({"b": 1}, as_json=False)
+    print_result({"b": 1}, as_json=False, text="text")
+    assert capsys.readouterr().out == "text\n"
+    print_result({"b": 1}, as_json=False)
     assert capsys.readouterr().out == ""
 
 
-def test_words_go_to_stderr_without_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_has_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     print_status("peer \x1b[2Jsays")
     print_error(ConfigError("bad \x1b]0;x\x07"))
     captured = capsys.readouterr()
     assert captured.out == ""
-    emit({}, as_json=False, text="two\nlines of peers/\x1b[2J")
+    print_result({}, as_json=False, text="two\nlines of peers/\x1b[2J")
     assert capsys.readouterr().out == "two\nlines of peers/\ufffd[2J\n"
     assert "\x1b" not in captured.err
     assert "\x07" not in captured.err
     assert "says" in captured.err
 
 
-def test_a_slow_command_says_what_it_is_busy_with(monkeypatch: pytest.MonkeyPatch) -> None:
-    words: list[str] = []
-    said = threading.Event()
-
-    def hear(told: str) -> None:
-        words.append(told)
-        said.set()
-
-    monkeypatch.setattr(output, "print_status", hear)
+def test_a_slow_step_prints_a_progress_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    messages: queue.SimpleQueue[str] = queue.SimpleQueue()
+    monkeypatch.setattr(output, "print_status", messages.put)
     with output.report_if_slow("quick work"):
         pass
-    monkeypatch.setattr(output, "SILENCE_SECONDS", 0.0)
-    before = threading.active_count()
+    monkeypatch.setattr(output, "SLOW_SECONDS", 0.0)
+    threads = threading.active_count()
     with output.report_if_slow("slow work"):
-        assert said.wait(60)
-    assert words == ["slow work…"]
-    assert threading.active_count() == before
+        assert messages.get(timeout=60) == "slow work…"
+    assert messages.empty()
+    assert threading.active_count() == threads
 
 
-def test_a_closed_pipe_is_no_error() -> None:
+def test_log_records_go_to_stderr_once_and_without_control_characters(
+    torchbft: Torchbft, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    logger = logging.getLogger("torchbft.example")
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.getLogger(), "handlers", [])
+        patch.delenv(output.DEBUG_VARIABLE, raising=False)
+        torchbft("--version")
+        torchbft("--version")
+        logger.info("from a peer: \x1b[2J")
+        logger.debug("hidden")
+        logging.getLogger("torchbft").setLevel(logging.NOTSET)
+    assert capsys.readouterr() == ("", "from a peer: \ufffd[2J\n")
+
+
+def test_every_argument_and_option_has_help() -> None:
+    commands = typer.main.get_command(build()).commands
+    parameters = [(name, each) for name, command in commands.items() for each in command.params]
+    assert [(name, each.name) for name, each in parameters if not each.help] == []
+
+
+def test_a_closed_pipe_is_not_an_error() -> None:
     code = "import sys; from torchbft.cli.main import main; sys.exit(main(['--help']))"
     command = f'{sys.executable} -c "{code}" | head -c 1 >/dev/null; exit ${{PIPESTATUS[0]}}'
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""up, join and leave: what they refuse in one line, and what they do, without further processes."""
+"""``join``, ``leave``, ``void`` and ``up``, with stand-ins for the peer processes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from torchbft.cli import join as joining
+from checks import raises
+from torchbft.cli import join as join_command
 from torchbft.cli import local
-from torchbft.cli import up as starting
-from torchbft.cli import void as voiding
+from torchbft.cli import up as up_command
+from torchbft.cli import void as void_command
 from torchbft.cli.local import SwarmPlan
 from torchbft.net.ports import free_ports
 from torchbft.node.admin import pop_void_request
@@ -51,14 +52,10 @@ class Tiny(Task):
 """
 
 
-def refused(ran: Any, *words: str) -> None:
-    """The command said what is wrong and what to do, in a line each, and ended with code 2."""
-    assert ran.code == 2
-    assert ran.out == ""
-    lines = ran.err.splitlines()
-    assert [line.split(":")[0] for line in lines] == ["error", "hint"], ran.err
-    for word in words:
-        assert word in ran.err
+def assert_rejected(ran: Any, code: str, *values: object) -> None:
+    """Assert a usage error that consists of exactly one error line and one hint."""
+    ran.assert_error(code, *values)
+    assert [line.split(":")[0] for line in ran.err.splitlines()] == ["error", "hint"], ran.err
 
 
 @pytest.fixture
@@ -69,13 +66,13 @@ def task(tmp_path: Path) -> str:
 
 
 def free_port() -> int:
-    """One that other tests, which run beside this one, do not have by default."""
+    """Return a free port, since tests that run in parallel cannot share the default one."""
     return free_ports(1)[0]
 
 
 @pytest.fixture
 def solo(torchbft: Torchbft, task: str, tmp_path: Path) -> Callable[..., Path]:
-    """``solo()``: the run file of a run of one member, lab-0, with the task in it."""
+    """``solo()`` creates a run of the task with the single member lab-0, and returns its file."""
 
     def make(*options: object) -> Path:
         file = tmp_path / "solo" / "run.toml"
@@ -91,37 +88,37 @@ def solo(torchbft: Torchbft, task: str, tmp_path: Path) -> Callable[..., Path]:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """Instead of a process, ``join`` gets a node in this one; holds how it was asked for."""
-    asked: list[Any] = []
+    """Give ``join`` an in-process node. Returns the arguments of each connection."""
+    calls: list[Any] = []
 
-    def connect(run_file: Path, folder: Path, listen: str, head: str, metrics: int) -> SoloNode:
-        asked.append((run_file, folder, listen))
+    def connect(run_file: Path, directory: Path, listen: str, head: str, metrics: int) -> SoloNode:
+        calls.append((run_file, directory, listen))
         return SoloNode(load_run(run_file))
 
     monkeypatch.setattr("torchbft.pytorch.links.connect.connect", connect)
-    return asked
+    return calls
 
 
-# --- join -----------------------------------------------------------------------------------------
+# join
 
 
-def test_joining_trains_to_the_end_and_says_with_what(
+def test_join_trains_to_the_end_and_prints_the_root(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any]
 ) -> None:
     file = solo()
-    place = f"[::]:{free_port()}"
-    ran = torchbft("join", file, "--task", task, "--listen", place, "--json")
+    address = f"[::]:{free_port()}"
+    ran = torchbft("join", file, "--task", task, "--listen", address, "--json")
     assert ran.code == 0
-    assert node == [(file, file.parent / "peers" / "lab-0", place)]
+    assert node == [(file, file.parent / "peers" / "lab-0", address)]
     assert (ran.data["name"], ran.data["status"], ran.data["reason"]) == ("lab-0", "finished", "")
     assert len(bytes.fromhex(ran.data["root"])) == 32
     assert ran.data["root"] != load_run(file).task.start_root, "it trained"
-    assert "lab-0 joins run" in ran.err
-    told = torchbft("join", file, "--task", task)
-    assert told.out == f"finished; model {ran.data['root'][:16]}…\n", "the same model again"
+    assert "joining run as lab-0" in ran.err
+    again = torchbft("join", file, "--task", task)
+    assert again.out == f"finished; model root {ran.data['root'][:16]}…\n", "the same model again"
 
 
-def test_a_run_that_halts_ends_with_its_own_code_and_reason(
+def test_join_exits_with_3_and_the_reason_if_the_run_halts(
     torchbft: Torchbft,
     solo: Callable[..., Path],
     task: str,
@@ -134,50 +131,52 @@ def test_a_run_that_halts_ends_with_its_own_code_and_reason(
     monkeypatch.setattr("torchbft.pytorch.train.train_with", lambda *args, **options: over)
     ran = torchbft("join", file, "--task", task)
     assert ran.code == 3
-    assert ran.out.startswith("halted: no quorum; model 0000")
+    assert ran.out.startswith("halted: no quorum; model root 0000")
 
 
-def test_a_name_that_is_not_in_the_roster_is_refused(
+def test_join_rejects_a_non_member(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any]
 ) -> None:
-    ran = torchbft("join", solo(), "--task", task, "--name", "stranger")
-    refused(ran, "'stranger' is not in the roster", "torchbft request")
+    ran = torchbft("join", solo(), "--task", task, "--name", "eve")
+    assert_rejected(ran, "unknown-member", "'eve'", "torchbft request")
     assert node == []
 
 
 @pytest.mark.parametrize("key", ["identity", "voting"])
-def test_a_member_without_its_keys_here_starts_nothing(
+def test_join_starts_nothing_if_a_key_is_missing(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any], key: str
 ) -> None:
     file = solo()
     (file.parent / "peers" / "lab-0" / f"{key}.key").unlink()
     ran = torchbft("join", file, "--task", task, "--name", "lab-0")
-    refused(ran, f"{key}.key: the key cannot be read", "torchbft init")
+    assert_rejected(ran, "key-unreadable", f"{key}.key", "torchbft init")
     assert node == []
 
 
-def test_which_member_must_be_clear(torchbft: Torchbft, solo: Callable[..., Path]) -> None:
+def test_join_needs_exactly_one_members_keys(torchbft: Torchbft, solo: Callable[..., Path]) -> None:
     file = solo()
     torchbft("init", file, "--name", "lab-1")
-    refused(torchbft("join", file), "holds the keys of lab-0, lab-1", "--name")
+    assert_rejected(torchbft("join", file), "ambiguous-member", "lab-0, lab-1", "--name")
     elsewhere = file.parent.parent / "copy" / "run.toml"
     elsewhere.parent.mkdir()
     elsewhere.write_bytes(file.read_bytes())
-    refused(torchbft("join", elsewhere), "holds no member's keys", "torchbft init")
+    assert_rejected(torchbft("join", elsewhere), "no-keys", "torchbft init")
 
 
-def test_a_task_other_than_the_signed_one_is_refused_before_its_code_runs(
+def test_a_modified_task_is_rejected_before_it_is_executed(
     torchbft: Torchbft, solo: Callable[..., Path], node: list[Any], tmp_path: Path
 ) -> None:
-    other, ran_it = tmp_path / "other.py", tmp_path / "it-ran"
-    other.write_text(f"open({str(ran_it)!r}, 'w')\n{TASK}")
-    refused(torchbft("join", solo(), "--task", f"{other}:Tiny"), "sha256", "signed")
+    other, marker = tmp_path / "other.py", tmp_path / "it-ran"
+    other.write_text(f"open({str(marker)!r}, 'w')\n{TASK}")
+    assert_rejected(
+        torchbft("join", solo(), "--task", f"{other}:Tiny"), "task-digest-mismatch", other
+    )
     assert node == []
-    assert not ran_it.exists()
+    assert not marker.exists()
 
 
-def named(file: Path, name: str, digest: str) -> None:
-    """Somebody else's run file, signed, that names a task so."""
+def set_task(file: Path, name: str, digest: str) -> None:
+    """Set the task in a run file and sign it again."""
     run = load_run(file)
     run = msgspec.structs.replace(run, task=msgspec.structs.replace(run.task, name=name,
                                                                     digest=digest))  # fmt: skip
@@ -190,32 +189,34 @@ def test_a_run_file_does_not_choose_which_local_file_is_run(
     torchbft: Torchbft, solo: Callable[..., Path], node: list[Any], tmp_path: Path,
     with_digest: bool,
 ) -> None:  # fmt: skip
-    file, ran_it = solo(), tmp_path / "it-ran"
+    file, marker = solo(), tmp_path / "it-ran"
     found = tmp_path / "found.py"
-    found.write_text(f"open({str(ran_it)!r}, 'w')\n{TASK}")
+    found.write_text(f"open({str(marker)!r}, 'w')\n{TASK}")
     digest = hashlib.sha256(found.read_bytes()).hexdigest() if with_digest else ""
-    named(file, f"{found}:Tiny", digest)
-    refused(torchbft("join", file), "none that torchbft ships", "--task file.py:Tiny")
-    assert not ran_it.exists()
-    named(file, "Tiny", digest)
-    refused(torchbft("join", file), "'Tiny' is none", f"{digest[:16]}", "--task file.py:Tiny")
-    named(file, "", "")
-    refused(torchbft("join", file), "names no task", "torchbft.join")
+    set_task(file, f"{found}:Tiny", digest)
+    assert_rejected(torchbft("join", file), "task-required", found, "--task file.py:Tiny")
+    assert not marker.exists()
+    set_task(file, "Tiny", digest)
+    assert_rejected(
+        torchbft("join", file), "task-required", "'Tiny'", f"{digest[:16]}", "--task file.py:Tiny"
+    )
+    set_task(file, "", "")
+    assert_rejected(torchbft("join", file), "task-required", "torchbft.join")
     assert node == []
-    named(file, "", digest)
+    set_task(file, "", digest)
     assert torchbft("join", file, "--task", f"{found}:Tiny").code in (0, 2), "start roots differ"
-    assert ran_it.exists(), "what its user names is run"
+    assert marker.exists(), "a file that the user names is executed"
 
 
-def test_a_class_that_a_task_file_lacks_is_told_with_those_that_it_has(
+def test_a_missing_task_class_is_reported_with_the_available_ones(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any]
 ) -> None:
     ran = torchbft("join", solo(), "--task", task.replace("Tiny", "Tyni"))
-    refused(ran, "has no Task named 'Tyni'", "it has Tiny")
+    assert_rejected(ran, "unknown-task", "'Tyni'", "Tiny")
     assert node == []
 
 
-def test_a_port_that_is_taken_is_told_before_anything_slow(
+def test_a_busy_port_or_directory_is_reported_before_the_task_loads(
     torchbft: Torchbft, solo: Callable[..., Path], node: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = solo()
@@ -227,30 +228,30 @@ def test_a_port_that_is_taken_is_told_before_anything_slow(
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         ran = torchbft("join", file, "--task", "x.py:X", "--listen", f"127.0.0.1:{port}")
-        refused(ran, f"127.0.0.1:{port}: the port is in use by process", "--listen")
+        assert_rejected(ran, "port-in-use", f"127.0.0.1:{port}", "--listen")
     with DirectoryLock(file.parent / "peers" / "lab-0"):
         ran = torchbft("join", file, "--task", "x.py:X")
-    assert ran.code == 4
-    assert f"in use by process {os.getpid()}" in ran.err
+    ran.assert_error("directory-locked", os.getpid(), exit_code=4)
     assert node == []
 
 
-def test_a_run_file_that_was_edited_or_is_missing_is_refused(
+def test_an_edited_or_missing_run_file_is_rejected(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any], tmp_path: Path
 ) -> None:
     file = solo()
     file.write_text(file.read_text().replace("rounds = 2", "rounds = 3"))
-    refused(torchbft("join", file, "--task", task), "0 of 1 needed", "torchbft admit")
-    refused(torchbft("join", tmp_path / "none.toml"), "cannot be read", "torchbft init")
+    assert_rejected(torchbft("join", file, "--task", task), "not-signed", "torchbft admit")
+    assert_rejected(
+        torchbft("join", tmp_path / "none.toml"), "run-file-unreadable", "torchbft init"
+    )
     assert node == []
 
 
-def test_a_task_that_is_not_there_is_refused(
+def test_a_missing_task_file_is_rejected(
     torchbft: Torchbft, solo: Callable[..., Path], node: list[Any]
 ) -> None:
     ran = torchbft("join", solo(), "--task", "nowhere.py:Tiny")
-    assert ran.code == 2
-    assert "nowhere.py: cannot be read" in ran.err
+    ran.assert_error("bad-task-file", "nowhere.py")
     assert node == []
 
 
@@ -261,11 +262,11 @@ def shard(tmp_path: Path) -> Path:
     return path
 
 
-def test_own_data_in_a_run_with_public_data_is_refused(
+def test_data_is_rejected_in_a_run_with_shared_data(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any], shard: Path
 ) -> None:
     ran = torchbft("join", solo(), "--task", task, "--data", shard)
-    refused(ran, "--data", "data mode is 'assigned'", "private")
+    assert_rejected(ran, "data-mode-mismatch", "--data", "'assigned'")
     assert node == []
 
 
@@ -273,14 +274,16 @@ def test_private_data_must_be_given_and_is_trained_on(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any], shard: Path
 ) -> None:
     file = solo("--private")
-    refused(torchbft("join", file, "--task", task), "--data", "data mode is 'private'")
+    assert_rejected(
+        torchbft("join", file, "--task", task), "data-mode-mismatch", "--data", "'private'"
+    )
     assert node == []
     ran = torchbft("join", file, "--task", task, "--data", shard, "--json")
     assert (ran.code, ran.data["status"]) == (0, "finished")
 
 
 def test_a_shard_holds_the_samples_as_they_were_saved(shard: Path) -> None:
-    samples = joining._shard(shard)
+    samples = join_command._load_shard(shard)
     assert len(samples) == 8
     x, y = samples[3]
     assert torch.equal(x, torch.ones(2))
@@ -292,24 +295,24 @@ def test_a_shard_holds_the_samples_as_they_were_saved(shard: Path) -> None:
     [None, {"x": torch.ones(3)}, {"x": torch.ones(3), "y": torch.ones(2)}, b"", b"\xff" * 40],
     ids=["no file", "no labels", "not as many labels", "empty", "garbage"],
 )
-def test_a_file_that_is_no_shard_is_refused(tmp_path: Path, tensors: Any) -> None:
+def test_an_invalid_shard_file_is_rejected(tmp_path: Path, tensors: Any) -> None:
     path = tmp_path / "bad.safetensors"
     if isinstance(tensors, bytes):
         path.write_bytes(tensors)
     elif tensors is not None:
         save_file(tensors, path)
-    with pytest.raises(ConfigError, match="is no shard") as error:
-        joining._shard(path)
+    with raises(ConfigError, "invalid-shard") as error:
+        join_command._load_shard(path)
     assert "x and y" in error.value.hint
     assert error.value.where == str(path)
 
 
-def test_joining_shows_rounds_and_waits_of_this_start_alone(
+def test_join_shows_only_progress_since_it_started(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = tmp_path / "peers" / "lab-0"
-    folder.mkdir(parents=True)
-    writer = TraceWriter(folder / "trace.jsonl")
+    directory = tmp_path / "peers" / "lab-0"
+    directory.mkdir(parents=True)
+    writer = TraceWriter(directory / "trace.jsonl")
     before, waits = Notice(at=1.0, text="from last time"), Notice(at=2.0, text="waiting for lab-1")
 
     def ended(number: int) -> RoundEnded:
@@ -317,22 +320,22 @@ def test_joining_shows_rounds_and_waits_of_this_start_alone(
 
     for record in (before, ended(0)):
         writer.write(record)
-    with joining._shown(tmp_path, 9):
+    with join_command._live_progress(tmp_path, 9):
         for record in (waits, ended(1), Evaluated(at=3.0, round=1, loss=0.5), waits):
             writer.write(record)
-    said = capsys.readouterr().err.splitlines()
-    assert said[0] == "waiting for lab-1"
-    assert [line[:20] for line in said if "round" in line] == ["round 1 (2/9)  accep"]
-    assert "loss 0.5000" in said[-1]
-    assert "from last time" not in said
+    printed = capsys.readouterr().err.splitlines()
+    assert printed[0] == "waiting for lab-1"
+    assert [line[:20] for line in printed if "round" in line] == ["round 1 (2/9)  accep"]
+    assert "loss 0.5000" in printed[-1]
+    assert "from last time" not in printed
 
 
-# --- leave ----------------------------------------------------------------------------------------
+# leave
 
 
 @pytest.fixture
 def lock(solo: Callable[..., Path]) -> Iterator[DirectoryLock]:
-    """The lock that lab-0's running node would hold; here this process does."""
+    """Hold lab-0's directory lock in this process, as its running node would."""
     held = DirectoryLock(solo().parent / "peers" / "lab-0")
     yield held
     held.release()
@@ -345,14 +348,14 @@ def run_file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def signals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
-    """Signals that ``leave`` would send."""
+    """Record signals instead of sending them."""
     sent: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: sent.append((pid, number)))
     return sent
 
 
-class Watch:
-    """Time that passes only where it is slept through."""
+class VirtualClock:
+    """A clock that advances only in ``sleep``, and calls ``then`` from time ``at`` on."""
 
     def __init__(self, at: float = 0.0, then: Callable[[], object] = lambda: None) -> None:
         self.now, self._at, self._then = 0.0, at, then
@@ -366,55 +369,55 @@ class Watch:
             self._then()
 
 
-def test_leaving_where_nobody_runs_is_refused(
+def test_leave_fails_if_no_node_is_running(
     torchbft: Torchbft, solo: Callable[..., Path], signals: list[tuple[int, int]]
 ) -> None:
-    refused(torchbft("leave", solo()), "no node of lab-0 runs", "torchbft status")
+    assert_rejected(torchbft("leave", solo()), "node-not-running", "lab-0", "torchbft status")
     assert signals == []
 
 
-def test_the_number_of_a_node_that_died_is_never_signalled(
+def test_the_pid_of_a_dead_node_is_never_signalled(
     torchbft: Torchbft, solo: Callable[..., Path], signals: list[tuple[int, int]]
 ) -> None:
     file = solo()
     (file.parent / "peers" / "lab-0" / "lock").write_text("1\n")
-    refused(torchbft("leave", file), "no node of lab-0 runs")
+    assert_rejected(torchbft("leave", file), "node-not-running", "lab-0")
     assert signals == []
 
 
-def test_leaving_asks_the_node_and_waits_until_it_is_gone(
+def test_leave_signals_the_node_and_waits_for_it(
     torchbft: Torchbft,
     lock: DirectoryLock,
     run_file: Path,
     signals: list[tuple[int, int]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    watch = Watch(3.0, lock.release)
-    monkeypatch.setattr(locks, "time", watch)
+    clock = VirtualClock(3.0, lock.release)
+    monkeypatch.setattr(locks, "time", clock)
     ran = torchbft("leave", run_file, "--json")
     assert ran.code == 0
     assert ran.data == {"name": "lab-0", "stopped": True}
     assert signals == [(os.getpid(), signal.SIGTERM)]
     assert f"process {os.getpid()}" in ran.err
-    assert watch.now == pytest.approx(3.0, abs=0.2)
+    assert clock.now == pytest.approx(3.0, abs=0.2)
 
 
-def test_a_node_that_stays_is_told_and_is_a_failure(
+def test_leave_fails_if_the_node_does_not_stop(
     torchbft: Torchbft,
     lock: DirectoryLock,
     run_file: Path,
     signals: list[tuple[int, int]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    watch = Watch()
-    monkeypatch.setattr(locks, "time", watch)
+    clock = VirtualClock()
+    monkeypatch.setattr(locks, "time", clock)
     ran = torchbft("leave", run_file)
-    assert (ran.code, ran.out) == (1, "still up\n")
-    assert watch.now == pytest.approx(locks.LEAVE_SECONDS, abs=0.2)
+    assert (ran.code, ran.out) == (1, "still running\n")
+    assert clock.now == pytest.approx(locks.LEAVE_SECONDS, abs=0.2)
     assert len(signals) == 1
 
 
-def test_a_node_that_goes_by_itself_just_then_is_no_error(
+def test_leave_succeeds_if_the_node_exits_just_before_the_signal(
     torchbft: Torchbft, lock: DirectoryLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def kill(pid: int, number: int) -> None:
@@ -426,35 +429,33 @@ def test_a_node_that_goes_by_itself_just_then_is_no_error(
     assert (ran.code, ran.out) == (0, "stopped\n")
 
 
-# --- void -----------------------------------------------------------------------------------------
+# void
 
 
-def test_voiding_asks_the_running_node_and_says_whether_it_looked(
+def test_void_signals_the_node_and_reports_whether_it_responded(
     torchbft: Torchbft, lock: DirectoryLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder, told = run_file.parent / "peers" / "lab-0", []
+    directory, expected = run_file.parent / "peers" / "lab-0", []
     looks = SimpleNamespace(
-        kill=lambda pid, number: told.append((pid, number, pop_void_request(folder)))
+        kill=lambda pid, number: expected.append((pid, number, pop_void_request(directory)))
     )
     monkeypatch.setattr("torchbft.node.admin.os", looks)
     ran = torchbft("void", run_file, "--reason", "two versions", "--json")
     assert (ran.code, ran.data) == (0, {"name": "lab-0", "asked": True})
-    assert told == [(os.getpid(), signal.SIGURG, "two versions")]
+    assert expected == [(os.getpid(), signal.SIGURG, "two versions")]
     monkeypatch.setattr("torchbft.node.admin.os", SimpleNamespace(kill=lambda *given: None))
-    monkeypatch.setattr(voiding, "time", Watch())
+    monkeypatch.setattr(void_command, "time", VirtualClock())
     ran = torchbft("void", run_file)
     assert ran.code == 1
-    assert "did not look" in ran.out
-    assert pop_void_request(folder) is None, "no wish is left for later"
+    assert ran.out.startswith("no response")
+    assert pop_void_request(directory) is None, "the request is withdrawn"
 
 
-def test_voiding_where_nobody_runs_is_refused(
-    torchbft: Torchbft, solo: Callable[..., Path]
-) -> None:
-    refused(torchbft("void", solo()), "no node of lab-0 runs", "torchbft status")
+def test_void_fails_if_no_node_is_running(torchbft: Torchbft, solo: Callable[..., Path]) -> None:
+    assert_rejected(torchbft("void", solo()), "node-not-running", "lab-0", "torchbft status")
 
 
-# --- up -------------------------------------------------------------------------------------------
+# up
 
 RESULT = {
     "status": "finished",
@@ -466,8 +467,8 @@ RESULT = {
 }
 
 
-class Running:
-    """A supervisor that only says whether it was started and stopped."""
+class FakeSupervisor:
+    """Records calls to ``start`` and ``stop``."""
 
     def __init__(self) -> None:
         self.did: list[str] = []
@@ -481,29 +482,31 @@ class Running:
 
 @pytest.fixture
 def staged(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
-    """``up`` without peers: ``plans`` it made, ``running``; ``ends`` is what following gives."""
-    stage = SimpleNamespace(plans=[], running=Running(), ends=lambda: "finished", result=RESULT)
+    """Run ``up`` without processes. ``ends`` replaces the wait, and ``result`` the assessment."""
+    stage = SimpleNamespace(
+        plans=[], running=FakeSupervisor(), ends=lambda: "finished", result=RESULT
+    )
     stage.judged = []
 
     def create(plan: SwarmPlan) -> Any:
         stage.plans.append(plan)
         return SimpleNamespace(names=plan.names, plan=plan)
 
-    def judge(
-        local: Any, facts: Any, liars: Any, status: str, references: Any, verdict: Any
+    def assess_run(
+        local: Any, facts: Any, attackers: Any, status: str, references: Any, verdict: Any
     ) -> Any:
-        assert not verdict.ok, "what the verifier says of a folder without a run"
-        stage.judged.append((liars, status, references))
+        assert not verdict.ok, "the directory has no run"
+        stage.judged.append((attackers, status, references))
         return {**facts, **stage.result, "status": status}
 
-    monkeypatch.setattr(starting, "create_local_run", create)
-    monkeypatch.setattr(local, "supervisor", lambda local: stage.running)
-    monkeypatch.setattr(local, "watch", lambda *args, **options: stage.ends())
-    monkeypatch.setattr(starting, "judge", judge)
+    monkeypatch.setattr(up_command, "create_local_run", create)
+    monkeypatch.setattr(local, "build_supervisor", lambda local: stage.running)
+    monkeypatch.setattr(local, "wait_for_peers", lambda *args, **options: stage.ends())
+    monkeypatch.setattr(up_command, "assess_run", assess_run)
     return stage
 
 
-def test_up_runs_the_plan_of_its_options_and_judges_it(
+def test_up_runs_and_assesses_the_plan_from_its_options(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path
 ) -> None:
     ran = torchbft(
@@ -520,41 +523,41 @@ def test_up_runs_the_plan_of_its_options_and_judges_it(
     assert (ran.data["status"], ran.data["peers"], ran.data["seed"]) == ("finished", 5, 4)
 
 
-def test_up_says_in_words_what_came_of_it_and_what_is_next(
+def test_up_prints_the_outcome_and_the_next_step(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path
 ) -> None:
-    said = torchbft("up", "--out", tmp_path / "x").out
-    assert said == (
-        "finished: 5 rounds, the same model at all peers: yes, accuracy 91.5 %\n"
+    printed = torchbft("up", "--out", tmp_path / "x").out
+    assert printed == (
+        "finished: 5 rounds, same model on all peers: yes, accuracy 91.5 %\n"
         f"next: torchbft report {tmp_path / 'x'}\n"
     )
     staged.result = {**RESULT, "accuracy": None, "honest_roots_equal": False}
     ran = torchbft("up", "--out", tmp_path / "x")
-    assert "at all peers: NO\n" in ran.out
+    assert "on all peers: NO\n" in ran.out
     assert ran.code == 1
 
 
 @pytest.mark.parametrize("status", ["halted", "timed out"])
-def test_up_that_comes_to_nothing_has_the_code_of_a_halt(
+def test_up_exits_with_3_if_the_run_halts_or_times_out(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path, status: str
 ) -> None:
     staged.ends = lambda: status
     assert torchbft("up", "--out", tmp_path / "x").code == 3
 
 
-def test_up_that_halts_shows_what_a_trainer_wrote_last(
+def test_up_prints_the_last_trainer_log_line_after_a_halt(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path
 ) -> None:
     for name, text in (("peer-1", ""), ("peer-2", "Traceback\nValueError: no\x1b such row\n")):
         (tmp_path / "x" / "peers" / name).mkdir(parents=True)
         (tmp_path / "x" / "peers" / name / "trainer.log").write_text(text)
-    told = "peer-2/trainer.log ends with: ValueError: no\ufffd such row\n"
-    assert told not in torchbft("up", "--out", tmp_path / "x").err
+    expected = "peer-2/trainer.log ends with: ValueError: no\ufffd such row\n"
+    assert expected not in torchbft("up", "--out", tmp_path / "x").err
     staged.ends = lambda: "halted"
-    assert torchbft("up", "--out", tmp_path / "x").err.endswith(told)
+    assert torchbft("up", "--out", tmp_path / "x").err.endswith(expected)
 
 
-def test_control_c_stops_the_peers_and_still_tells_what_came_of_it(
+def test_ctrl_c_stops_the_peers_and_prints_the_outcome(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path
 ) -> None:
     def interrupted() -> str:
@@ -568,7 +571,7 @@ def test_control_c_stops_the_peers_and_still_tells_what_came_of_it(
     assert ran.code == 3
 
 
-def test_a_defect_while_following_stops_the_peers(
+def test_an_internal_error_stops_the_peers(
     torchbft: Torchbft, staged: SimpleNamespace, tmp_path: Path
 ) -> None:
     def fails() -> str:
@@ -580,74 +583,105 @@ def test_a_defect_while_following_stops_the_peers(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "word"),
+    ("arguments", "code", "value"),
     [
-        (("--peers", 0), "--peers"),
-        (("--peers", 65), "--peers"),
-        (("--rounds", 0), "--rounds"),
-        (("--inner-steps", 0), "--inner-steps"),
-        (("--seed", -1), "--seed"),
-        (("--peers", "four"), "--peers"),
-        (("--bogus",), "--bogus"),
-        (("--task", "no-such-task"), "no-such-task"),
-        (("--rule", "average"), "average"),
-        (("--codec", "float8"), "float8"),
-        (("--voters", 9), "--voters"),
-        (("--rule", "mean"), "rules that fit"),
+        (("--peers", 0), "usage", "--peers"),
+        (("--peers", 65), "usage", "--peers"),
+        (("--rounds", 0), "usage", "--rounds"),
+        (("--inner-steps", 0), "usage", "--inner-steps"),
+        (("--seed", -1), "usage", "--seed"),
+        (("--peers", "four"), "usage", "--peers"),
+        (("--bogus",), "usage", "--bogus"),
+        (("--task", "no-such-task"), "unknown-task", "no-such-task"),
+        (("--rule", "average"), "unknown-rule", "average"),
+        (("--codec", "float8"), "unknown-codec", "float8"),
+        (("--voters", 9), "too-many-voters", "9"),
+        (("--rule", "mean"), "rule-precondition", "mean"),
     ],
 )
-def test_up_refuses_what_cannot_be_run_and_makes_nothing(
-    torchbft: Torchbft, task: str, tmp_path: Path, arguments: tuple[object, ...], word: str
+def test_up_rejects_invalid_options_and_writes_nothing(
+    torchbft: Torchbft,
+    task: str,
+    tmp_path: Path,
+    arguments: tuple[object, ...],
+    code: str,
+    value: str,
 ) -> None:
-    folder = tmp_path / "x"
-    given = ("--task", task, "--out", folder, *arguments)
-    refused(torchbft("up", *given), word)
-    assert not folder.exists()
+    directory = tmp_path / "x"
+    given = ("--task", task, "--out", directory, *arguments)
+    assert_rejected(torchbft("up", *given), code, value)
+    assert not directory.exists()
 
 
-def test_joining_says_that_a_port_for_figures_is_taken(
+def test_join_rejects_a_busy_metrics_port(
     torchbft: Torchbft, solo: Callable[..., Path], task: str, node: list[Any]
 ) -> None:
     file = solo()
     with socket.create_server(("127.0.0.1", free_port())) as taken:
         port = taken.getsockname()[1]
-        refused(torchbft("join", file, "--task", task, "--metrics", port), "the port is in use")
+        assert_rejected(
+            torchbft("join", file, "--task", task, "--metrics", port), "port-in-use", port
+        )
     assert node == []
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "told"),
+    ("right", "wrong", "code", "expected"),
     [
-        ("def build_model(self):", "def build_model(self)", "task.py:10: SyntaxError: expected"),
-        ("import torch\n", "import torch, pandass\n", "task.py:2: ModuleNotFoundError: No module"),
-        ("def evaluate", "def evalute", "task.py: Tiny lacks evaluate"),
-        ("train_set =", "trainset =", "task.py: AttributeError: 'Tiny' object has no attribute"),
-        ("nn.Linear(2, 2)", "nn.Linaer(2, 2)", "task.py:10: AttributeError: module 'torch.nn'"),
-        ("nn.Linear(2, 2)", "nn.Linear(3, 2)", "task.py:12: RuntimeError: "),
-        ("return nn.functional.cross_entropy", "return max", "task.py:12: "),
-        ("model(batch[0]), batch[1])", "model(batch[0]), batch[1]).item()",
-         "Tiny.loss: it returned a float"),
-        ("return 0.5, 0.75", "return 0.5", "Tiny.evaluate: it returned a float"),
+        (
+            "def build_model(self):",
+            "def build_model(self)",
+            "user-code",
+            "task.py:10: SyntaxError: expected",
+        ),
+        (
+            "import torch\n",
+            "import torch, pandass\n",
+            "user-code",
+            "task.py:2: ModuleNotFoundError: No module",
+        ),
+        ("def evaluate", "def evalute", "incomplete-task", "lacks evaluate"),
+        (
+            "train_set =",
+            "trainset =",
+            "user-code",
+            "task.py: AttributeError: 'Tiny' object has no attribute",
+        ),
+        (
+            "nn.Linear(2, 2)",
+            "nn.Linaer(2, 2)",
+            "user-code",
+            "task.py:10: AttributeError: module 'torch.nn'",
+        ),
+        ("nn.Linear(2, 2)", "nn.Linear(3, 2)", "user-code", "task.py:12: RuntimeError: "),
+        ("return nn.functional.cross_entropy", "return max", "user-code", "task.py:12: "),
+        (
+            "model(batch[0]), batch[1])",
+            "model(batch[0]), batch[1]).item()",
+            "bad-task-result",
+            "Tiny.loss",
+        ),
+        ("return 0.5, 0.75", "return 0.5", "bad-task-result", "Tiny.evaluate"),
     ],
-)  # fmt: skip
-def test_a_mistake_in_a_task_file_is_told_with_its_line_before_anything_is_made(
-    torchbft: Torchbft, task: str, tmp_path: Path, right: str, wrong: str, told: str
+)
+def test_a_bug_in_a_task_file_is_reported_with_its_line(
+    torchbft: Torchbft, task: str, tmp_path: Path, right: str, wrong: str, code: str, expected: str
 ) -> None:
     assert right in TASK
     (tmp_path / "task.py").write_text(TASK.replace(right, wrong, 1))
-    refused(torchbft("up", "--task", task, "--out", tmp_path / "x"), told)
+    assert_rejected(torchbft("up", "--task", task, "--out", tmp_path / "x"), code, expected)
     assert not (tmp_path / "x").exists()
 
 
-def test_up_refuses_a_folder_that_holds_a_run(torchbft: Torchbft, tmp_path: Path) -> None:
+def test_up_rejects_a_directory_that_has_a_run(torchbft: Torchbft, tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("")
-    refused(torchbft("up", "--out", tmp_path), "holds a run already", "--out")
+    assert_rejected(torchbft("up", "--out", tmp_path), "run-exists", "--out")
 
 
-def test_a_signature_that_is_missing_is_found_before_any_key_is_looked_for(
+def test_join_rejects_a_run_file_with_too_few_signatures(
     torchbft: Torchbft, members: Members, task: str
 ) -> None:
     file = members(4)[0]
-    bare = msgspec.structs.replace(load_run(file), signatures=load_run(file).signatures[:2])
-    file.write_text(dump_run(bare))
-    refused(torchbft("join", file, "--task", task), "2 of 3 needed")
+    unsigned = msgspec.structs.replace(load_run(file), signatures=load_run(file).signatures[:2])
+    file.write_text(dump_run(unsigned))
+    assert_rejected(torchbft("join", file, "--task", task), "not-signed", "2 of the 3")

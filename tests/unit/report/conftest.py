@@ -1,3 +1,3 @@
-"""Fixtures that write run directories."""
+"""The fixture that writes a run directory of synthetic traces."""
 
-from run_directories import attacked, away, copied, make_run, ordered_run, proven  # noqa: F401
+from run_directories import make_run  # noqa: F401

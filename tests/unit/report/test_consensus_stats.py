@@ -1,4 +1,4 @@
-"""What the report says of the ordering engine, for both engines alike."""
+"""Block statistics in the terminal view, the HTML report and the JSON output."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from rich.console import Console
 
 from torchbft.cli.main import main
 from torchbft.primitives.telemetry import BlockFinalized, Certified, Record, TraceWriter
-from torchbft.report.consensus_stats import ordering
+from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
-from torchbft.report.terminal import picture
+from torchbft.report.terminal import render_status
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
 Make = Callable[..., Path]
 
 
-def shown(run_dir: Path) -> str:
+def status_text(run_dir: Path) -> str:
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(picture(load_run_view(run_dir), width=120))
+    console.print(render_status(load_run_view(run_dir), width=120))
     return console.export_text()
 
 
@@ -44,43 +44,43 @@ def append(run_dir: Path, peer: str, *records: Record) -> None:
 
 
 def test_blocks_and_times_are_medians_over_the_run(make_run: Make) -> None:
-    told = ordering(load_run_view(make_run(rounds=10)))
-    assert (told.engine, told.blocks, told.blocks_per_round) == ("embedded", 30, 3)
-    assert told.seconds_per_block == 0.01
-    assert told.seconds_per_round is not None
-    assert told.proposer_failures == 0
-    assert told.evidence == 1, "the poisoner's, of which five traces tell"
+    stats = consensus_stats(load_run_view(make_run(rounds=10)))
+    assert (stats.engine, stats.blocks, stats.blocks_per_round) == ("embedded", 30, 3)
+    assert stats.seconds_per_block == 0.01
+    assert stats.seconds_per_round is not None
+    assert stats.proposer_failures == 0
+    assert stats.evidence == 1, "the poisoner's malformed payload"
 
 
-def test_failed_leaders_are_counted_whether_told_with_the_block_or_after_it(
+def test_failed_leaders_are_counted_from_blocks_and_certificates(
     make_run: Make,
 ) -> None:
     run_dir = make_run(rounds=2)
     for name in NAMES:
         append(run_dir, name, block(10, 1), block(11), certified(11, 2), block(12, txs=0))
-    told = ordering(load_run_view(run_dir))
-    assert told.proposer_failures == 3
-    assert told.blocks == 8, "an empty block is none of a round's"
-    assert "proposer failures: 3" in shown(run_dir)
+    stats = consensus_stats(load_run_view(run_dir))
+    assert stats.proposer_failures == 3
+    assert stats.blocks == 8, "empty blocks are not counted"
+    assert "proposer failures: 3" in status_text(run_dir)
     page = render(load_run_view(run_dir))
     assert '<th scope="row">proposer failures</th><td>3</td>' in page
-    assert '<th scope="row">ordering engine</th><td>embedded</td>' in page
+    assert '<th scope="row">consensus engine</th><td>embedded</td>' in page
 
 
-def test_one_trace_alone_invents_no_failures(make_run: Make) -> None:
+def test_a_single_trace_cannot_inflate_the_failure_count(make_run: Make) -> None:
     run_dir = make_run(rounds=2)
     append(run_dir, "peer-f", block(3, view=10**9), certified(99, 10**9))
-    assert ordering(load_run_view(run_dir)).proposer_failures == 0
+    assert consensus_stats(load_run_view(run_dir)).proposer_failures == 0
 
 
-def test_a_run_without_blocks_says_so_little(tmp_path: Path) -> None:
+def test_a_run_without_blocks_has_no_ledger_line(tmp_path: Path) -> None:
     append(tmp_path, "peer-a")
-    told = ordering(load_run_view(tmp_path))
-    assert (told.blocks, told.blocks_per_round, told.seconds_per_block) == (0, None, None)
-    assert "ledger" not in shown(tmp_path)
+    stats = consensus_stats(load_run_view(tmp_path))
+    assert (stats.blocks, stats.blocks_per_round, stats.seconds_per_block) == (0, None, None)
+    assert "ledger" not in status_text(tmp_path)
 
 
-def test_both_commands_tell_the_same_as_data(
+def test_status_and_report_print_the_same_statistics(
     make_run: Make, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_dir = str(make_run(rounds=3))

@@ -1,4 +1,4 @@
-"""What a run view says is what most traces say, and costs are medians over peers."""
+"""A ``RunView`` takes outcomes by plurality over the traces, and costs as medians."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.telemetry import (
     Accused,
@@ -37,7 +38,7 @@ def accusation(peer: str, *, named: bool = True) -> Accused:
     return Accused(at=1.0, peer=peer, fault="bad-opening", round=2, named=named, reason="no fit")
 
 
-def test_matrix_tells_how_each_contribution_ended_and_why(make_run: Make) -> None:
+def test_the_matrix_has_each_updates_outcome_and_reason(make_run: Make) -> None:
     matrix = load_run_view(make_run(8)).matrix()
     assert list(matrix) == list(NAMES)
     assert {number for row in matrix.values() for number in row} == set(range(8))
@@ -52,7 +53,7 @@ def test_weight_below_half_an_equal_share_is_down_weighted(make_run: Make) -> No
     matrix = load_run_view(make_run(2)).matrix()
     assert matrix["peer-f"][0].down_weighted
     assert not matrix["peer-a"][0].down_weighted
-    assert matrix["peer-f"][0].relative == pytest.approx(0.02 * 6)
+    assert matrix["peer-f"][0].relative_weight == pytest.approx(0.02 * 6)
 
 
 @pytest.mark.parametrize(("weight", "expected"), [(0.1, True), (0.124, True), (0.126, False)])
@@ -60,12 +61,12 @@ def test_down_weighted_threshold(weight: float, expected: bool) -> None:
     assert MatrixCell("accepted", weight=weight, equal_share=0.25).down_weighted is expected
 
 
-def test_cell_without_a_recorded_weight_is_not_judged() -> None:
-    assert MatrixCell("accepted").relative is None
+def test_a_cell_without_a_weight_is_not_down_weighted() -> None:
+    assert MatrixCell("accepted").relative_weight is None
     assert not MatrixCell("accepted").down_weighted
 
 
-def test_void_round_gives_nobody_a_place(make_run: Make) -> None:
+def test_a_void_round_accepts_no_update(make_run: Make) -> None:
     matrix = load_run_view(make_run(3, void=frozenset({1}))).matrix()
     assert matrix["peer-a"][1].outcome == "void"
     assert matrix["peer-a"][1].reason == "4 of 5 contributions"
@@ -73,13 +74,13 @@ def test_void_round_gives_nobody_a_place(make_run: Make) -> None:
     assert not any(row[1].accepted for row in matrix.values())
 
 
-def test_refused_by_rule_overrides_accepted() -> None:
+def test_rejection_by_the_rule_overrides_acceptance() -> None:
     ended = RoundEnded(at=0, round=0, void=False, accepted=("a", "b"), weights={"a": 1.0, "b": 0.0})
-    refused = Exclusion("b", "rejected-by-rule", "norm-outlier", "rule")
-    cells = round_cells(msgspec.structs.replace(ended, refusals=(refused,)), ("a", "b"))
+    exclusion = Exclusion("b", "rejected-by-rule", "norm-outlier", "rule")
+    cells = round_cells(msgspec.structs.replace(ended, refusals=(exclusion,)), ("a", "b"))
     assert cells["b"].outcome == "rejected-by-rule"
-    assert cells["b"].relative == 0.0
-    assert cells["a"].relative == 2.0
+    assert cells["b"].relative_weight == 0.0
+    assert cells["a"].relative_weight == 2.0
 
 
 def test_costs_are_medians_over_peers(make_run: Make) -> None:
@@ -95,36 +96,36 @@ def test_costs_are_medians_over_peers(make_run: Make) -> None:
     assert costs[0].bytes_per_step == pytest.approx((40_000 + 918_000) / 20)
 
 
-def test_one_lying_trace_changes_no_median_and_no_outcome(make_run: Make) -> None:
+def test_one_forged_trace_changes_no_median_and_no_outcome(make_run: Make) -> None:
     run_dir = make_run(3)
     honest = load_run_view(run_dir)
     trace = run_dir / "peers" / "peer-f" / "trace.jsonl"
-    lie = RoundEnded(at=9e9, round=1, void=True, reason="lies", consensus_seconds=1e9)
-    trace.write_bytes(msgspec.json.encode(lie) + b"\n")
-    lied_to = load_run_view(run_dir)
-    assert lied_to.matrix() == honest.matrix()
-    assert lied_to.costs()[1].consensus < 1.0
+    forged = RoundEnded(at=9e9, round=1, void=True, reason="forged", consensus_seconds=1e9)
+    trace.write_bytes(msgspec.json.encode(forged) + b"\n")
+    attacked = load_run_view(run_dir)
+    assert attacked.matrix() == honest.matrix()
+    assert attacked.costs()[1].consensus < 1.0
 
 
-def test_own_trace_of_the_accused_is_not_heard(make_run: Make) -> None:
+def test_self_accusations_are_ignored(make_run: Make) -> None:
     run_dir = make_run(2)
     append(run_dir, "peer-a", accusation("peer-a"))
     assert "peer-a" not in {item.peer for item in load_run_view(run_dir).accusations()}
 
 
-def test_named_needs_more_traces_than_liars(make_run: Make) -> None:
+def test_a_proven_fault_needs_f_plus_1_traces(make_run: Make) -> None:
     run_dir = make_run(2)
     append(run_dir, "peer-c", accusation("peer-a"))
     append(run_dir, "peer-f", accusation("peer-a"))
-    (found,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
-    assert not found.named, "two liars of f=2 must not name an honest peer"
+    (result,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
+    assert not result.named, "f = 2 attackers must not be able to frame an honest peer"
     append(run_dir, "peer-b", accusation("peer-a"))
-    (found,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
-    assert found.named
-    assert found.accusers == ("peer-b", "peer-c", "peer-f")
+    (result,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
+    assert result.named
+    assert result.accusers == ("peer-b", "peer-c", "peer-f")
 
 
-def test_a_lone_folder_is_believed(make_run: Make) -> None:
+def test_a_single_trace_is_trusted_if_there_is_no_other(make_run: Make) -> None:
     run_dir = make_run(2)
     for name in NAMES[1:]:
         (run_dir / "peers" / name / "trace.jsonl").unlink()
@@ -134,34 +135,35 @@ def test_a_lone_folder_is_believed(make_run: Make) -> None:
 
 
 def test_accusations_are_grouped(make_run: Make) -> None:
-    found = {(a.peer, a.fault): a for a in load_run_view(make_run(2)).accusations()}
-    assert found["peer-f", "malformed-payload"].named
-    assert not found["peer-c", "unopened"].named
-    assert len(found["peer-f", "malformed-payload"].accusers) == 6
+    result = {(a.peer, a.fault): a for a in load_run_view(make_run(2)).accusations()}
+    assert result["peer-f", "malformed-payload"].named
+    assert not result["peer-c", "unopened"].named
+    assert len(result["peer-f", "malformed-payload"].accusers) == 6
 
 
 def test_follower_reads_only_what_was_appended(make_run: Make) -> None:
     run_dir = make_run(2)
     trace = run_dir / "peers" / "peer-a" / "trace.jsonl"
-    whole = lines(trace)
-    trace.write_bytes(b"".join(whole[:-3]) + whole[-3][:10])
+    complete = lines(trace)
+    trace.write_bytes(b"".join(complete[:-3]) + complete[-3][:10])
     follower = RunFollower(run_dir)
     before = len(follower.refresh().peers["peer-a"].accusations)
-    trace.write_bytes(b"".join(whole))
+    trace.write_bytes(b"".join(complete))
     after = follower.refresh().peers["peer-a"].accusations
-    assert len(after) == before + 2, "the torn line is read once it is whole"
+    assert len(after) == before + 2, "the torn line is read once it is complete"
     assert len(follower.refresh().peers["peer-a"].accusations) == len(after), "and only once"
 
 
-def test_garbage_lines_are_left_out(make_run: Make) -> None:
+def test_malformed_lines_are_skipped(make_run: Make) -> None:
     run_dir = make_run(2)
+    before = load_run_view(run_dir).matrix()
     with (run_dir / "peers" / "peer-a" / "trace.jsonl").open("ab") as file:
         file.write(b'\xff\xfe{"type":"round"}\n{"type":"nobody"}\n[1,2\n')
-    assert load_run_view(run_dir).matrix() == load_run_view(run_dir).matrix()
+    assert load_run_view(run_dir).matrix() == before
     assert len(load_run_view(run_dir).peers["peer-a"].rounds) == 2
 
 
-def test_a_restart_takes_the_end_back(make_run: Make) -> None:
+def test_a_restart_clears_the_end_record(make_run: Make) -> None:
     run_dir = make_run(1)
     started = next(p.started for p in load_run_view(run_dir).peers.values() if p.started)
     append(run_dir, "peer-a", msgspec.structs.replace(started, at=started.at + 20))
@@ -170,7 +172,7 @@ def test_a_restart_takes_the_end_back(make_run: Make) -> None:
     assert isinstance(view.peers["peer-a"].started, RunStarted)
 
 
-def test_status_and_demo_are_taken_in_when_they_are_there(make_run: Make) -> None:
+def test_status_and_demo_files_are_read_if_valid(make_run: Make) -> None:
     run_dir = make_run(1)
     status = {"at": 5.0, "phase": "commit", "waiting_for": ["peer-b"], "root": "surplus"}
     (run_dir / "peers" / "peer-a" / "status.json").write_bytes(msgspec.json.encode(status))
@@ -183,16 +185,16 @@ def test_status_and_demo_are_taken_in_when_they_are_there(make_run: Make) -> Non
     assert view.demo == {"liars": ["peer-c"]}
 
 
-def test_a_folder_without_a_run_is_refused_in_one_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="holds no run") as caught:
+def test_a_directory_without_a_run_is_rejected_with_a_suggestion(tmp_path: Path) -> None:
+    with raises(ConfigError, "not-a-run-directory") as caught:
         load_run_view(tmp_path)
     assert caught.value.hint
-    near = tmp_path / "runs" / "up-1"
-    near.mkdir(parents=True)
-    (near / "run.toml").write_text("")
+    nearby = tmp_path / "runs" / "up-1"
+    nearby.mkdir(parents=True)
+    (nearby / "run.toml").write_text("")
     with pytest.raises(ConfigError) as caught:
         load_run_view(tmp_path)
-    assert caught.value.hint.endswith(str(near))
+    assert caught.value.hint.endswith(str(nearby))
 
 
 def test_an_unreadable_run_file_leaves_the_traces_readable(make_run: Make) -> None:
@@ -224,14 +226,14 @@ def test_weights_come_from_a_trace_that_has_them(make_run: Callable[..., Path]) 
 
 
 @pytest.mark.parametrize(
-    "lie", [{"at": 1e300}, {"at": -1.0}, {"f": 99}, {"contributors": 0}, {"validators": -3}]
+    "forged", [{"at": 1e300}, {"at": -1.0}, {"f": 99}, {"contributors": 0}, {"validators": -3}]
 )
-def test_a_start_that_cannot_be_is_left_out(make_run: Make, lie: dict[str, Any]) -> None:
-    """The first peer's record stands for all that are alike: a liar's could end every report."""
+def test_an_impossible_start_record_is_ignored(make_run: Make, forged: dict[str, Any]) -> None:
+    """The first of several matching records is used, so an attacker's could crash every report."""
     run_dir = make_run(2)
     path = run_dir / "peers" / "peer-a" / "trace.jsonl"
     first, *others = lines(path)
-    path.write_bytes(msgspec.json.encode(msgspec.json.decode(first) | lie) + b"\n")
+    path.write_bytes(msgspec.json.encode(msgspec.json.decode(first) | forged) + b"\n")
     append(run_dir, "peer-a", *map(msgspec.json.decode, others))
     view = load_run_view(run_dir)
     assert view.started is not None
@@ -239,7 +241,7 @@ def test_a_start_that_cannot_be_is_left_out(make_run: Make, lie: dict[str, Any])
     assert render(view)
 
 
-def test_a_run_goes_on_without_one_that_left(make_run: Make) -> None:
+def test_a_run_ends_only_when_more_than_f_peers_have_left(make_run: Make) -> None:
     run_dir = make_run(2)
     for peer in (run_dir / "peers").iterdir():
         trace = peer / "trace.jsonl"

@@ -1,0 +1,151 @@
+"""``verify``, ``report`` and ``status`` on a run with real logs, intact and damaged."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from torchbft.primitives.runspec import load_run
+from torchbft.primitives.telemetry import RunStarted, TraceWriter
+
+Torchbft = Callable[..., Any]
+
+
+def damage(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 4
+    path.write_bytes(bytes(data))
+
+
+def test_verify_accepts_an_intact_run_and_prints_counts(torchbft: Torchbft, proven: Path) -> None:
+    ran = torchbft("verify", proven)
+    assert ran.code == 0
+    run_id = load_run(proven / "run.toml").run_id.hex()
+    assert ran.out.startswith(f"verified: run {run_id}: ")
+
+    assert ran.err == ""
+    data = torchbft("verify", proven, "--json").data
+    assert data["ledger_verified"] is True
+    assert data["run_id"] == run_id
+    assert data["problems"] == []
+    assert data["checked"]["signed roots"] == data["checked"]["rounds aggregated again"] == 3
+    assert all(f"{count:,} {name}" in ran.out for name, count in data["checked"].items())
+
+
+def test_verify_lists_the_rounds_that_an_absent_member_cannot_replay(
+    torchbft: Torchbft, away: Path
+) -> None:
+    ran = torchbft("verify", away)
+    assert ran.code == 0
+    assert ran.out.startswith("verified: ")
+    assert ran.err.startswith("note: ")
+    assert "0 to 1" in ran.err
+    data = torchbft("verify", away, "--json").data
+    assert data["ledger_verified"] is True
+    assert data["not_replayed"] == [0, 1]
+
+
+@pytest.mark.parametrize("name", ["blocks.log", "votes.log", "statements.log", "payload"])
+def test_verify_names_the_damaged_file(torchbft: Torchbft, copied: Path, name: str) -> None:
+    directory = copied / "peers" / "peer-a"
+    path = next(directory.glob("payloads/0/*")) if name == "payload" else directory / name
+    damage(path)
+    ran = torchbft("verify", copied, "--json")
+    assert ran.code == 1
+    data = ran.data
+    assert data["ledger_verified"] is False
+    assert any(str(path) in problem["where"] for problem in data["problems"])
+    assert f"problem: {path}" in ran.err
+    ran = torchbft("verify", copied)
+    assert ran.out.startswith("NOT verified: 1 problem, first in " + str(path))
+    assert "signatures" not in ran.out, "passed checks are not part of the result"
+    assert "checks that passed: 3 run file signatures" in ran.err
+
+
+def test_verify_rejects_an_edited_run_file(torchbft: Torchbft, copied: Path) -> None:
+    path = copied / "run.toml"
+    path.write_text(path.read_text().replace("learning_rate = 0.7", "learning_rate = 0.8"))
+    ran = torchbft("verify", copied)
+    assert ran.code == 1
+    assert ran.out.startswith("NOT verified: 1 problem")
+    assert "'tiny'" in ran.out
+    assert "0 of the 3" in ran.err
+
+
+def test_status_warns_about_an_unsigned_run_file(torchbft: Torchbft, copied: Path) -> None:
+    assert "warning" not in torchbft("status", copied).err
+    assert torchbft("status", copied, "--json").data["run_file_problem"] == ""
+    path = copied / "run.toml"
+    path.write_text(path.read_text().replace("learning_rate = 0.7", "learning_rate = 0.8"))
+    ran = torchbft("status", copied)
+    assert ran.code == 0
+    assert ran.err.startswith("warning: ")
+    assert "0 of the 3" in ran.err
+    assert "0 of the 3" in torchbft("status", copied, "--json").data["run_file_problem"]
+
+
+def test_status_warns_if_the_traces_are_from_a_different_run(
+    torchbft: Torchbft, copied: Path
+) -> None:
+    writer = TraceWriter(copied / "peers" / "peer-a" / "trace.jsonl")
+    run = load_run(copied / "run.toml")
+    for run_id, warned in ((run.run_id.hex(), False), ("ab" * 32, True)):
+        writer.write(RunStarted(
+            at=1.0, peer="peer-a", run_id=run_id, name="tiny", members=("peer-a",), validators=4,
+            contributors=4, f=1, quorum=3, rule="", codec="", engine="", inner_steps=1,
+            batch_size=1, encrypted=True, parameters=1, machine="", versions={},
+        ))  # fmt: skip
+        assert (run_id[:16] in torchbft("status", copied).err) == warned
+    writer.close()
+
+
+def test_a_comment_in_the_run_file_changes_nothing(torchbft: Torchbft, copied: Path) -> None:
+    path = copied / "run.toml"
+    path.write_text("# a comment\n" + path.read_text().replace(" = ", "  =  "))
+    assert torchbft("verify", copied).code == 0
+
+
+def test_report_shows_a_verified_ledger(torchbft: Torchbft, copied: Path) -> None:
+    ran = torchbft("report", copied)
+    assert ran.code == 0
+    page = Path(ran.out.strip()).read_text()
+    assert ">verified<" in page
+    assert "offline verifier" in page
+    assert "rounds aggregated again" in page
+
+
+def test_report_shows_a_failed_verification_and_exits_with_1(
+    torchbft: Torchbft, copied: Path
+) -> None:
+    log = copied / "peers" / "peer-a" / "blocks.log"
+    damage(log)
+    ran = torchbft("report", copied, "--json")
+    assert ran.code == 1, "the page is still written"
+    assert f"problem: {log}" in ran.err
+    assert "NOT verified: " in ran.err
+    assert ran.data["ledger_verified"] is False
+    page = (copied / "report.html").read_text()
+    assert ">NOT verified<" in page
+    assert "blocks.log" in page
+
+
+def test_report_without_verification_claims_nothing(torchbft: Torchbft, copied: Path) -> None:
+    ran = torchbft("report", copied, "--no-verify", "--json")
+    assert ran.data["ledger_verified"] is None
+    page = (copied / "report.html").read_text()
+    assert ">verified<" not in page
+    assert "offline verifier" not in page
+
+
+def test_report_into_a_missing_directory_is_a_usage_error(torchbft: Torchbft, copied: Path) -> None:
+    ran = torchbft("report", copied, "--out", copied / "no" / "page.html", "--no-verify")
+    ran.assert_error("bad-path", copied / "no")
+
+
+def test_status_of_a_run_without_traces(torchbft: Torchbft, proven: Path) -> None:
+    data = torchbft("status", proven, "--json").data
+    assert data["members"] == ["peer-a", "peer-b", "peer-c", "peer-d"]
+    assert data["rounds"] == 0
+    assert data["total_rounds"] == 3
+    assert data["phase"] == "starting"
