@@ -1,4 +1,4 @@
-"""The follower writes what the engine answers, resumes where it stopped, and believes nothing."""
+"""The block follower verifies and logs what CometBFT returns, and resumes after a restart."""
 
 import asyncio
 import copy
@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from kvstore_chain import genesis_of
 
+from checks import raises
 from torchbft.cometbft.rpc.responses import (
     parse_commit,
     parse_heights,
@@ -41,8 +42,8 @@ from torchbft.storage.wal import AppendLog, read_log
 CHAIN_ID = "chain-qgplkr"
 
 
-class Replies:
-    """Answers as recorded, up to ``head``; ``edit`` changes them, ``fail_at`` is a dead engine."""
+class RecordedRpc:
+    """Replays responses up to ``head``. ``edit`` tampers with them; height ``fail_at`` raises."""
 
     def __init__(self, recorded: dict[str, Any], head: int, first: int = 1) -> None:
         self.genesis = genesis_of(recorded)
@@ -59,12 +60,12 @@ class Replies:
             }
         }
 
-    async def _told(self, method: str, height: int) -> Any:
+    async def _respond(self, method: str, height: int) -> Any:
         turn = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_soon(turn.set_result, None)
-        await turn  # others have theirs, as over a socket
+        await turn  # yield to other tasks, as a socket read would
         if height == self.fail_at:
-            raise TorchbftError("the engine does not answer")
+            raise TorchbftError("CometBFT does not answer")
         answer = copy.deepcopy(self.recorded[str(height)][method])
         self.edit(method, height, answer)
         return answer
@@ -72,111 +73,109 @@ class Replies:
     async def blocks(self, first: int, last: int) -> tuple[list[Any], Any]:
         heights = range(first, last + 1)
         self.asked += heights
-        return [await self._told("block", h) for h in heights], await self._told("commit", last)
+        return [await self._respond("block", h) for h in heights], await self._respond(
+            "commit", last
+        )
 
     async def validators(self, height: int) -> Any:
-        return await self._told("validators", height)
+        return await self._respond("validators", height)
 
 
-def followed_by(folder: Path, replies: Replies, **changes: Any) -> BlockFollower:
-    """A follower of a chain with this genesis, but for ``changes``."""
-    return BlockFollower(folder / "chain.log", replies, replace(replies.genesis, **changes))
+def make_follower(folder: Path, rpc: RecordedRpc, **changes: Any) -> BlockFollower:
+    """Create a follower whose genesis is the recorded one with ``changes`` applied."""
+    return BlockFollower(folder / "chain.log", rpc, replace(rpc.genesis, **changes))
 
 
 def heights(path: Path) -> list[int]:
     return [decode_record(data).header.height for data in read_log(path)]
 
 
-async def followed(path: Path, replies: Replies, seen: list[ChainRecord] | None = None) -> int:
-    """Open, catch up, close; gives how many heights were appended."""
-    follower = BlockFollower(
-        path, replies, replies.genesis, (seen if seen is not None else []).append
-    )
+async def follow_once(path: Path, rpc: RecordedRpc, seen: list[ChainRecord] | None = None) -> int:
+    """Open a follower, catch up and close it. Return the number of heights appended."""
+    follower = BlockFollower(path, rpc, rpc.genesis, (seen if seen is not None else []).append)
     try:
         return await follower.catch_up()
     finally:
-        await follower.close(5.0) if not replies.fail_at else None
+        await follower.close(5.0) if not rpc.fail_at else None
 
 
 def test_the_whole_chain_is_written_and_read_back(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...], tmp_path: Path
 ) -> None:
     seen: list[ChainRecord] = []
-    replies = Replies(recorded, 28)
-    assert asyncio.run(followed(tmp_path / "chain.log", replies, seen)) == 28
+    rpc = RecordedRpc(recorded, 28)
+    assert asyncio.run(follow_once(tmp_path / "chain.log", rpc, seen)) == 28
     assert tuple(map(decode_record, read_log(tmp_path / "chain.log"))) == chain == tuple(seen)
 
 
-def test_a_restart_goes_on_where_the_log_ends(recorded: dict[str, Any], tmp_path: Path) -> None:
+def test_a_restart_resumes_at_the_end_of_the_log(recorded: dict[str, Any], tmp_path: Path) -> None:
     path = tmp_path / "chain.log"
-    replies = Replies(recorded, 9)
-    assert asyncio.run(followed(path, replies)) == 9
-    assert asyncio.run(followed(path, replies)) == 0
-    replies.head = 20
-    assert asyncio.run(followed(path, replies)) == 11
-    assert heights(path) == list(range(1, 21)) == replies.asked
+    rpc = RecordedRpc(recorded, 9)
+    assert asyncio.run(follow_once(path, rpc)) == 9
+    assert asyncio.run(follow_once(path, rpc)) == 0
+    rpc.head = 20
+    assert asyncio.run(follow_once(path, rpc)) == 11
+    assert heights(path) == list(range(1, 21)) == rpc.asked
 
 
-def test_a_gap_from_a_crash_is_refilled_at_start(recorded: dict[str, Any], tmp_path: Path) -> None:
+def test_a_torn_last_record_is_fetched_again(recorded: dict[str, Any], tmp_path: Path) -> None:
     path = tmp_path / "chain.log"
-    replies = Replies(recorded, 12)
-    asyncio.run(followed(path, replies))
+    rpc = RecordedRpc(recorded, 12)
+    asyncio.run(follow_once(path, rpc))
     path.write_bytes(path.read_bytes()[:-40])
-    replies.head = 14
-    assert asyncio.run(followed(path, replies)) == 3
+    rpc.head = 14
+    assert asyncio.run(follow_once(path, rpc)) == 3
     assert heights(path) == list(range(1, 15))
 
 
-def test_an_engine_that_dies_in_between_costs_nothing(
-    recorded: dict[str, Any], tmp_path: Path
-) -> None:
-    async def story() -> None:
-        replies = Replies(recorded, 20)
-        follower = followed_by(tmp_path, replies)
-        replies.fail_at = 10
+def test_an_rpc_failure_loses_no_blocks(recorded: dict[str, Any], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        rpc = RecordedRpc(recorded, 20)
+        follower = make_follower(tmp_path, rpc)
+        rpc.fail_at = 10
         with pytest.raises(TorchbftError, match="does not answer"):
             await follower.catch_up()
         assert follower.height == BLOCKS_PER_BATCH == 8
-        replies.fail_at = 0
+        rpc.fail_at = 0
         assert await follower.catch_up() == 12
         await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == list(range(1, 21))
 
 
-def test_closing_fetches_the_last_commit_first(recorded: dict[str, Any], tmp_path: Path) -> None:
-    async def story() -> None:
-        replies = Replies(recorded, 3)
-        follower = followed_by(tmp_path, replies)
+def test_closing_fetches_the_remaining_blocks(recorded: dict[str, Any], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        rpc = RecordedRpc(recorded, 3)
+        follower = make_follower(tmp_path, rpc)
         await follower.catch_up()
-        replies.head = 5
+        rpc.head = 5
         await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == [1, 2, 3, 4, 5]
 
 
-def test_two_calls_at_once_write_each_height_once(recorded: dict[str, Any], tmp_path: Path) -> None:
-    async def story() -> None:
-        follower = followed_by(tmp_path, Replies(recorded, 8))
+def test_concurrent_calls_write_each_height_once(recorded: dict[str, Any], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        follower = make_follower(tmp_path, RecordedRpc(recorded, 8))
         done = await asyncio.gather(follower.catch_up(), follower.catch_up())
         assert sorted(done) == [0, 8]
         await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == list(range(1, 9))
 
 
-def test_an_engine_that_started_from_a_snapshot(recorded: dict[str, Any], tmp_path: Path) -> None:
+def test_state_sync_leaves_a_gap_in_the_log(recorded: dict[str, Any], tmp_path: Path) -> None:
     path = tmp_path / "chain.log"
-    assert asyncio.run(followed(path, Replies(recorded, 4))) == 4
-    assert asyncio.run(followed(path, Replies(recorded, 12, first=9))) == 4
+    assert asyncio.run(follow_once(path, RecordedRpc(recorded, 4))) == 4
+    assert asyncio.run(follow_once(path, RecordedRpc(recorded, 12, first=9))) == 4
     assert heights(path) == [1, 2, 3, 4, 9, 10, 11, 12]
 
 
-def others(*logs: list[bytes]) -> PeerBlockSource:
-    """Members with these records, of which each gives two at a time."""
+def peer_source(*logs: list[bytes]) -> PeerBlockSource:
+    """Return a source of peers with these logs, each of which serves two records per request."""
 
     async def have(height: int) -> AsyncGenerator[list[bytes], None]:
         for log in logs:
@@ -185,46 +184,44 @@ def others(*logs: list[bytes]) -> PeerBlockSource:
     return have
 
 
-def test_what_the_engine_never_had_comes_from_other_members(
+def test_a_gap_is_backfilled_from_other_members(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...], tmp_path: Path
 ) -> None:
-    """Two of them lie, and one has a log with a gap, of which it gives nothing."""
+    """Two peers serve invalid records, and a log with a gap serves nothing."""
     theirs = [encode(record) for record in chain]
     changed = [encode(msgspec.structs.replace(record, txs=(b"another",))) for record in chain]
 
-    async def story() -> None:
-        gap = followed_by(tmp_path, Replies(recorded, 12, first=9))
+    async def scenario() -> None:
+        gap = make_follower(tmp_path, RecordedRpc(recorded, 12, first=9))
         assert list(gap.records_from(0)) == []
         await gap.catch_up()
         assert list(gap.records_from(1)) == list(gap.records_from(9)) == []
         await gap.close(5.0)
 
-        replies = Replies(recorded, 28, first=20)
+        rpc = RecordedRpc(recorded, 28, first=20)
         (tmp_path / "whole").mkdir()
         path = tmp_path / "whole" / "chain.log"
-        having = others([], changed, [b"noise"] * 28, theirs[9:], theirs)
-        follower = BlockFollower(path, replies, replies.genesis, others=having)
+        source = peer_source([], changed, [b"noise"] * 28, theirs[9:], theirs)
+        follower = BlockFollower(path, rpc, rpc.genesis, others=source)
         assert await follower.catch_up() == 28
-        assert min(replies.asked) >= 20
+        assert min(rpc.asked) >= 20
         assert list(follower.records_from(1)) == theirs
         assert list(follower.records_from(27)) == theirs[26:]
         assert list(follower.records_from(29)) == []
         await follower.close(5.0)
         assert tuple(map(decode_record, read_log(path))) == chain
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_log_waits_for_the_blocks_before_it_but_not_for_ever(
+def test_backfill_gives_up_after_repeated_failures(
     recorded: dict[str, Any], chain: tuple[ChainRecord, ...], tmp_path: Path
 ) -> None:
     log: list[bytes] = []
-    replies = Replies(recorded, 12, first=9)
+    rpc = RecordedRpc(recorded, 12, first=9)
 
-    async def story() -> None:
-        follower = BlockFollower(
-            tmp_path / "chain.log", replies, replies.genesis, others=others(log)
-        )
+    async def scenario() -> None:
+        follower = BlockFollower(tmp_path / "chain.log", rpc, rpc.genesis, others=peer_source(log))
         for _ in range(MAX_FAILED_BACKFILLS):
             assert await follower.catch_up() == 0
         log.extend(encode(record) for record in chain[:4])
@@ -234,16 +231,16 @@ def test_a_log_waits_for_the_blocks_before_it_but_not_for_ever(
         assert await follower.catch_up() == 4
         await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == [1, 2, 3, 4, 9, 10, 11, 12]
 
 
 SETS_CHANGE = 16
-"""A height before which the validators of the recorded chain changed: the set is asked for then."""
+"""A height at which the validator set changes, so that the follower requests it."""
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "value", "says"),
+    ("method", "path", "value", "expected_text"),
     [
         ("block", "block.header.app_hash", "00", "another block"),
         ("block", "block.header.height", "9", "wrong height 9"),
@@ -256,10 +253,10 @@ SETS_CHANGE = 16
         ("block", "block.header.chain_id", "chain-other", "wrong chain id"),
     ],
 )
-def test_a_false_answer_is_not_written(
-    recorded: dict[str, Any], tmp_path: Path, method: str, path: str, value: Any, says: str
+def test_an_invalid_response_is_not_written(
+    recorded: dict[str, Any], tmp_path: Path, method: str, path: str, value: Any, expected_text: str
 ) -> None:
-    """``after`` is the next block, which holds the commit; only the last one's is asked for."""
+    """``after`` edits the commit in the next block. ``commit`` is requested only for the head."""
     at = SETS_CHANGE if method == "validators" else 5
     edited = ("block", at + 1) if method == "after" else (method, at)
 
@@ -270,33 +267,33 @@ def test_a_false_answer_is_not_written(
                 answer = answer[step]
             answer[last] = value
 
-    async def story() -> None:
-        replies = Replies(recorded, at if method == "commit" else at + 3)
-        replies.edit = edit
-        follower = followed_by(tmp_path, replies)
-        with pytest.raises(DecodeError, match=says):
+    async def scenario() -> None:
+        rpc = RecordedRpc(recorded, at if method == "commit" else at + 3)
+        rpc.edit = edit
+        follower = make_follower(tmp_path, rpc)
+        with pytest.raises(DecodeError, match=expected_text):
             await follower.catch_up()
         assert follower.height == at - 1
-        replies.edit, replies.head = lambda method, height, answer: None, at + 3
+        rpc.edit, rpc.head = lambda method, height, answer: None, at + 3
         await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == list(range(1, at + 4))
 
 
-def test_evidence_of_before_a_restart_is_told_again(
+def test_logged_evidence_is_reported_again_after_a_restart(
     recorded: dict[str, Any], tmp_path: Path
 ) -> None:
-    """The peer may have died between the log and what it says of a liar."""
-    replies = Replies(recorded, 15)
-    asyncio.run(followed(tmp_path / "chain.log", replies))
-    replies.head = 17
+    """The peer may have crashed between logging the block and reporting its evidence."""
+    rpc = RecordedRpc(recorded, 15)
+    asyncio.run(follow_once(tmp_path / "chain.log", rpc))
+    rpc.head = 17
     seen: list[ChainRecord] = []
-    asyncio.run(followed(tmp_path / "chain.log", replies, seen))
+    asyncio.run(follow_once(tmp_path / "chain.log", rpc, seen))
     assert [record.header.height for record in seen] == [14, 16, 17]
 
 
-def test_evidence_of_a_kind_that_takes_more_than_f_liars(
+def test_light_client_attack_evidence_is_unsupported(
     recorded: dict[str, Any], tmp_path: Path
 ) -> None:
     def edit(method: str, height: int, answer: Any) -> None:
@@ -304,16 +301,19 @@ def test_evidence_of_a_kind_that_takes_more_than_f_liars(
             kind = "tendermint/LightClientAttackEvidence"
             answer["block"]["evidence"]["evidence"][0]["type"] = kind
 
-    replies = Replies(recorded, 15)
-    replies.edit = edit
-    with pytest.raises(DecodeError, match="LightClientAttack") as caught:
-        asyncio.run(followed(tmp_path / "chain.log", replies))
+    rpc = RecordedRpc(recorded, 15)
+    rpc.edit = edit
+    with raises(DecodeError, "unsupported-evidence") as caught:
+        asyncio.run(follow_once(tmp_path / "chain.log", rpc))
+    assert "LightClientAttack" in str(caught.value)
     assert caught.value.code == "unsupported-evidence"
     assert heights(tmp_path / "chain.log") == list(range(1, 14))
 
 
-def test_an_engine_that_goes_on_from_other_blocks(recorded: dict[str, Any], tmp_path: Path) -> None:
-    """As one whose home folder was emptied: each block holds by itself, and none follows ours."""
+def test_blocks_that_do_not_extend_the_log_are_rejected(
+    recorded: dict[str, Any], tmp_path: Path
+) -> None:
+    """This happens if CometBFT's data directory was wiped and it started a new chain."""
     key = SigningKey.derive(bytes(32), "another")
     start = Timestamp(1_700_000_000, 0)
     genesis = Genesis(CHAIN_ID, start, (CometValidator(key.public, 10),), bytes(32), b"")
@@ -322,35 +322,34 @@ def test_an_engine_that_goes_on_from_other_blocks(recorded: dict[str, Any], tmp_
     for _ in range(4):
         log.append(encode(maker.block()))
     log.close()
-    replies = Replies(recorded, 8)
-    replies.genesis = genesis
+    rpc = RecordedRpc(recorded, 8)
+    rpc.genesis = genesis
     with pytest.raises(DecodeError, match="block 5"):
-        asyncio.run(followed(tmp_path / "chain.log", replies))
+        asyncio.run(follow_once(tmp_path / "chain.log", rpc))
     assert heights(tmp_path / "chain.log") == [1, 2, 3, 4]
 
 
-def test_another_chains_engine_at_the_port(recorded: dict[str, Any], tmp_path: Path) -> None:
-    async def story() -> None:
-        follower = followed_by(tmp_path, Replies(recorded, 8), chain_id="another")
-        with pytest.raises(DecodeError, match="wrong chain id"):
+def test_blocks_of_another_chain_are_rejected(recorded: dict[str, Any], tmp_path: Path) -> None:
+    async def scenario() -> None:
+        follower = make_follower(tmp_path, RecordedRpc(recorded, 8), chain_id="another")
+        with raises(DecodeError, "invalid-block") as caught:
             await follower.close(5.0)
+        assert CHAIN_ID in str(caught.value)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == []
 
 
-def test_a_log_of_something_else_is_not_appended_to(
-    recorded: dict[str, Any], tmp_path: Path
-) -> None:
+def test_a_foreign_log_is_not_appended_to(recorded: dict[str, Any], tmp_path: Path) -> None:
     log = AppendLog(tmp_path / "chain.log")
     log.append(b"something else")
     log.close()
     with pytest.raises(CorruptLogError, match="record 0 "):
-        followed_by(tmp_path, Replies(recorded, 8))
+        make_follower(tmp_path, RecordedRpc(recorded, 8))
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "expected_text"),
     [
         ({"time": Timestamp(1_700_000_000, 0)}, "genesis time"),
         ({"consensus_hash": bytes(32)}, "consensus parameters"),
@@ -358,30 +357,34 @@ def test_a_log_of_something_else_is_not_appended_to(
         ({"validators": (CometValidator(bytes(32), 10),)}, "validators"),
     ],
 )
-def test_a_chain_that_starts_from_another_genesis(
-    recorded: dict[str, Any], tmp_path: Path, change: dict[str, Any], says: str
+def test_a_chain_with_another_genesis_is_rejected(
+    recorded: dict[str, Any], tmp_path: Path, change: dict[str, Any], expected_text: str
 ) -> None:
-    """It holds by itself, under the same name; neither an engine's is taken over nor a log's."""
+    """A valid chain with the same id is rejected, whether it comes from CometBFT or the log."""
 
-    async def story() -> None:
-        follower = followed_by(tmp_path, Replies(recorded, 8), **change)
-        with pytest.raises(DecodeError, match=f"block 1: .*{says}"):
+    async def scenario() -> None:
+        follower = make_follower(tmp_path, RecordedRpc(recorded, 8), **change)
+        with pytest.raises(DecodeError, match=f"block 1: .*{expected_text}"):
             await follower.close(5.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert heights(tmp_path / "chain.log") == []
-    asyncio.run(followed(tmp_path / "chain.log", Replies(recorded, 2)))
-    with pytest.raises(CorruptLogError, match=f"record 0 belongs to another run: .*{says}"):
-        followed_by(tmp_path, Replies(recorded, 8), **change)
+    asyncio.run(follow_once(tmp_path / "chain.log", RecordedRpc(recorded, 2)))
+    with pytest.raises(
+        CorruptLogError, match=f"record 0 belongs to another run: .*{expected_text}"
+    ):
+        make_follower(tmp_path, RecordedRpc(recorded, 8), **change)
     log = AppendLog(tmp_path / "later.log")
     log.append(list(read_log(tmp_path / "chain.log"))[1])
     log.close()
     (tmp_path / "later.log").replace(tmp_path / "chain.log")
-    assert followed_by(tmp_path, Replies(recorded, 8), **change).height == 2, "after a snapshot"
+    assert make_follower(tmp_path, RecordedRpc(recorded, 8), **change).height == 2, (
+        "after a snapshot"
+    )
 
 
-def damaged(answer: Any, random: Random) -> None:
-    """Put something that nobody expects somewhere into a JSON value."""
+def corrupt(answer: Any, random: Random) -> None:
+    """Replace a random element of a JSON value with something unexpected."""
     junk = [None, "", "zz", -1, 2**70, 1.5, [], {}, "\ud800", True, "9" * 19, "9" * 40, b"x"]
     here = answer
     while True:
@@ -395,21 +398,25 @@ def damaged(answer: Any, random: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_reading_answers_is_total(recorded: dict[str, Any], seed: int) -> None:
+def test_corrupted_responses_parse_or_raise_decode_error(
+    recorded: dict[str, Any], seed: int
+) -> None:
     random = Random(seed)
-    refused = 0
+    rejected = 0
     for _ in range(150):
-        told = copy.deepcopy(recorded["heights"][str(random.choice([5, 14, 20]))])
-        damaged(told[random.choice(["block", "commit", "validators"])], random)
+        responses = copy.deepcopy(recorded["heights"][str(random.choice([5, 14, 20]))])
+        corrupt(responses[random.choice(["block", "commit", "validators"])], random)
         try:
             record, data = parse_record(
-                told["block"], parse_commit(told["commit"]), parse_validators(told["validators"])
+                responses["block"],
+                parse_commit(responses["commit"]),
+                parse_validators(responses["validators"]),
             )
         except DecodeError:
-            refused += 1
+            rejected += 1
             continue
         assert decode_record(data) == record
-    assert refused > 30
+    assert rejected > 30
 
 
 @pytest.mark.parametrize(
@@ -422,7 +429,7 @@ def test_reading_answers_is_total(recorded: dict[str, Any], seed: int) -> None:
         ("9999-12-31T23:59:59.999999999Z", 253_402_300_799, 999_999_999),
     ],
 )
-def test_times(text: str, seconds: int, nanos: int) -> None:
+def test_valid_timestamps_are_parsed(text: str, seconds: int, nanos: int) -> None:
     assert parse_time(text) == Timestamp(seconds, nanos)
 
 
@@ -431,12 +438,12 @@ def test_times(text: str, seconds: int, nanos: int) -> None:
     ["", "now", "2026-12-01", "2026-13-01T00:00:00Z", "2026-12-01T00:00:00+01:00",
      "2026-12-01T00:00:00.0000000001Z", "0000-01-01T00:00:00Z", "٢026-12-01T00:00:00Z"],
 )  # fmt: skip
-def test_what_is_no_time(text: str) -> None:
+def test_invalid_timestamps_are_rejected(text: str) -> None:
     with pytest.raises(DecodeError):
         parse_time(text)
 
 
 @pytest.mark.parametrize("status", [None, {}, {"sync_info": {"latest_block_height": 5}}, [1]])
-def test_a_status_that_says_nothing(status: object) -> None:
+def test_a_malformed_status_is_rejected(status: object) -> None:
     with pytest.raises(DecodeError):
         parse_heights(status)

@@ -1,4 +1,4 @@
-"""Interprets hold windows: who holds which contribution, and why one is excluded.
+"""Interprets hold windows: the holders of each contribution, and the reasons to exclude one.
 
 These are pure functions of the ledger state, shared by all modes.
 """
