@@ -161,7 +161,7 @@ class _DiscardedPayload(IncomingPayload):
     def flush(self) -> None:
         pass
 
-    def finish(self, round: Round, chunks: list[bytes], *, passing: bool = False) -> None:
+    def finish(self, round: Round, chunks: list[bytes], *, transient: bool = False) -> None:
         pass
 
     def drop(self) -> None:

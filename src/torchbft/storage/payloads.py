@@ -35,7 +35,6 @@ from torchbft.primitives.digests import (
     DIGEST_BYTES,
     Buffer,
     chunk_digests,
-    payload_root,
     root_of_chunks,
 )
 from torchbft.primitives.errors import StorageError
@@ -95,13 +94,13 @@ class IncomingPayload:
         except OSError as error:
             self._sync_error = error
 
-    def finish(self, round: Round, chunks: list[bytes], *, passing: bool = False) -> None:
+    def finish(self, round: Round, chunks: list[bytes], *, transient: bool = False) -> None:
         """Make the payload durable and add it to the store.
 
         Args:
             round: The round that the payload belongs to.
             chunks: Its verified chunk digests, which the store caches.
-            passing: The payload is transient; see ``PayloadStore.put``.
+            transient: The payload is transient; see ``PayloadStore.put``.
 
         Raises:
             StorageError: Bytes are missing, or a write or sync failed.
@@ -118,7 +117,7 @@ class IncomingPayload:
                 raise self._sync_error
             self._close()
             with self._store._file_lock:
-                self._store._install(self.path, self.root, self._length, round, passing)
+                self._store._install(self.path, self.root, self._length, round, transient)
                 self._store._cache_chunks(self.root, chunks)
                 self._store._fit_budget()
         except OSError as error:
@@ -162,7 +161,7 @@ class PayloadStore:
         """Bytes in each round's directory, evicted payloads included. Guarded by ``_file_lock``."""
         self._needed_from = 0
         """First round that must not be pruned."""
-        self._held: dict[bytes, _StoredPayload] = {}
+        self._payloads: dict[bytes, _StoredPayload] = {}
         self._chunks: OrderedDict[bytes, list[bytes]] = OrderedDict()
         self._revealed: dict[bytes, Round] = {}
         """Last round of each payload, stored or expected, that the verifier will need."""
@@ -181,24 +180,26 @@ class PayloadStore:
 
     def _build_index(self) -> None:
         for round, root, length in sorted(stored_files(self.folder)):
-            self._held[root] = _StoredPayload(self.folder / str(round) / root.hex(), length, round)
+            self._payloads[root] = _StoredPayload(
+                self.folder / str(round) / root.hex(), length, round
+            )
             self._revealed[root] = round
             self._round_bytes[round] += length
 
-    def _install(self, path: Path, root: bytes, length: int, round: Round, passing: bool) -> None:
-        folder = self.folder / (TRANSIENT if passing else str(round))
+    def _install(self, path: Path, root: bytes, length: int, round: Round, transient: bool) -> None:
+        folder = self.folder / (TRANSIENT if transient else str(round))
         if not folder.exists():
             folder.mkdir(exist_ok=True)
             sync_directory(self.folder)
         target = folder / root.hex()
-        is_new = not passing and not target.exists()
+        is_new = not transient and not target.exists()
         os.replace(path, target)
         if is_new:
             self._round_bytes[round] += length
         sync_directory(folder)
         with self._index_lock:
-            known = self._held.get(root)
-            self._held[root] = _StoredPayload(
+            known = self._payloads.get(root)
+            self._payloads[root] = _StoredPayload(
                 target, length, max(round, known.round) if known else round
             )
 
@@ -208,14 +209,14 @@ class PayloadStore:
             if len(self._chunks) > DIGEST_LISTS:
                 self._chunks.popitem(last=False)
 
-    def put(self, payload: Buffer, round: Round, *, passing: bool = False) -> bytes:
+    def put(self, payload: Buffer, round: Round, *, transient: bool = False) -> bytes:
         """Store a payload durably and return its root. Storing it again writes nothing.
 
         Args:
             payload: Any contiguous buffer, such as a view of a memory map. It is not copied in
                 memory, and must not change during the call.
             round: The round that the payload belongs to.
-            passing: Delete the file when its round is released, as for a copy of the state.
+            transient: Delete the file when its round is released, as for a copy of the state.
         """
         view = memoryview(payload).cast("B")
         chunks = chunk_digests(view)
@@ -226,7 +227,7 @@ class PayloadStore:
         try:
             for offset in range(0, view.nbytes, WRITE_BYTES):
                 incoming.write(offset, view[offset : offset + WRITE_BYTES])
-            incoming.finish(round, chunks, passing=passing)
+            incoming.finish(round, chunks, transient=transient)
         except StorageError:
             incoming.drop()
             raise
@@ -244,10 +245,10 @@ class PayloadStore:
         with self._index_lock:
             if not pushed:
                 self._revealed[root] = max(round, self._revealed.get(root, round))
-            held = self._held.get(root)
-            if held is not None:
-                held.round = max(round, held.round)
-            return held is not None
+            entry = self._payloads.get(root)
+            if entry is not None:
+                entry.round = max(round, entry.round)
+            return entry is not None
 
     def make_permanent(self, root: bytes) -> None:
         """Turn a transient payload into a contribution. Does nothing for other payloads.
@@ -256,18 +257,18 @@ class PayloadStore:
         and the file must not be deleted for that.
         """
         with self._file_lock:
-            held = self._held.get(root)
-            if held is None or not self.is_transient(root):
+            entry = self._payloads.get(root)
+            if entry is None or not self.is_transient(root):
                 return
             try:
-                self._install(held.path, root, held.length, held.round, False)
+                self._install(entry.path, root, entry.length, entry.round, False)
             except OSError as error:
-                raise storage_error(error, held.path, "keeping a payload") from error
+                raise storage_error(error, entry.path, "keeping a payload") from error
 
     def is_transient(self, root: bytes) -> bool:
         """Return whether a payload is stored as transient. Does no disk I/O."""
-        held = self._held.get(root)
-        return held is not None and held.path.parent.name == TRANSIENT
+        entry = self._payloads.get(root)
+        return entry is not None and entry.path.parent.name == TRANSIENT
 
     def receive(self, root: bytes, length: int) -> IncomingPayload:
         """Start storing a payload that arrives in pieces."""
@@ -279,21 +280,21 @@ class PayloadStore:
 
     def has(self, root: bytes) -> bool:
         """Return whether the payload is stored, complete and durable. Does no disk I/O."""
-        return root in self._held
+        return root in self._payloads
 
     def roots(self) -> dict[bytes, Round]:
         """Return the root of every stored payload, with the last round that needs it."""
-        return {root: held.round for root, held in list(self._held.items())}
+        return {root: entry.round for root, entry in list(self._payloads.items())}
 
     def _lookup(self, root: bytes) -> _StoredPayload:
-        held = self._held.get(root)
-        if held is None:
+        entry = self._payloads.get(root)
+        if entry is None:
             raise StorageError(
                 f"payload {root.hex()[:16]}… is not in the store",
                 where=str(self.folder),
                 code="payload-missing",
             )
-        return held
+        return entry
 
     def path(self, root: bytes) -> Path:
         """Return the path of the file that holds exactly the payload's bytes."""
@@ -302,17 +303,6 @@ class PayloadStore:
     def length(self, root: bytes) -> int:
         """Return the size of a stored payload in bytes."""
         return self._lookup(root).length
-
-    def get(self, root: bytes) -> bytes:
-        """The payload, checked against its root; a damaged file raises and is never returned."""
-        path = self.path(root)
-        try:
-            payload = path.read_bytes()
-        except OSError as error:
-            raise storage_error(error, path, "reading a payload") from error
-        if payload_root(payload) != root:
-            raise _damaged(path)
-        return payload
 
     def chunks(self, root: bytes) -> list[bytes]:
         """Return the digests of the payload's 64 KiB chunks, hashing the file if they are not
@@ -338,31 +328,31 @@ class PayloadStore:
         files.
         """
         with self._file_lock:
-            self._evict(lambda root, held: held.round < before)
+            self._evict(lambda root, entry: entry.round < before)
             with self._index_lock:
                 self._revealed = {
                     root: last
                     for root, last in self._revealed.items()
-                    if last >= before or root in self._held
+                    if last >= before or root in self._payloads
                 }
 
-    def _is_contribution(self, root: bytes, held: _StoredPayload) -> bool:
-        return root in self._revealed and held.path.parent.name != TRANSIENT
+    def _is_contribution(self, root: bytes, entry: _StoredPayload) -> bool:
+        return root in self._revealed and entry.path.parent.name != TRANSIENT
 
     def _evict(self, chosen: Callable[[bytes, _StoredPayload], bool]) -> None:
         """Forget the chosen payloads, and delete those that are not contributions."""
         with self._index_lock:
-            old = {root: held for root, held in self._held.items() if chosen(root, held)}
+            old = {root: entry for root, entry in self._payloads.items() if chosen(root, entry)}
             for root in old:
                 self._forget(root)
-            gone = [held for root, held in old.items() if not self._is_contribution(root, held)]
-        for held in gone:
-            _remove(held.path)
-            if held.path.parent.name != TRANSIENT:
-                self._round_bytes[int(held.path.parent.name)] -= held.length
+            gone = [entry for root, entry in old.items() if not self._is_contribution(root, entry)]
+        for entry in gone:
+            _remove(entry.path)
+            if entry.path.parent.name != TRANSIENT:
+                self._round_bytes[int(entry.path.parent.name)] -= entry.length
 
     def _forget(self, root: bytes) -> None:
-        del self._held[root]
+        del self._payloads[root]
         self._chunks.pop(root, None)
 
     def prune(self, current: Round) -> None:
@@ -379,11 +369,13 @@ class PayloadStore:
             return
         with self._file_lock:
             before = self._needed_from = max(self._needed_from, current - ROUNDS_NEEDED + 1)
-            self._evict(lambda r, held: held.round < before and not self._is_contribution(r, held))
+            self._evict(
+                lambda r, entry: entry.round < before and not self._is_contribution(r, entry)
+            )
             self._fit_budget()
-            for root, held in list(self._held.items()):
-                if self._is_contribution(root, held) and held.round > int(held.path.parent.name):
-                    self._link_to_last_round(root, held)
+            for root, entry in list(self._payloads.items()):
+                if self._is_contribution(root, entry) and entry.round > int(entry.path.parent.name):
+                    self._link_to_last_round(root, entry)
 
     def _fit_budget(self) -> None:
         if not self._over_budget():
@@ -399,9 +391,9 @@ class PayloadStore:
             return False
         with self._index_lock:
             unrevealed = sum(
-                held.length
-                for root, held in self._held.items()
-                if root not in self._revealed and held.path.parent.name != TRANSIENT
+                entry.length
+                for root, entry in self._payloads.items()
+                if root not in self._revealed and entry.path.parent.name != TRANSIENT
             )
         return self._round_bytes.total() - unrevealed > self.budget
 
@@ -411,9 +403,9 @@ class PayloadStore:
         for _, root, length in list(stored_files(self.folder, str(round))):
             path = directory / root.hex()
             with self._index_lock:
-                held = self._held.get(root)
-                if held is not None and held.path == path:
-                    if held.round > round:
+                entry = self._payloads.get(root)
+                if entry is not None and entry.path == path:
+                    if entry.round > round:
                         left += length
                         continue
                     self._forget(root)
@@ -425,7 +417,7 @@ class PayloadStore:
         with contextlib.suppress(OSError):  # unrelated files keep the directory alive
             directory.rmdir()
 
-    def _link_to_last_round(self, root: bytes, held: _StoredPayload) -> None:
+    def _link_to_last_round(self, root: bytes, entry: _StoredPayload) -> None:
         """Hard-link a repeated payload into its last round, so that it outlives its first.
 
         A rename would break readers that hold the old path.
@@ -433,12 +425,12 @@ class PayloadStore:
         link = self.folder / INCOMING / f"{root.hex()}-{next(self._serial)}"
         try:
             try:
-                os.link(held.path, link)
+                os.link(entry.path, link)
             except OSError:  # a file system without hard links
-                replace_file(link, lambda copy: shutil.copyfile(held.path, copy))
-            self._install(link, root, held.length, held.round, False)
+                replace_file(link, lambda copy: shutil.copyfile(entry.path, copy))
+            self._install(link, root, entry.length, entry.round, False)
         except OSError as error:
-            raise storage_error(error, held.path, "keeping a payload") from error
+            raise storage_error(error, entry.path, "keeping a payload") from error
 
 
 def stored_files(folder: Path, rounds: str = "*") -> Iterator[tuple[Round, bytes, int]]:

@@ -118,7 +118,7 @@ class PbftChain:
             try:
                 finalized = decode_finalized(record.data)
             except DecodeError as error:
-                self.findings.problem(record.place, f"not a finalized block:{error.what}")
+                self.findings.problem(record.place, f"not a finalized block: {error.what}")
                 return
             reason = self._record_error(finalized, before)
             if reason:
@@ -354,7 +354,7 @@ class ModelReplay:
             present = all(self.payloads[item.payload_root].exists() for item in accepted)
             # otherwise a running node has just pruned it
             if present or self.run.payload_budget is None:
-                what = f"cannot be replayed:{error}"
+                what = f"cannot be replayed: {error}"
                 self.findings.problem(f"round {ended.number}", what)
         return None
 

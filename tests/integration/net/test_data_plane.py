@@ -1129,7 +1129,7 @@ def test_memory_stays_bounded_over_many_rounds_and_payloads_stay_on_disk(tmp_pat
             await c.endpoint.dial(B, PAYLOADS_CLEAR, raw.factory)
             for number in range(rounds):
                 own = a.store.put(payload(100, number), Round(number))
-                copy = a.store.put(payload(200, number), Round(number), passing=True)
+                copy = a.store.put(payload(200, number), Round(number), transient=True)
                 b.plane.advance(Round(number))
                 raw.write(frame(OFFER, encode(Offer(bytes(32), 10**6, number + 1))))
                 a.plane.push(own, [B, PeerId("z")], (Round(number), A))

@@ -100,7 +100,7 @@ def test_release_evicts_old_rounds_but_keeps_the_files_of_contributions(tmp_path
     roots = [store.put(bytes([r]) * 100, Round(r)) for r in range(6)]
     shared = store.put(bytes([0]) * 100, Round(5))
     assert shared == roots[0], "the same bytes again: kept for the later round"
-    copies = [store.put(bytes([r]) * 101, Round(r), passing=True) for r in (3, 4)]
+    copies = [store.put(bytes([r]) * 101, Round(r), transient=True) for r in (3, 4)]
     paths = [store.path(root) for root in (*roots, *copies)]
     store.release(Round(4))
     assert [store.has(root) for root in roots] == [True, False, False, False, True, True]
@@ -149,7 +149,7 @@ def test_a_transient_payload_made_permanent_survives_a_restart(
     tmp_path: Path,
 ) -> None:
     store = PayloadStore(tmp_path)
-    root = store.put(b"x" * 100, Round(3), passing=True)
+    root = store.put(b"x" * 100, Round(3), transient=True)
     assert store.is_transient(root)
     store.make_permanent(root)
     assert not store.is_transient(root)

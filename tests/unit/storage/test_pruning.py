@@ -155,7 +155,7 @@ def test_unrevealed_pushes_displace_no_contributions_and_go_after_two_rounds(
 def test_state_copies_go_after_two_rounds_but_not_within_a_round(tmp_path: Path) -> None:
     store = PayloadStore(tmp_path, 1)
     play(store, range(5))
-    start, newest = (store.put(bytes([r]) * 999, Round(r), passing=True) for r in (0, 4))
+    start, newest = (store.put(bytes([r]) * 999, Round(r), transient=True) for r in (0, 4))
     assert store.has(start), "a member that joins late has just asked for it"
     play(store, range(5, 6))
     assert (store.has(start), store.has(newest)) == (False, True)

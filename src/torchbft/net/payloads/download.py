@@ -243,7 +243,7 @@ class Download:
 
     def finish(self, round: Round) -> None:
         """Move the complete file into the store. Runs on the disk thread. Raises StorageError."""
-        self._open_file().finish(round, self.chunks, passing=self.is_transient)
+        self._open_file().finish(round, self.chunks, transient=self.is_transient)
         self.is_durable = True
 
     def restart(self) -> None:

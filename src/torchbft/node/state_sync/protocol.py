@@ -122,7 +122,7 @@ class StateSyncProtocol:
             if state is None:
                 return None
             data = state.mapped or state.encode()
-            known = (self._store.put(data, Round(state.round), passing=True), len(data))
+            known = (self._store.put(data, Round(state.round), transient=True), len(data))
             if isinstance(data, memoryview):
                 evict_tensor(torch.frombuffer(data, dtype=torch.uint8))
             self._offers[wanted.root] = known
