@@ -1140,8 +1140,8 @@ def test_memory_stays_bounded_over_many_rounds_and_payloads_stay_on_disk(tmp_pat
             for member in (a, b):
                 plane, store = member.plane, member.store
                 while (  # the store evicts on a thread, and the plane follows
-                    len(store._held) > 2 * ROUNDS_SERVED + 2
-                    or len(plane.server._bytes_served) > len(store._held)
+                    len(store._payloads) > 2 * ROUNDS_SERVED + 2
+                    or len(plane.server._bytes_served) > len(store._payloads)
                     or len(store._revealed) > 4 * ROUNDS_SERVED
                 ):
                     await asyncio.sleep(0)
