@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from torchbft.net.metering import Meter
 from torchbft.node.ipc import Evaluation
@@ -17,6 +18,7 @@ from torchbft.node.telemetry.recorder import MARKS, ROUNDS_KEPT, TelemetryRecord
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height, PeerId, Round
+from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.events import (
     CommitmentsClosed,
@@ -26,7 +28,8 @@ from torchbft.protocols.round.events import (
     RoundVoid,
     RunStopped,
 )
-from torchbft.protocols.round.state import PayloadRef, RoundMember, RoundState
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention, sign
+from torchbft.protocols.round.state import PayloadRef, RoundMember, RoundState, Slot
 from torchbft.tensors.advance import Advanced
 
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")
@@ -174,6 +177,18 @@ def test_every_exclusion_is_recorded_with_its_reason_and_proof(
         ("peer-c", "malformed", "non-finite", "f+1 signed observations"),
         ("peer-b", "rejected-by-rule", "norm-outlier", "rule"),
     ]
+
+
+def test_an_abstention_is_recorded_with_the_reason_that_its_author_signed(
+    recorder: TelemetryRecorder, tmp_path: Path
+) -> None:
+    tx = sign(Abstention(1, bytes(32), 0, 0, B, "the loss is NaN"), SigningKey.generate())
+    ledger = replace(ledger_round(0, A), slots=(Slot(ABSTAIN_SLOT, B, False, (tx,)),))
+    abstained = MemberOutcome(B, ContributionOutcome.ABSTAINED, "abstained", "")
+    recorder.block(block(RoundDecided(Round(0), (item(A),), (abstained,))), 0, None, 1.0)
+    recorder.round_ended(0, ledger, root=bytes(32))
+    (ended,) = records(tmp_path, telemetry.RoundEnded)
+    assert [(r.peer, r.reason) for r in ended.refusals] == [(B, "the loss is NaN")]
 
 
 def test_a_round_is_recorded_once(recorder: TelemetryRecorder, tmp_path: Path) -> None:

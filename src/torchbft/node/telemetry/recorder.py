@@ -303,7 +303,7 @@ def _reason(ledger: RoundState | None, outcome: events.MemberOutcome) -> str:
     """Return an outcome's reason code; for an abstention, the reason that its author signed."""
     if ledger is not None and outcome.outcome == ContributionOutcome.ABSTAINED:
         slot = ledger.slot(ABSTAIN_SLOT, outcome.peer)
-        if slot is not None and isinstance(statement := slot.first.statement, Abstention):
+        if slot is not None and isinstance(statement := slot.statement, Abstention):
             return statement.reason
     return outcome.reason
 
