@@ -344,6 +344,3 @@ def create_peer(
     """Create the peer for the consensus engine that the run file names. See ``BasePeer``."""
     peer_class = CometBftPeer if run.ledger.kind == "cometbft" else PbftPeer
     return peer_class(run, me, key, secret, records)
-
-
-genesis_config = GenesisConfig.from_run

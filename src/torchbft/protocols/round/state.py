@@ -631,18 +631,3 @@ def decode_state(data: bytes) -> LedgerState:
     if state.genesis.config_error() or state.phase not in set(RoundPhase):
         raise DecodeError("ledger state has an invalid genesis or phase")
     return state
-
-
-# Old locations, until their last callers have moved to ``queries`` and ``msgspec``.
-changed = replace
-
-
-def equivocators(current: RoundState) -> frozenset[str]:
-    """Use ``queries.equivocators``."""
-    convictable = ("attest", "commit", "open")
-    return frozenset(s.author for s in current.slots if s.kind in convictable and len(s.txs) > 1)
-
-
-def committed_authors(current: RoundState) -> frozenset[str]:
-    """Use ``queries.committed_authors``."""
-    return frozenset(current.timely_authors("commit") - equivocators(current))
