@@ -1,6 +1,6 @@
 """One rank that serves a tiny model: ``python serving_rank.py RANK HOST:PORT REDUNDANCY KIND``.
 
-Rank 0 prints the port of its front, and stops when its standard input ends. Rank 2 lies.
+Rank 0 prints its HTTP port, and stops at the end of its standard input. Rank 2 is Byzantine.
 """
 
 import sys
@@ -16,11 +16,11 @@ from torchbft.inference import serving
 from torchbft.inference.http import InferenceServer
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS, Block
 
-LIAR, RANKS = 2, 4
+BYZANTINE, RANKS = 2, 4
 
 
 class Tiny(nn.Module):
-    """A block of the small GPT behind an embedding of 256 letters; it breaks down at others."""
+    """An embedding of 256 characters and one GPT block. Other characters make it raise."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,31 +41,31 @@ def tiny() -> serving.TextEncoder:
     return serving.TextEncoder(Tiny().eval(), tokenizer)
 
 
-def writer() -> serving.TextGenerator:
+def generator() -> serving.TextGenerator:
     torch.manual_seed(0)
     return serving.TextGenerator(GPT(5).eval(), "abcde", HEADS, CONTEXT)
 
 
-KINDS = {"encoder": tiny, "writer": writer}
+KINDS = {"encoder": tiny, "generator": generator}
 
 
-def lie(what: str, tensor: Tensor) -> Tensor:
-    return noise(tensor) if what == "partial" else tensor
+def tamper(kind: str, tensor: Tensor) -> Tensor:
+    return noise(tensor) if kind == "partial" else tensor
 
 
 def main() -> None:
-    rank, place, redundancy = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-    served, front = KINDS[sys.argv[4]](), None
-    if rank == LIAR and redundancy:
+    rank, address, redundancy = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
+    served, server = KINDS[sys.argv[4]](), None
+    if rank == BYZANTINE and redundancy:
         serving.embed = lambda model, tokens: 3 * torch.ones(tokens.shape[1], 64)  # type: ignore[assignment]
-        serving.TextGenerator.write = lambda *given: "eeeee"  # type: ignore[method-assign]
-    elif rank == LIAR:
-        serving.parallelize = partial(serving.parallelize, lies={LIAR: lie})  # type: ignore[assignment]
+        serving.TextGenerator.generate = lambda *given: "eeeee"  # type: ignore[method-assign]
+    elif rank == BYZANTINE:
+        serving.parallelize = partial(serving.parallelize, lies={BYZANTINE: tamper})  # type: ignore[assignment]
     if rank == 0:
-        front = InferenceServer("127.0.0.1", 0, "tiny", served.path)
-        print(front.server_port, flush=True)
-        threading.Thread(target=lambda: front.asked.put(sys.stdin.read() or None)).start()
-    serving.serve_rank(served, rank, RANKS, place, redundancy, front)
+        server = InferenceServer("127.0.0.1", 0, "tiny", served.path)
+        print(server.server_port, flush=True)
+        threading.Thread(target=lambda: server.jobs.put(sys.stdin.read() or None)).start()
+    serving.serve_rank(served, rank, RANKS, address, redundancy, server)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""An unchanged script of DistributedDataParallel, over real processes, with a rank that lies."""
+"""An unmodified DistributedDataParallel script on real processes, with a Byzantine rank."""
 
 import math
 import re
@@ -7,24 +7,26 @@ from pathlib import Path
 import pytest
 from ranks import Ranks
 
+from torchbft.protocols.allreduce.slices import WRONG_SLICE
+
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "ddp.py"
-LIAR = Path(__file__).with_name("lying_rank.py")
+BYZANTINE_RANK = Path(__file__).with_name("byzantine_rank.py")
 STEPS = 40
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 
-def loss_in(said: str) -> float:
-    found = re.search(r"loss (\S+) after", said)
-    assert found, said
+def loss_in(output: str) -> float:
+    found = re.search(r"loss (\S+) after", output)
+    assert found, output
     return float(found[1])
 
 
-def test_ddp_with_a_liar_matches_gloo_without_one(ranks: Ranks) -> None:
-    """The liar sends wrong gradients at first, and later returns wrong slices of the mean."""
+def test_ddp_with_a_byzantine_rank_matches_gloo_without_one(ranks: Ranks) -> None:
+    """The rank first sends incorrect gradients, and later returns incorrect slices of the mean."""
     gloo = loss_in(ranks.printed(4, SCRIPT, "gloo", STEPS))
-    learnt = math.log(10) - gloo  # since it guessed among ten classes
-    assert learnt > 1.0
-    said = ranks.printed(4, SCRIPT, "torchbft", STEPS, last=LIAR)
-    assert abs(loss_in(said) - gloo) < learnt / 20
-    assert "rank 3 does not count: lied about a slice" in said
+    improvement = math.log(10) - gloo  # relative to guessing among ten classes
+    assert improvement > 1.0
+    output = ranks.printed(4, SCRIPT, "torchbft", STEPS, last=BYZANTINE_RANK)
+    assert abs(loss_in(output) - gloo) < improvement / 20
+    assert f"rank 3 does not count: {WRONG_SLICE}" in output

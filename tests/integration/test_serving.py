@@ -1,4 +1,4 @@
-"""Answers over HTTP from four processes, one of which lies."""
+"""HTTP requests answered by four processes, one of which is Byzantine."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ from ranks import SECONDS, Ranks
 from torchbft.inference.http import COMPLETIONS, EMBEDDINGS
 from torchbft.inference.serving import embed
 from torchbft.net.ports import free_ports
+from torchbft.protocols.redundancy.members import WORKER_FAILED
 
 SCRIPT = Path(__file__).with_name("serving_rank.py")
-TEXTS = ["A sum of the honest.", "hello"]
+TEXTS = ["A short sentence.", "hello"]
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 
 def answered(
     ranks: Ranks, redundancy: int, kind: str, path: str, *requests: dict[str, Any]
 ) -> list[Any]:
-    """What four ranks answer, one request after the other."""
-    place, answers = f"127.0.0.1:{free_ports(1)[0]}", []
-    commands = [[SCRIPT, rank, place, redundancy, kind] for rank in range(4)]
+    """Start four ranks, send the requests in order, and return the responses."""
+    address, answers = f"127.0.0.1:{free_ports(1)[0]}", []
+    commands = [[SCRIPT, rank, address, redundancy, kind] for rank in range(4)]
     with ranks.started(*commands) as output:
         port = int(next(line for line in output if line.strip().isdigit()))
         for request in requests:
@@ -40,7 +41,7 @@ def answered(
 
 @pytest.fixture(scope="module", params=[0, 3])
 def embeddings(request: pytest.FixtureRequest, ranks: Ranks) -> tuple[int, list[Any]]:
-    """The redundancy, and what came of three good requests, two bad ones and another good one."""
+    """The redundancy, and the responses to three good requests, two bad ones and a good one."""
     asked = [TEXTS, TEXTS, TEXTS, "€", "", "hello"]
     requests = [{"input": texts} for texts in asked]
     return request.param, answered(ranks, request.param, "encoder", EMBEDDINGS, *requests)
@@ -50,10 +51,10 @@ def test_embeddings_are_those_of_one_honest_process(embeddings: tuple[int, list[
     redundancy, answers = embeddings
     encoder = runpy.run_path(str(SCRIPT))["tiny"]()
     with torch.no_grad():
-        want = embed(encoder.model, encoder.tokens(TEXTS))
+        expected = embed(encoder.model, encoder.tokens(TEXTS))
     for answer in answers[:3]:
         found = torch.tensor([row["embedding"] for row in answer["data"]])
-        assert (found - want).abs().max() < 1e-5
+        assert (found - expected).abs().max() < 1e-5
         assert answer["risk"] == 0
         named = {"2": "answered something else" if redundancy else "returned a wrong part"}
         assert answer["excluded"] in ([named, {}] if redundancy else [named])  # if it was drawn
@@ -61,18 +62,18 @@ def test_embeddings_are_those_of_one_honest_process(embeddings: tuple[int, list[
 
 def test_no_request_ends_the_service(embeddings: tuple[int, list[Any]]) -> None:
     redundancy, (*_, broken, empty, answer) = embeddings
-    why = "its worker broke down" if redundancy else "IndexError"
-    assert why in broken["error"]["message"]
-    assert "cannot be read" in empty["error"]["message"]
+    cause = WORKER_FAILED if redundancy else "IndexError"
+    assert cause in broken["error"]["message"]
+    assert "cannot tokenize" in empty["error"]["message"]
     assert len(answer["data"]) == 1
 
 
 @pytest.mark.parametrize("redundancy", [0, 3])
 def test_texts_are_those_of_one_honest_process(ranks: Ranks, redundancy: int) -> None:
     (answer,) = answered(
-        ranks, redundancy, "writer", COMPLETIONS, {"prompt": "abba", "max_tokens": 5}
+        ranks, redundancy, "generator", COMPLETIONS, {"prompt": "abba", "max_tokens": 5}
     )
-    writer = runpy.run_path(str(SCRIPT))["writer"]()
+    generator = runpy.run_path(str(SCRIPT))["generator"]()
     with torch.no_grad():
-        want = writer.write(writer.model, writer.tokens(["abba"])[0], 5)
-    assert answer["choices"][0]["text"] == want
+        expected = generator.generate(generator.model, generator.tokens(["abba"])[0], 5)
+    assert answer["choices"][0]["text"] == expected

@@ -48,7 +48,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.wire import Bytes32, Bytes64, Wire, decode, encode
 from torchbft.protocols.allreduce import arithmetic
-from torchbft.protocols.allreduce.availability import ABSENT, WITHHELD
+from torchbft.protocols.allreduce.availability import ABSENT, OTHER_OPERATION, WITHHELD
 from torchbft.protocols.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.protocols.allreduce.messages import SLICED, CallSpec
 from torchbft.protocols.allreduce.state import Group
@@ -322,7 +322,7 @@ class ProcessGroupBFT(dist.ProcessGroup):
             async with self._call_finished:
                 self._call_finished.notify_all()
         own_reason = outcome.excluded.get(self._names[self._rank], "")
-        if outcome.failure or own_reason.startswith("called another operation"):
+        if outcome.failure or own_reason.startswith(OTHER_OPERATION):
             raise _call_error(spec, outcome.failure or f"this rank {own_reason}")
         for rank, reason in self.result(outcome).excluded.items() if warn else ():
             if (warning := _exclusion_note(rank, reason)) not in self._warned:

@@ -1,4 +1,4 @@
-"""Ranks that break the protocol below a model that several peers compute, in simulation."""
+"""Tensor parallelism over simulated collectives, with ranks that violate the protocol."""
 
 from __future__ import annotations
 
@@ -8,35 +8,38 @@ import torch
 import torchbft
 from torchbft.attacks.parts import one_ulp
 from torchbft.attacks.protocol import collective as agents
+from torchbft.protocols.allreduce.availability import ABSENT, BAD_REVEAL, WITHHELD
 from torchbft.pytorch.tasks.kjv import GPT, HEADS
 from torchbft.sim.collective.thread_group import SimulatedGroup
 
-LIAR = 2
+BYZANTINE = 2
 
 
 @pytest.mark.parametrize(
-    ("liar", "why"),
+    ("adversary", "reason"),
     [
-        (agents.Copier, "bad opening"),
-        (agents.CommitEquivocator, "bad opening"),
-        (agents.RevealWithholder, "withheld"),
-        (agents.MismatchedReveal, "bad opening"),
-        (agents.SilentMember, "absent"),
+        (agents.Copier, BAD_REVEAL),
+        (agents.CommitEquivocator, BAD_REVEAL),
+        (agents.RevealWithholder, WITHHELD),
+        (agents.MismatchedReveal, BAD_REVEAL),
+        (agents.SilentMember, ABSENT),
     ],
 )
-def test_who_breaks_the_protocol_loses_its_place(liar: type, why: str) -> None:
+def test_a_rank_that_violates_the_protocol_is_excluded(adversary: type, reason: str) -> None:
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
-    parallel = torchbft.parallelize(model, SimulatedGroup(4, liars={LIAR: liar}), heads=HEADS)
+    parallel = torchbft.parallelize(
+        model, SimulatedGroup(4, liars={BYZANTINE: adversary}), heads=HEADS
+    )
     with torch.no_grad():
-        want = model(text)
+        expected = model(text)
         for _ in range(2):
-            assert torch.allclose(parallel(text), want, atol=1e-6)
-    assert {*parallel.excluded} == {LIAR}
-    assert parallel.excluded[LIAR].startswith(why)
+            assert torch.allclose(parallel(text), expected, atol=1e-6)
+    assert {*parallel.excluded} == {BYZANTINE}
+    assert parallel.excluded[BYZANTINE].startswith(reason)
 
 
-def test_honest_ranks_keep_their_places() -> None:
+def test_honest_ranks_are_not_excluded() -> None:
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
     parallel = torchbft.parallelize(model, SimulatedGroup(4), heads=HEADS)
@@ -45,11 +48,11 @@ def test_honest_ranks_keep_their_places() -> None:
 
 
 @pytest.mark.parametrize("exact", [False, True])
-def test_the_last_bit_is_seen_in_whole_numbers_only(exact: bool) -> None:
+def test_an_error_of_one_ulp_is_detected_only_in_exact_mode(exact: bool) -> None:
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
-    lies = {LIAR: lambda what, tensor: one_ulp(tensor) if what == "partial" else tensor}
+    lies = {BYZANTINE: lambda what, tensor: one_ulp(tensor) if what == "partial" else tensor}
     parallel = torchbft.parallelize(model, 4, heads=HEADS, exact=exact, lies=lies)
     alone = torchbft.parallelize(model, 1, heads=HEADS, exact=exact)
     assert (parallel(text) - alone(text)).abs().max() <= (0.0 if exact else 1e-6)
-    assert parallel.excluded == ({LIAR: "returned a wrong part"} if exact else {})
+    assert parallel.excluded == ({BYZANTINE: "returned a wrong part"} if exact else {})

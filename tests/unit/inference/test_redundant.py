@@ -1,15 +1,16 @@
-"""``torchbft.vote``: workers that lie, break down or never return, in threads of this process."""
+"""``torchbft.vote`` with workers that answer incorrectly, raise or hang."""
 
 import threading
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 import torch
 from torch import Tensor
 
 import torchbft
+from checks import raises
 from torchbft.primitives.errors import HaltError, PreconditionError
+from torchbft.protocols.redundancy.machine import TIMED_OUT
 from torchbft.tensors.verification.tolerance import Tolerance
 
 
@@ -17,40 +18,40 @@ def square(number: int) -> int:
     return number * number
 
 
-def lie(number: int) -> int:
+def wrong(number: int) -> int:
     return number
 
 
-def breaks(number: int) -> int:
+def crashes(number: int) -> int:
     raise RuntimeError("out of memory")
 
 
-def test_the_answer_is_right_and_the_liar_told() -> None:
-    workers: list[Callable[[int], int]] = [square, lie, square]
+def test_the_answer_is_correct_and_the_outlier_is_named() -> None:
+    workers: list[Callable[[int], int]] = [square, wrong, square]
     for _ in range(10):
         vote = torchbft.vote(workers, 7)
         assert vote.answer == 49
         assert vote.risk == 0.0
         if "worker-1" in vote.asked:
             assert vote.outliers == ("worker-1",)
-            assert "worker-1 answered something else" in str(vote)
+            assert "worker-1" in str(vote)
 
 
-def test_f_plus_1_are_asked_while_nobody_lies() -> None:
+def test_only_f_plus_1_workers_are_asked_if_they_agree() -> None:
     asked: list[int] = []
     workers = {f"node-{i}": lambda number: asked.append(number) or number for i in range(7)}  # type: ignore[func-returns-value]
     assert len(torchbft.vote(workers, 3).asked) == 4
     assert len(torchbft.vote(workers, 3, f=2).asked) == 3
     small = torchbft.vote(workers, 3, f=2, k=3)
     assert len(small.asked) == 2
-    assert "they may all lie, with a probability of 4.8%" in str(small)
+    assert "4.8%" in str(small)
     assert len(asked) == 4 + 3 + 2
 
 
-def test_who_breaks_down_or_hangs_is_replaced() -> None:
+def test_a_worker_that_raises_or_hangs_is_replaced() -> None:
     forever = threading.Event()
     workers: dict[str, Callable[[int], Any]] = {
-        "broken": breaks,
+        "broken": crashes,
         "hangs": lambda number: forever.wait(),
         **{f"good-{i}": square for i in range(3)},
     }
@@ -59,30 +60,30 @@ def test_who_breaks_down_or_hangs_is_replaced() -> None:
     assert vote.answer == 25
     assert vote.failed == {
         "broken": "RuntimeError: out of memory",
-        "hangs": "no answer in time",
+        "hangs": TIMED_OUT,
     }
 
 
-def test_no_answer_is_better_than_a_wrong_one() -> None:
-    with pytest.raises(HaltError, match="no 2 agree"):
-        torchbft.vote([square, lie, breaks], 5)
-    with pytest.raises(PreconditionError):
-        torchbft.vote([square, lie], 5, f=1)
+def test_a_vote_without_a_majority_fails() -> None:
+    with raises(HaltError, "no-agreement"):
+        torchbft.vote([square, wrong, crashes], 5)
+    with raises(PreconditionError, "too-few-workers"):
+        torchbft.vote([square, wrong], 5, f=1)
 
 
-def test_two_workers_answer_only_for_one_who_trusts_both() -> None:
-    for workers in ([lie], [square, lie]):
-        with pytest.raises(PreconditionError, match="cannot be outvoted") as caught:
+def test_fewer_than_three_workers_need_an_explicit_f_of_zero() -> None:
+    for workers in ([wrong], [square, wrong]):
+        with raises(PreconditionError, "too-few-workers") as caught:
             torchbft.vote(workers, 5)
         assert "f=0" in caught.value.hint
     assert torchbft.vote([square, square], 5, f=0).answer == 25
 
 
-def test_only_answers_that_differ_call_for_another_distance() -> None:
-    with pytest.raises(HaltError) as differ:
-        torchbft.vote([square, lie, breaks], 5)
-    with pytest.raises(HaltError) as broken:
-        torchbft.vote([breaks] * 3, 5)
+def test_calibration_is_suggested_only_if_answers_differ() -> None:
+    with raises(HaltError, "no-agreement") as differ:
+        torchbft.vote([square, wrong, crashes], 5)
+    with raises(HaltError, "no-agreement") as broken:
+        torchbft.vote([crashes] * 3, 5)
     assert "calibrate distance" in differ.value.hint
     assert broken.value.hint == ""
 
@@ -112,14 +113,14 @@ def test_a_median_decides_where_no_two_agree() -> None:
     for rule in ("median", "geometric_median"):
         vote = torchbft.vote(workers, x, distance="max_abs", combine=rule)
         assert vote.answer.shape == x.shape
-        assert "made of answers that differ" in str(vote)
+        assert vote.agreeing == ()
         assert torch.allclose(vote.answer, x, atol=0.11)
-    with pytest.raises(HaltError):
+    with raises(HaltError, "no-agreement"):
         torchbft.vote(workers, x, distance="max_abs")
 
 
-def test_no_median_is_made_of_what_is_no_number() -> None:
-    lies = ["x", torch.tensor([1j]), torch.tensor([1]), torch.tensor([1e300]).double(), None]
-    workers = [lambda request, lie=lie: lie for lie in lies]
-    with pytest.raises(HaltError, match="no 3 agree"):
+def test_invalid_answers_are_not_combined() -> None:
+    answers = ["x", torch.tensor([1j]), torch.tensor([1]), torch.tensor([1e300]).double(), None]
+    workers = [lambda request, wrong=wrong: wrong for wrong in answers]
+    with raises(HaltError, "no-agreement"):
         torchbft.vote(workers, "?", combine="geometric_median")
