@@ -54,7 +54,7 @@ FINAL_SYNC_SECONDS = 5.0
 """Time allowed for fetching the last commit before CometBFT is stopped."""
 
 
-class Mempool(Protocol):
+class TxSubmitter(Protocol):
     """The part of the RPC client that the adapter uses."""
 
     async def submit(self, tx: bytes) -> SubmitResult:
@@ -73,7 +73,7 @@ class ConsensusEngine(Protocol):
     abci_socket: str
 
     @property
-    def rpc(self) -> Mempool:
+    def rpc(self) -> TxSubmitter:
         """Accepts transactions."""
 
     @property

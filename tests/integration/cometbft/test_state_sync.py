@@ -152,5 +152,5 @@ def test_an_application_failure_at_any_snapshot_call_is_survived(
     run_swarm(swarm, scenario)
     assert left == []
     assert all(len(each) <= 1 for each in roots(swarm).values())
-    said = "".join(map(swarm.notices, swarm.names))
-    assert all(f"{call} fails" in said for call in CALLS)
+    notices = "".join(map(swarm.notices, swarm.names))
+    assert all(f"{call} fails" in notices for call in CALLS)
