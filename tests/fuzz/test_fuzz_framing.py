@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -170,6 +171,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(MESSAGES, max_size=8), st.lists(st.integers(0, 10**6), max_size=8))
 def test_a_payload_connection_survives_any_frames(parts: list[bytes], cuts: list[int]) -> None:

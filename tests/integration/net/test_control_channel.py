@@ -252,6 +252,7 @@ def start_child(port: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen([sys.executable, "-c", CHILD, str(port)])
 
 
+@pytest.mark.slow
 def test_a_frozen_process_is_detected_and_a_restarted_one_reconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

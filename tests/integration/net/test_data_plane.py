@@ -318,6 +318,7 @@ def start_frame_size(size: int) -> int:
     return len(frame(START, encode(Start(bytes(32), size, 0, digests))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "segments"),
     [("0", 0), ("1", 0), ("first chunk", 0), ("half", 2), ("last but one", 4)],
@@ -375,6 +376,7 @@ def test_tampering_with_encrypted_data_only_costs_a_connection(
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [False, True], ids=["closes", "falls silent"])
 def test_a_holder_that_dies_halfway_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, silent: bool
@@ -715,6 +717,7 @@ async def trickle(raw: RawLink, until: asyncio.Future[Any]) -> None:
         await asyncio.wait({until}, timeout=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [EAGER_BYTES, LONG], ids=["eager", "long"])
 @both
 def test_a_trickling_push_does_not_block_a_fetch(
@@ -869,6 +872,7 @@ def announce_huge() -> tuple[bytes, bytes]:
     return root, frame(START, encode(Start(root, HUGE, 0, b"".join(chunks))))
 
 
+@pytest.mark.slow
 @both
 def test_the_limits_of_a_new_run_admit_the_push_of_a_7b_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encrypt: bool
@@ -891,6 +895,7 @@ def test_the_limits_of_a_new_run_admit_the_push_of_a_7b_model(
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_long_digest_list_counts_as_progress_while_it_arrives(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1119,6 +1124,7 @@ def test_cancelled_and_old_transfers_are_dropped(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_memory_stays_bounded_over_many_rounds_and_payloads_stay_on_disk(tmp_path: Path) -> None:
     """Each round has a push, an undeliverable one, a futile fetch, a copy and a dead offer."""
     rounds = 3 * ROUNDS_SERVED
@@ -1233,6 +1239,7 @@ asyncio.run(main(int(sys.argv[1]), bytes.fromhex(sys.argv[2]), int(sys.argv[3]),
 """
 
 
+@pytest.mark.slow
 @both
 def test_a_large_payload_needs_little_memory(tmp_path: Path, encrypt: bool) -> None:
     """The receiver's peak memory grows by only a few segments for 96 MiB."""

@@ -348,6 +348,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it takes half a second longer")
 def test_the_child_dies_with_a_killed_parent(tmp_path: Path) -> None:
     with subprocess.Popen(
@@ -398,6 +399,7 @@ def test_the_wrapper_does_not_exec_if_its_parent_is_gone() -> None:
     assert subprocess.run(command, timeout=LIMIT, check=False).returncode == 1
 
 
+@pytest.mark.slow
 def test_the_fallback_watcher_kills_the_child_with_its_parent(tmp_path: Path) -> None:
     code = "import pdeathsig, sys; sys.exit(pdeathsig.watch(int(sys.argv[1]), sys.argv[2:]))"
     directory = supervisor.PDEATHSIG_SCRIPT.parent

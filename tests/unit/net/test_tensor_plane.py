@@ -146,6 +146,7 @@ def test_a_trickling_holder_is_hedged_and_ranked_last_next_time(
     with_planes(scenario)
 
 
+@pytest.mark.slow
 def test_a_slow_holder_that_is_on_course_is_not_hedged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -162,6 +163,7 @@ def test_a_slow_holder_that_is_on_course_is_not_hedged(
     with_planes(scenario)
 
 
+@pytest.mark.slow
 def test_cancelling_one_request_does_not_disturb_the_others() -> None:
     data = bytes(5000)
 
