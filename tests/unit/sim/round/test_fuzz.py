@@ -14,11 +14,11 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
-from torchbft.protocols.round import transition as reader
-from torchbft.protocols.round.machine import RoundMachine
+from torchbft.protocols.round import transition
 from torchbft.protocols.round.outcomes import attestations_with_status
 from torchbft.protocols.round.roots import RootVotes
 from torchbft.protocols.round.signed_log import SignedLog
+from torchbft.protocols.round.window_voter import WindowVoter
 from torchbft.sim.round import fuzz
 from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.fuzz import RoundScenario, run
@@ -122,20 +122,22 @@ def weakening_the_quorum_of_roots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def accepting_what_one_validator_attests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "attested", lambda *slot: bool(attestations_with_status(*slot)))
+    monkeypatch.setattr(
+        transition, "is_attested", lambda *slot: bool(attestations_with_status(*slot))
+    )
 
 
-def closing_without_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RoundMachine, "_held_item", lambda self, state, kind, seat: None)
+def voting_without_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(WindowVoter, "_held_tx", lambda self, current, slot, author: None)
 
 
 def forgetting_statements(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SignedLog, "_remember", lambda self, parsed, tx: None)
-    monkeypatch.setattr(SignedLog, "foreign", lambda self: None)
+    monkeypatch.setattr(SignedLog, "unlogged_statement", lambda self: None)
 
 
-def opening_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SignedLog, "_sendable", lambda self, place, tx, state: place[1] != "root")
+def revealing_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SignedLog, "_may_send", lambda self, place, state: place[1] != "root")
 
 
 def violations(seeds: Iterable[int]) -> str:
@@ -149,9 +151,9 @@ def violations(seeds: Iterable[int]) -> str:
         (weakening_the_ledgers_quorum, "bad certificate", ("twins", "deaf")),
         (weakening_the_quorum_of_roots, "counts a root", ("root_liar", "root_liar")),
         (accepting_what_one_validator_attests, "no honest peer holds", ("perjurer", "perjurer")),
-        (closing_without_a_list, "was timely but lost", ("censoring_leader", "censoring_leader")),
+        (voting_without_a_list, "was timely but lost", ("censoring_leader", "censoring_leader")),
         (forgetting_statements, "signed twice", ("malformed", "deaf")),
-        (opening_at_once, "too early", ("malformed", "malformed")),
+        (revealing_at_once, "too early", ("malformed", "malformed")),
     ],
 )
 def test_a_mutant_is_reported(

@@ -10,7 +10,7 @@ import pytest
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.protocols.pbft.certificates import ValidatorSet
-from torchbft.protocols.pbft.machine import PbftMachine
+from torchbft.protocols.pbft.chain import FinalizedChain
 from torchbft.protocols.round import events, interface
 from torchbft.protocols.round.changes import Change, Remove
 from torchbft.protocols.round.membership import is_in_force
@@ -203,15 +203,14 @@ def test_a_convicted_validator_loses_its_power_and_the_run_continues() -> None:
 
 def activate_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Activate the validator updates of height h at h + 1 instead of h + 2."""
-    advance = PbftMachine._advance
+    execute = FinalizedChain.execute
 
-    def early(self: PbftMachine, finalized: object, encoded: bytes) -> None:
-        advance(self, finalized, encoded)
-        if self._validators is not self._upcoming:
-            self._validators = self._upcoming
-            self._begin()
+    def early(self: FinalizedChain, finalized: object) -> object:
+        result = execute(self, finalized)
+        self.validators = self.next_validators
+        return result
 
-    monkeypatch.setattr(PbftMachine, "_advance", early)
+    monkeypatch.setattr(FinalizedChain, "execute", early)
 
 
 def ignore_updates(monkeypatch: pytest.MonkeyPatch) -> None:
