@@ -28,13 +28,7 @@ from typing import Annotated
 import msgspec
 
 from torchbft.primitives import wire
-from torchbft.primitives.errors import (
-    ConfigError,
-    DecodeError,
-    HaltError,
-    StorageError,
-    TorchbftError,
-)
+from torchbft.primitives.errors import ConfigError, DecodeError, HaltError, StorageError
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 
 MAX_HEADER_BYTES = 64 * 1024
@@ -130,13 +124,12 @@ class CloseRound(wire.Wire, frozen=True, tag="close"):
 class EndRun(wire.Wire, frozen=True, tag="over"):
     """Node to trainer: the run is over. Blob: the agreed state.
 
-    If the node could not start, there is no blob, and ``hint`` and ``code`` are those of the error.
+    If the node could not start, there is no blob, and ``reason`` and ``hint`` are the error's.
     """
 
     status: Text
     reason: Text
     hint: Text
-    code: Text = ""
 
 
 IpcMessage = (
@@ -159,8 +152,8 @@ def startup_failure(error: BaseException) -> EndRun:
     """Return the message from which the trainer raises a startup error again."""
     kinds = {ConfigError: "refused", StorageError: "storage"}
     status = next((name for kind, name in kinds.items() if isinstance(error, kind)), "halted")
-    hint, code = (error.hint, error.code) if isinstance(error, TorchbftError) else ("", "")
-    return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS], code)
+    hint = str(getattr(error, "hint", ""))
+    return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS])
 
 
 class Blob:

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
-from trickling import trickle
 
 from torchbft import robust
 from torchbft.distributed.host import CallResult, CollectiveHost
@@ -20,11 +19,12 @@ from torchbft.net.metering import Meter
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.allreduce import reduction, state
+from torchbft.protocols.allreduce import reduction, slices, state
 from torchbft.protocols.allreduce.machine import AllReduceMachine
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.allreduce.state import Group
 from torchbft.protocols.collective_peer import CollectiveTimeouts
+from trickling import trickle
 
 NAMES = [PeerId(name) for name in "abcd"]
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
@@ -127,7 +127,8 @@ def test_a_byzantine_reducer_is_detected_and_excluded() -> None:
             assert outcome.accepted == tuple(counted)
             assert outcome.result is not None
             assert torch.allclose(outcome.result, want, atol=1e-6)
-    assert "found" in outcomes[1][NAMES[0]].excluded[NAMES[1]]
+    reason = outcomes[1][NAMES[0]].excluded[NAMES[1]]
+    assert reason in (slices.WRONG_SLICE, slices.FALSE_ACCUSATION)
 
 
 @pytest.mark.slow

@@ -492,7 +492,7 @@ def test_one_directory_serves_several_runs_in_turn(tmp_path: Path) -> None:
 
 
 def test_a_trainer_with_a_different_model_is_rejected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = AgreedState.initial(torch.nn.Linear(2, 2))
 
@@ -508,7 +508,7 @@ def test_a_trainer_with_a_different_model_is_rejected(
     run_swarm(swarm, story)
     rejected = swarm.trainees[A].over
     assert rejected is not None
-    assert rejected.code == "model-mismatch"
+    assert f"{rejected.reason} [model-mismatch]" in caplog.text
     assert "torchbft admit" in rejected.hint
 
 

@@ -258,6 +258,6 @@ def test_a_failure_to_create_a_blob_leaks_no_descriptor(
 def test_a_startup_error_fits_into_one_message(error: Exception, status: str) -> None:
     over = startup_failure(error)
     assert (over.status, over.reason) == (status, str(error))
-    assert (over.hint, over.code) == (getattr(error, "hint", ""), getattr(error, "code", ""))
+    assert over.hint == getattr(error, "hint", "")
     long = startup_failure(ConfigError("x" * 10_000, hint="y" * 10_000))
     assert len(encode(long)) < MAX_HEADER_BYTES
