@@ -175,7 +175,7 @@ def test_start_sends_the_initial_state_and_returns_the_agreed_one(node: MakeNode
 @pytest.mark.parametrize(
     ("error", "raised"),
     [
-        (ConfigError("not in the roster", hint="ask", code="key-not-in-roster"), ConfigError),
+        (ConfigError("not in the roster", hint="ask"), ConfigError),
         (StorageError("disk is full", hint="ask"), StorageError),
         (HaltError("no quorum", hint="ask"), HaltError),
         (ZeroDivisionError("a defect"), HaltError),
@@ -189,17 +189,12 @@ def test_a_startup_failure_is_raised_with_its_original_type(
         peer.link.start(state_of())
     assert type(caught.value) is raised
     assert caught.value.hint == getattr(error, "hint", "")
-    assert caught.value.code == getattr(error, "code", HaltError.code)
 
 
 def test_a_startup_failure_is_received_after_the_node_has_exited(node: MakeNode) -> None:
-    peer = node(
-        send(
-            startup_failure(ConfigError("not in the roster", hint="ask", code="key-not-in-roster"))
-        )
-    )
+    peer = node(send(startup_failure(ConfigError("not in the roster", hint="ask"))))
     peer.wait()
-    with raises(ConfigError, "key-not-in-roster") as caught:
+    with raises(ConfigError, "node-start-failed") as caught:
         peer.link.start(state_of())
     assert "not in the roster" in str(caught.value)
 

@@ -46,9 +46,10 @@ class ProcessLink:
         if delivery is None:
             raise HaltError(NODE_ENDED, where="join", hint="see node.log", code="node-exited")
         if isinstance(delivery.message, ipc.EndRun):
-            failure = delivery.message
-            error_type = _JOIN_ERRORS.get(failure.status, HaltError)
-            raise error_type(failure.reason, hint=failure.hint, code=failure.code)
+            rejection = delivery.message
+            raise _JOIN_ERRORS.get(rejection.status, HaltError)(
+                rejection.reason, hint=rejection.hint, code="node-start-failed"
+            )
         if not isinstance(delivery.message, ipc.BeginRun):
             raise _unexpected(delivery)
         start = _read_state(delivery, initial, 1) if delivery.blobs[1:] else initial
