@@ -66,9 +66,10 @@ def test_a_full_disk_stops_only_that_peer_with_a_clear_error(tmp_path: Path) -> 
     assert result["verified"], result["problems"]
     assert len(result["finished"]) == 3
     assert len(result["roots"]) == 1
-    errors = {line for line in result["log"].splitlines() if "error:" in line.lower()}
+    errors = {line for line in result["log"].splitlines() if " ERROR " in line}
     assert errors, result["log"]
     for error in errors:
+        assert error.endswith("[disk-error]")
         assert "File too large" in error
         assert "/peers/peer-3/" in error
     assert "Traceback" not in result["log"]
