@@ -85,7 +85,9 @@ def docstring_blocks(value: object) -> Iterator[str]:
         elif title in ("Returns:", "Yields:", "Note:"):
             yield f"*{title}* {markdown(body)}"
         else:
-            yield f"*{title.rstrip(':')}:*\n\n```{'pycon' if '>>>' in body else ''}\n{body}\n```"
+            prose, prompt, code = body.partition(">>>") if ">>>" in body else ("", "", body)
+            yield f"*{title.rstrip(':')}:* {markdown(prose)}".rstrip()
+            yield f"```{'pycon' if prompt else ''}\n{prompt}{code}\n```"
 
 
 def signature(name: str, function: Callable[..., Any]) -> str:
@@ -205,32 +207,39 @@ def run_file() -> Iterator[str]:
     yield from run_file_table("Top level", msgspec.inspect.type_info(runspec.RunSpec))
 
 
-def message_template(node: ast.expr) -> str:
+def message_template(node: ast.expr, variables: dict[str, ast.expr]) -> str:
     """Return the literal text of a message expression, with an ellipsis for each value."""
     if isinstance(node, ast.Constant):
         return str(node.value)
+    if isinstance(node, ast.Name) and node.id in variables:
+        return message_template(variables[node.id], {})
     if isinstance(node, ast.JoinedStr):
-        return "".join(map(message_template, node.values))
+        return "".join(message_template(value, {}) for value in node.values)
     if isinstance(node, ast.BinOp):
-        return message_template(node.left) + message_template(node.right)
+        return message_template(node.left, variables) + message_template(node.right, variables)
     return "…"
 
 
-def error_codes() -> dict[str, list[str]]:
-    """Return the message templates of every error code in the source."""
-    found = defaultdict(list)
-    for path in sorted(SOURCE.rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.Call):
-                for keyword in node.keywords:
-                    code = getattr(keyword.value, "value", None)
-                    if keyword.arg == "code" and isinstance(code, str):
-                        found[code].append(message_template(node.args[0]) if node.args else "…")
-            elif isinstance(node, ast.ClassDef):
-                for statement in node.body:
-                    if code := re.fullmatch(r"code = '(.+)'", ast.unparse(statement)):
-                        found[code[1]].append(ast.get_docstring(node).partition("\n")[0])
-    return found
+def error_messages(tree: ast.Module) -> Iterator[tuple[str, str]]:
+    """Yield the code and a message template for every error that a module defines or raises."""
+    variables: dict[str, ast.expr] = {}
+    nodes = [n for n in ast.walk(tree) if isinstance(n, ast.Assign | ast.Call | ast.ClassDef)]
+    for node in sorted(nodes, key=lambda node: node.lineno):
+        if isinstance(node, ast.Assign):
+            target, value = node.targets[0], node.value
+            if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
+                variables.update(zip(map(ast.unparse, target.elts), value.elts, strict=False))
+            variables[ast.unparse(target)] = value
+        elif isinstance(node, ast.Call):
+            for keyword in node.keywords:
+                code = getattr(keyword.value, "value", None)
+                if keyword.arg == "code" and isinstance(code, str):
+                    texts = [message_template(argument, variables) for argument in node.args]
+                    yield code, max(texts, key=len, default="…")
+        else:
+            for statement in node.body:
+                if match := re.fullmatch(r"code = '(.+)'", ast.unparse(statement)):
+                    yield match[1], ast.get_docstring(node).partition("\n")[0]
 
 
 def errors() -> Iterator[str]:
@@ -240,9 +249,13 @@ def errors() -> Iterator[str]:
         "Every `TorchbftError` has a `code`, which the command line prints in brackets. Codes are"
         " stable\nbetween releases, whereas messages may change. Several messages can share a code."
     )
+    messages = defaultdict(list)
+    for path in sorted(SOURCE.rglob("*.py")):
+        for code, text in error_messages(ast.parse(path.read_text(encoding="utf-8"))):
+            messages[code].append(text)
     rows = [
         [f"`{code}`", markdown(next((text for text in texts if len(text) > 12), texts[0]))]
-        for code, texts in sorted(error_codes().items())
+        for code, texts in sorted(messages.items())
     ]
     yield table(["Code", "Example message"], rows)
 

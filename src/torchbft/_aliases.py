@@ -37,6 +37,9 @@ RENAMED = {
     "torchbft.primitives.errors": {"CANNOT_TAKE": "INPUT_ERRORS", "ForeignError": "UserCodeError"},
     "torchbft.pytorch.session": {"HABITS": "SCHEDULER_CADENCE_FILE"},
     "torchbft.pytorch.task": {"rehearse": "dry_run", "seeded": "derive_seed"},
+    "torchbft.tensors.aggregation.rule": {
+        "Stage.need": "Stage.require",
+    },
     "torchbft.tensors.exact": {"Apart": "RowList", "singles": "float32_blocks"},
     "torchbft.tensors.update": {"check": "update_error"},
 }
