@@ -42,8 +42,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from common import run_ranks
 from host import Host
+from measuring import run_ranks
 
 from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import GroupOptions
@@ -115,7 +115,7 @@ def simulate_attack(
     mode: str, attack: type[agents.CollectiveAgent], elements: int, seed: int
 ) -> Any:
     """Simulate calls with two attackers of seven, until both are excluded or ``CALLS`` end."""
-    group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(ATTACKERS, attack))
+    group = CollectiveCluster(7, seed=seed, attackers=dict.fromkeys(ATTACKERS, attack))
     spec = call_spec(mode, elements)
     generator, error, named = torch.Generator().manual_seed(seed), 0.0, set[str]()
     first, attackers = group.honest[0], {group.names[place] for place in ATTACKERS}

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from common import scratch_directory
+from measuring import scratch_directory
 
 from torchbft import attacks
 from torchbft.bench.baselines import simulate

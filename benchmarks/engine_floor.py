@@ -26,9 +26,9 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from common import scratch_directory
 from engines import Members, key_value, wait_for_height, wait_until_synced
 from host import Host
+from measuring import scratch_directory
 from replay import children, cpu_of
 
 from torchbft.cometbft.abci.server import AbciServer

@@ -39,9 +39,9 @@ from pathlib import Path
 from typing import Any, get_args
 
 import round as rounds
-from common import scratch_directory
 from delayed import DelayedNetwork, address, support_error
 from host import Host
+from measuring import scratch_directory
 from replay import Blocks, blocks_of, cpu_of, replay
 
 from torchbft.cli import local

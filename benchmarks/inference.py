@@ -41,8 +41,8 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from common import run_ranks
 from host import Host
+from measuring import run_ranks
 from torch import Tensor, nn
 
 from torchbft.attacks.parts import PARTS, one_ulp
@@ -227,7 +227,7 @@ def attacks() -> dict[str, Callable[[], ThreadGroup]]:
     groups = {name: partial(ThreadGroup, PEERS, by_rank) for name, by_rank in tampers.items()}
     for attack in PROTOCOL_ATTACKS:
         by_rank = dict.fromkeys(ATTACKERS, attack)
-        groups[agents.attack_name(attack)] = partial(SimulatedGroup, PEERS, liars=by_rank)
+        groups[agents.attack_name(attack)] = partial(SimulatedGroup, PEERS, attackers=by_rank)
     return groups
 
 

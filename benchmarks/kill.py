@@ -35,7 +35,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
 
-from common import read_status, scratch_directory, traced_blocks
+from measuring import read_status, scratch_directory, traced_blocks
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.cometbft.genesis import validator_address
@@ -81,7 +81,7 @@ class Killer:
         """Record the peers that have recovered, and kill the next one if it is time."""
         now = time.monotonic()
         for name, since in list(self._down.items()):
-            status = read_status(self._local.folder(name))
+            status = read_status(self._local.peer_directory(name))
             if (
                 status.get("at", 0.0) > since
                 and len(status.get("connected", ())) >= self._peers_needed()
@@ -114,7 +114,9 @@ class Killer:
 
     def _leader(self, names: Sequence[PeerId]) -> str:
         """Return the current leader according to a random peer."""
-        return str(read_status(self._local.folder(self._random.choice(names))).get("leader"))
+        return str(
+            read_status(self._local.peer_directory(self._random.choice(names))).get("leader")
+        )
 
     def _send_kill(self, running: Supervisor, name: PeerId, role: str) -> bool:
         return running.kill(name, role)
@@ -155,7 +157,7 @@ class EngineKiller(Killer):
 
     def _leader(self, names: Sequence[PeerId]) -> str:
         """Return the proposer of the next block, or an empty string if the engine is down."""
-        directory = self._local.folder(self._random.choice(names)) / HOME_DIRNAME
+        directory = self._local.peer_directory(self._random.choice(names)) / HOME_DIRNAME
         rpc = RpcClient(CometBftHome(directory).sockets().rpc, seconds=1.0)
         try:
             state = asyncio.run(rpc.call("consensus_state"))
@@ -170,7 +172,7 @@ class EngineKiller(Killer):
         return self._random.choice(wanted or names)
 
     def _send_kill(self, running: Supervisor, name: PeerId, role: str) -> bool:
-        engine = engine_pid(self._local.folder(name) / HOME_DIRNAME)
+        engine = engine_pid(self._local.peer_directory(name) / HOME_DIRNAME)
         if role != "node" and engine is None:
             return False
         now = time.time()
@@ -197,7 +199,7 @@ def engine_pid(home: Path) -> int | None:
 
 def recovery_times(local: LocalRun, killed: Sequence[tuple[str, float]]) -> list[float]:
     """Return the seconds from each kill until the victim finalized a block that was new to all."""
-    blocks = {name: traced_blocks(local.folder(name)) for name in local.names}
+    blocks = {name: traced_blocks(local.peer_directory(name)) for name in local.names}
     found = []
     for victim, at in killed:
         before = [b.height for traced in blocks.values() for b in traced if b.at <= at]
@@ -216,10 +218,10 @@ def lost_results(local: LocalRun, verdict: Verdict) -> list[str]:
     for name in local.names:
         found += [
             f"{name}: block {b.height}"
-            for b in traced_blocks(local.folder(name))
+            for b in traced_blocks(local.peer_directory(name))
             if b.height > height
         ]
-        for record in telemetry.read_trace(local.folder(name) / "trace.jsonl"):
+        for record in telemetry.read_trace(local.peer_directory(name) / "trace.jsonl"):
             if isinstance(record, telemetry.RoundEnded) and record.root:
                 other = roots.get(record.round)
                 found += [f"{name}: round {record.round}"] if other != record.root else []
@@ -233,7 +235,7 @@ def engines_signed_twice(local: LocalRun) -> list[str]:
         slot, _, signature = line.partition(" ")
         signed[slot].add(signature)
     for name in local.names:
-        for data in read_log(local.folder(name) / CHAIN_LOG):
+        for data in read_log(local.peer_directory(name) / CHAIN_LOG):
             record = decode_record(data)
             keys = {v.address: v.public.hex() for v in record.validators}
             for one in record.commit.signatures:
@@ -248,14 +250,14 @@ def signed_twice(local: LocalRun) -> list[str]:
     found = engines_signed_twice(local) if local.plan.kind == "cometbft" else []
     for name in local.names:
         votes: dict[object, set[bytes]] = defaultdict(set)
-        own = local.folder(name) / "votes.log"
+        own = local.peer_directory(name) / "votes.log"
         for record in read_log(own) if own.exists() else ():
             value = decode_vote_record(record)
             vote = value.vote if isinstance(value, Proposal | Timeout) else value
             if isinstance(vote, Vote) and vote.author == name:
                 votes[vote.height, vote.slot].add(vote.digest)
         statements: dict[object, set[bytes]] = defaultdict(set)
-        for tx in read_log(local.folder(name) / "statements.log"):
+        for tx in read_log(local.peer_directory(name) / "statements.log"):
             parsed = parse(tx)
             if parsed.statement.author == name:
                 statements[parsed.statement.round, parsed.slot].add(parsed.body)

@@ -18,8 +18,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from common import read_status, scratch_directory
 from host import Host
+from measuring import read_status, scratch_directory
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
@@ -53,7 +53,7 @@ class Sampler:
             return
         self._next = time.monotonic() + SAMPLE_SECONDS
         for name, processes in running.peers.items():
-            number = read_status(self._local.folder(name)).get("round", 0)
+            number = read_status(self._local.peer_directory(name)).get("round", 0)
             for role, pid in processes.pids.items():
                 size = private_bytes(pid)
                 if size:

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from common import traced_blocks
+from measuring import traced_blocks
 
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
@@ -48,7 +48,7 @@ TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 def blocks_of(local: LocalRun) -> Blocks:
     """Return the transactions of each non-empty block of a finished run."""
-    directory = local.folder(local.names[0])
+    directory = local.peer_directory(local.names[0])
     if local.plan.kind == "cometbft":
         found = [decode_record(data).txs for data in read_log(directory / CHAIN_LOG)]
     else:
@@ -119,12 +119,16 @@ def replay(local: LocalRun, blocks: Blocks, out: Path) -> Replayed:
             return machine
 
         keys = fresh.keys[name]
-        return launch.run_node(fresh.run, name, fresh.folder(name), None, keys=keys, build=build)
+        return launch.run_node(
+            fresh.run, name, fresh.peer_directory(name), None, keys=keys, build=build
+        )
 
     for name, keys in fresh.keys.items():
-        keys.save(fresh.folder(name))
+        keys.save(fresh.peer_directory(name))
     running = Supervisor(
-        {name: fresh.folder(name) for name in fresh.names}, node, lambda name, sock: EXIT_FINISHED
+        {name: fresh.peer_directory(name) for name in fresh.names},
+        node,
+        lambda name, sock: EXIT_FINISHED,
     )
     running.start()
     try:
@@ -143,7 +147,7 @@ def _measure_cpu(running: Supervisor, local: LocalRun) -> tuple[float, float]:
             raise RuntimeError(f"the replay did not finish within {TIMEOUT_SECONDS:g} s")
         time.sleep(POLL_SECONDS)
         running.poll()
-        if warm is None and len(traced_blocks(local.folder(local.names[-1]))) >= WARM_UP:
+        if warm is None and len(traced_blocks(local.peer_directory(local.names[-1]))) >= WARM_UP:
             warm = _cpu_seconds(running, local)
     if warm is None:
         raise RuntimeError(f"the run must have at least {WARM_UP} blocks; increase --rounds")
@@ -160,7 +164,7 @@ def _cpu_seconds(running: Supervisor, local: LocalRun) -> tuple[float, float, in
     return (
         sum(map(cpu_of, nodes)) / len(nodes),
         sum(map(cpu_of, engines)) / len(nodes),
-        len(traced_blocks(local.folder(local.names[-1]))),
+        len(traced_blocks(local.peer_directory(local.names[-1]))),
     )
 
 
@@ -169,7 +173,7 @@ def spans(local: LocalRun, name: str) -> list[float]:
 
     An empty block is CometBFT's proof of a new application hash, and falls between two rounds.
     """
-    blocks = traced_blocks(local.folder(name))[WARM_UP:]
+    blocks = traced_blocks(local.peer_directory(name))[WARM_UP:]
     pairs = pairwise(blocks)
     return [1e3 * (after.at - before.at) for before, after in pairs if before.txs and after.txs]
 

@@ -23,8 +23,8 @@ from typing import Any
 
 import floor
 import torch
-from common import scratch_directory
 from host import Host
+from measuring import scratch_directory
 
 from torchbft.cli.demo import choose_attackers, install_attack
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm

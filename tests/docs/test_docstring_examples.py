@@ -2,6 +2,7 @@
 
 import doctest
 import importlib
+import re
 from pathlib import Path
 
 import pytest
@@ -13,11 +14,16 @@ SOURCE = Path(torchbft.__file__).parent
 MODULES = [
     ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts).removesuffix(".__init__")
     for path in sorted(SOURCE.rglob("*.py"))
-    if ">>> " in path.read_text()
+    if re.search(r">>> (?!.*SKIP)", path.read_text())
 ]
 
 
-@pytest.mark.parametrize("name", MODULES)
+STARTS_A_NODE = {"torchbft.pytorch.train": [pytest.mark.slow, pytest.mark.xdist_group("swarms")]}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=STARTS_A_NODE.get(name, ())) for name in MODULES]
+)
 def test_examples_run(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     result = doctest.testmod(importlib.import_module(name), optionflags=doctest.ELLIPSIS)

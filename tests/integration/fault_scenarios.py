@@ -49,7 +49,7 @@ class Scenario:
 
     def rounds(self, name: str) -> int:
         """Return the number of rounds that a peer has completed."""
-        records = telemetry.read_trace(self.local.folder(name) / "trace.jsonl")
+        records = telemetry.read_trace(self.local.peer_directory(name) / "trace.jsonl")
         return len({r.round for r in records if isinstance(r, telemetry.RoundEnded)})
 
     def run(self, tick: Callable[[Supervisor], None], *, honest: tuple[str, ...] = ()) -> Any:
@@ -66,7 +66,9 @@ class Scenario:
 
     def outcome(self, status: str, names: tuple[str, ...]) -> dict[str, Any]:
         verdict = verify(self.local.plan.out)
-        records = {n: telemetry.read_trace(self.local.folder(n) / "trace.jsonl") for n in names}
+        records = {
+            n: telemetry.read_trace(self.local.peer_directory(n) / "trace.jsonl") for n in names
+        }
         ends = {n: [r for r in records[n] if isinstance(r, telemetry.RunEnded)] for n in names}
         return {
             "status": status,
@@ -131,7 +133,7 @@ def fill_disk(out: Path) -> Any:
     scenario.local.builds[victim] = limited
     others = tuple(n for n in scenario.local.names if n != victim)
     outcome = scenario.run(lambda running: None, honest=others)
-    return {**outcome, "log": (scenario.local.folder(victim) / "node.log").read_text()}
+    return {**outcome, "log": (scenario.local.peer_directory(victim) / "node.log").read_text()}
 
 
 SCENARIOS = {"freeze": freeze, "kill_all": kill_all, "fill_disk": fill_disk}

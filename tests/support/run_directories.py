@@ -232,7 +232,7 @@ class SimulatedRun:
         secret = sha256("test/secret", name.encode())
         make: Any = PbftPeer
         if name == ATTACKER and self.attack:
-            make = peer_builder(registry.get(self.attack), seed=bytes(32), liars=[name])
+            make = peer_builder(registry.get(self.attack), seed=bytes(32), attackers=[name])
         machine = make(self.spec, name, self.voting[name], secret, records)
         self.machines[name] = machine
         return machine

@@ -73,7 +73,7 @@ def simulate(
     rounds: int | None = None,
     rule: str = "mean",
     f: int = 0,
-    liars: Mapping[str, TrainerHook] | None = None,
+    attackers: Mapping[str, TrainerHook] | None = None,
     publish: Publish | None = None,
     checks: bool = True,
     shards: Mapping[str, MapStyle] | None = None,
@@ -88,14 +88,14 @@ def simulate(
         rounds: The number of rounds. By default, the run's.
         rule: The aggregation rule.
         f: The f that the rule is called with.
-        liars: The trainer hook of each Byzantine peer. These peers train after the honest ones.
+        attackers: The trainer hook of each Byzantine peer. These peers train after the honest ones.
         publish: Receives each honest update.
         checks: False skips the codec and its validation, and takes a plain mean.
         shards: Each peer's private data. By default, peers get slices of the task's training set.
         evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
     """
     names = [PeerId(peer) for peer in peers or [member.name for member in run.contributors]]
-    hooks = liars or {}
+    hooks = attackers or {}
     names.sort(key=lambda name: (name in hooks, name))
     cohort = _Cohort(task, run, names, rule, f, hooks, shards)
     measured: list[tuple[int, float, float | None]] = []

@@ -273,7 +273,7 @@ def install_attack(
     kind = attacks.get(attack)
     if issubclass(kind, Agent):
         seed = local.plan.seed.to_bytes(8, "big")
-        build: Any = peer_builder(kind, seed=seed, liars=attackers, strength=strength)
+        build: Any = peer_builder(kind, seed=seed, attackers=attackers, strength=strength)
         local.builds.update(dict.fromkeys(attackers, build))
         return None
     if not issubclass(kind, VectorAttack):
@@ -353,7 +353,9 @@ def train_undefended(
         return None
     adversaries, oracle = _adversaries(local, kind, attackers, strength)
     try:
-        return train(liars=adversaries, publish=oracle.publish if oracle else None, checks=False)
+        return train(
+            attackers=adversaries, publish=oracle.publish if oracle else None, checks=False
+        )
     finally:
         if oracle is not None:
             oracle.close()
@@ -373,7 +375,9 @@ def _backdoor_success_rate(
     from torchbft.tensors.state import AgreedState
 
     honest = local.without(attackers)
-    checkpoints = [path for name in honest for path in local.folder(name).glob("checkpoints/*")]
+    checkpoints = [
+        path for name in honest for path in local.peer_directory(name).glob("checkpoints/*")
+    ]
     task: Any = copy.copy(local.task)
     if not checkpoints or not isinstance(getattr(task, "test_set", None), TensorDataset):
         return None

@@ -121,7 +121,7 @@ class LocalRun:
         """Return the names of all peers except ``excluded``."""
         return [name for name in self.names if name not in excluded]
 
-    def folder(self, name: str) -> Path:
+    def peer_directory(self, name: str) -> Path:
         """Return a peer's directory."""
         return self.plan.out / "peers" / name
 
@@ -257,7 +257,7 @@ def build_supervisor(local: LocalRun) -> Supervisor:
 
     def node(name: PeerId, sock: socket.socket) -> int:
         keys, build = local.keys[name], local.builds.get(name)
-        return run_node(local.run, name, local.folder(name), sock, keys=keys, build=build)
+        return run_node(local.run, name, local.peer_directory(name), sock, keys=keys, build=build)
 
     def trainer(name: PeerId, sock: socket.socket) -> int:
         over = train_with(
@@ -267,11 +267,11 @@ def build_supervisor(local: LocalRun) -> Supervisor:
             peer=name,
             adversary=local.hooks.get(name),
             train_set=local.shards[name] if local.shards else None,
-            folder=local.folder(name),
+            folder=local.peer_directory(name),
         )
         return 0 if over.status == "finished" else 1
 
-    return Supervisor({name: local.folder(name) for name in local.names}, node, trainer)
+    return Supervisor({name: local.peer_directory(name) for name in local.names}, node, trainer)
 
 
 def run_swarm(
@@ -363,7 +363,7 @@ def wait_for_peers(
 
 def read_peer_phase(local: LocalRun, name: str) -> str:
     """Return the phase in a peer's ``status.json``, or an empty string if there is none."""
-    status = read_status(local.folder(name) / "status.json")
+    status = read_status(local.peer_directory(name) / "status.json")
     return status.phase if status else ""
 
 

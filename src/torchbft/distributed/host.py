@@ -64,7 +64,7 @@ class CallResult:
         disputed: See ``CallDecided``.
         result: The flat result. For a sliced reduce-scatter, only this member's slice.
         rows: For a gather, the flat contribution of each accepted member.
-        openings: The signed reveal of each accepted member.
+        reveals: The signed reveal of each accepted member.
     """
 
     accepted: tuple[PeerId, ...] = ()
@@ -74,7 +74,7 @@ class CallResult:
     disputed: tuple[int, ...] = ()
     result: Tensor | None = None
     rows: Mapping[PeerId, Tensor] = field(default_factory=dict)
-    openings: Mapping[PeerId, bytes] = field(default_factory=dict)
+    reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
 
 
 class CollectiveHost:
@@ -302,7 +302,7 @@ class CollectiveHost:
             for author, leaves in decided.leaves.items()
         }
         if spec.op == "gather" or not rows:
-            resolve(outcome(rows=rows, openings=decided.reveals))
+            resolve(outcome(rows=rows, reveals=decided.reveals))
             return
         values = list(rows.values())
         self._in_thread(

@@ -237,7 +237,7 @@ def _run_vote(group: ProcessGroupBFT, vote: VoteSteps) -> VoteResult:
         outcome = group.call(replace(spec, authors=request.authors), row).result()
         rows = {name: arithmetic.as_bytes(row).tobytes() for name, row in outcome.rows.items()}
         try:
-            request = vote.send(GatherResult(rows, outcome.excluded, outcome.openings))
+            request = vote.send(GatherResult(rows, outcome.excluded, outcome.reveals))
         except StopIteration as stop:
             decided: VoteResult = stop.value
             return decided

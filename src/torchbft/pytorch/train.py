@@ -67,8 +67,15 @@ def train(
         HaltError: The node exited before it joined.
 
     Example:
-        >>> over = torchbft.train(MyTask(), "run.toml", name="clinic-a")  # doctest: +SKIP
-        >>> over.state.load_into(model)  # doctest: +SKIP
+        A run of one member, in an empty directory:
+
+        >>> import subprocess, sys, torchbft
+        >>> from torchbft.pytorch.tasks.digits import Digits
+        >>> init = "-m torchbft.cli.main init --name a --port 24190 --task digits --rounds 2"
+        >>> _ = subprocess.check_output([sys.executable, *init.split()])
+        >>> over = torchbft.train(Digits(), "run.toml")
+        >>> over.status, over.state.round
+        ('finished', 2)
     """
     spec = load_run(Path(run))
     check_task(task, spec)

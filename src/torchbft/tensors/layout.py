@@ -383,7 +383,7 @@ def _tie_key(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object
     if is_lazy(tensor) or tensor.is_meta:
         raise MisuseError(
             f"tensor {name!r} has no values yet",
-            code="uninitialised-tensor",
+            code="uninitialized-tensor",
             hint="run one batch through lazy modules, and materialise meta tensors",
         )
     if tensor.numel() == 0:

@@ -72,7 +72,7 @@ def test_the_builder_returns_a_drop_in_replacement_for_a_peer(
     run = attacked_run(peers=4).run
     kind = attacks.get(name)
     assert issubclass(kind, Agent)
-    build = peer_builder(kind, seed=b"s", liars=[PeerId("peer-2")], strength=3.5)
+    build = peer_builder(kind, seed=b"s", attackers=[PeerId("peer-2")], strength=3.5)
     key = SigningKey.derive(bytes(32), "peer-2")
     given = (run, PeerId("peer-2"), key, bytes(32), {})
     attacker, honest = build(*given), PbftPeer(*given)

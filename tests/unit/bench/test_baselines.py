@@ -104,11 +104,11 @@ def test_an_attack_harms_the_undefended_mean_but_not_a_robust_rule() -> None:
     run, task = small_run(), Points()
     honest = simulate(task, run)
     flipped = {"peer-03": Hook(lambda own: own * -9.0)}
-    undefended = simulate(task, run, liars=flipped, checks=False)
+    undefended = simulate(task, run, attackers=flipped, checks=False)
     assert undefended.accuracy is not None
     assert honest.accuracy is not None
     assert undefended.accuracy < honest.accuracy - 0.2
-    defended = simulate(task, run, liars=flipped, rule="arc+nnm+trimmed_mean", f=1)
+    defended = simulate(task, run, attackers=flipped, rule="arc+nnm+trimmed_mean", f=1)
     assert defended.accuracy is not None
     assert defended.accuracy > honest.accuracy - 0.05
 
@@ -116,9 +116,9 @@ def test_an_attack_harms_the_undefended_mean_but_not_a_robust_rule() -> None:
 def test_nan_poisons_the_undefended_mean_and_is_rejected_with_checks() -> None:
     run, task = small_run(), Points()
     hooks = {"peer-03": Hook(lambda own: own * float("nan"))}
-    undefended = simulate(task, run, liars=hooks, checks=False)
+    undefended = simulate(task, run, attackers=hooks, checks=False)
     assert undefended.state.parameters_D.isnan().all()
-    checked = simulate(task, run, liars=hooks)
+    checked = simulate(task, run, attackers=hooks)
     alone = simulate(task, run, peers=["peer-00", "peer-01", "peer-02"])
     assert checked.state.parameters_D.isfinite().all()
     assert checked.accuracy == pytest.approx(alone.accuracy, abs=0.1)
@@ -128,7 +128,7 @@ def test_an_undecodable_payload_is_ignored() -> None:
     run, task = small_run(), Points()
     hooks = {"peer-03": Hook(b"nothing")}
     for checks in (True, False):
-        result = simulate(task, run, liars=hooks, checks=checks, rounds=2)
+        result = simulate(task, run, attackers=hooks, checks=checks, rounds=2)
         assert result.state.round == 2
         assert result.state.parameters_D.isfinite().all()
 
@@ -145,7 +145,7 @@ def test_honest_updates_are_published_before_attackers_act() -> None:
         Points(),
         small_run(),
         rounds=2,
-        liars={"peer-00": Late(lambda own: own)},
+        attackers={"peer-00": Late(lambda own: own)},
         publish=lambda round, peer, update_D: seen.append((round, peer)),
     )
     one = ["peer-01", "peer-02", "peer-03", "mallory"]

@@ -415,20 +415,20 @@ def assess(swarm: LocalRun) -> Callable[..., dict[str, Any]]:
     swarm.plan.out.mkdir()
     (swarm.plan.out / "run.toml").write_text(dump_run(RUN))
     for name in NAMES:
-        swarm.folder(name).mkdir(parents=True)
+        swarm.peer_directory(name).mkdir(parents=True)
     verification = Verdict({"blocks": 4}, rounds=(_counted(0, True), _counted(1, False)))
 
     def make(
         roots: dict[PeerId, str | None], references: References | None = None
     ) -> dict[str, Any]:
         for name, root in roots.items():
-            writer = telemetry.TraceWriter(swarm.folder(name) / "trace.jsonl")
+            writer = telemetry.TraceWriter(swarm.peer_directory(name) / "trace.jsonl")
             writer.write(started())
             writer.write(evaluated(1, 0.5))
             if root is not None:
                 writer.write(telemetry.RunEnded(at=2.0, status="finished", rounds=2, root=root))
             writer.close()
-            (swarm.folder(name) / "status.json").write_text('{"phase": "finished"}')
+            (swarm.peer_directory(name) / "status.json").write_text('{"phase": "finished"}')
         return assess_run(
             swarm, {"attack": "alie"}, ATTACKERS, "finished", references, verification
         )
@@ -698,7 +698,7 @@ def test_only_a_gradient_attack_has_an_undefended_baseline(
     attackers = () if attack == "none" else ATTACKERS
     result = train_undefended(swarm, attack, attackers, None, percent)
     assert result == (12.5 if trains else None)
-    assert [sorted(options["liars"]) for options in calls] == (
+    assert [sorted(options["attackers"]) for options in calls] == (
         [sorted(ATTACKERS)] if trains else []
     )
     assert all(options["checks"] is False for options in calls)

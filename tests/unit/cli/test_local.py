@@ -88,11 +88,11 @@ def test_each_peer_has_its_own_private_keys(
 ) -> None:
     local = create_local_run(plan)
     for name in local.names:
-        assert local.folder(name) == plan.out / "peers" / name
-        keys = PeerKeys.load(local.folder(name))
+        assert local.peer_directory(name) == plan.out / "peers" / name
+        keys = PeerKeys.load(local.peer_directory(name))
         keys.check(local.run, name)
         assert keys.secret.seed() == local.keys[name].secret.seed()
-        files = sorted(local.folder(name).iterdir())
+        files = sorted(local.peer_directory(name).iterdir())
         assert [file.name for file in files] == ["identity.key", "secret.key", "voting.key"]
         assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
     seeds = [load_key(path).seed() for path in plan.out.glob("peers/*/*.key")]
@@ -247,8 +247,8 @@ def test_the_supervisor_starts_each_peer_with_its_keys_hooks_and_shard(
             assert running._node(name, left) == 3
             assert running._trainer(name, right) == code
     (bad, bad_options), (good, good_options) = nodes
-    assert bad == (local.run, attacker, local.folder(attacker), left)
-    assert good == (local.run, honest, local.folder(honest), left)
+    assert bad == (local.run, attacker, local.peer_directory(attacker), left)
+    assert good == (local.run, honest, local.peer_directory(honest), left)
     assert bad_options == {"keys": local.keys[attacker], "build": build}
     assert good_options == {"keys": local.keys[honest], "build": None}
     assert [options["adversary"] for _, options in trainers] == [hook, None]
@@ -283,7 +283,7 @@ def test_the_phase_is_empty_unless_the_status_file_is_valid(
 ) -> None:
     swarm = stub_run(tmp_path, 1)
     if status is not None:
-        (swarm.folder("peer-1") / "status.json").write_bytes(status)
+        (swarm.peer_directory("peer-1") / "status.json").write_bytes(status)
     assert read_peer_phase(swarm, "peer-1") == phase
 
 
@@ -342,7 +342,7 @@ class FakeSupervisor:
 
         def happen() -> None:
             for number in numbers:
-                path = self.local.folder(f"peer-{number}") / "status.json"
+                path = self.local.peer_directory(f"peer-{number}") / "status.json"
                 path.write_text(f'{{"phase": "{phase}"}}')
 
         return happen

@@ -29,7 +29,7 @@ def test_a_rank_that_violates_the_protocol_is_excluded(adversary: type, reason: 
     torch.manual_seed(0)
     model, text = GPT(30).eval(), torch.randint(30, (3, 17))
     parallel = torchbft.parallelize(
-        model, SimulatedGroup(4, liars={BYZANTINE: adversary}), heads=HEADS
+        model, SimulatedGroup(4, attackers={BYZANTINE: adversary}), heads=HEADS
     )
     with torch.no_grad():
         expected = model(text)

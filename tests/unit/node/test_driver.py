@@ -391,7 +391,7 @@ def test_a_lagging_peer_learns_why_the_run_halted(tmp_path: Path) -> None:
 
     async def story(swarm: LocalSwarm) -> None:
         shutdown.LINGER_SECONDS = LIMIT
-        build = peer_builder(DoubleVoter, seed=b"two", liars=(A, B))
+        build = peer_builder(DoubleVoter, seed=b"two", attackers=(A, B))
         for name in (A, B, D):
             swarm.up(name, **({} if name == D else {"build": build}))
         await swarm.until(lambda: all(swarm.phase(name) == "halted" for name in (A, B, D)))

@@ -236,7 +236,7 @@ def test_statements_are_resubmitted_until_they_are_final() -> None:
 
 
 def test_a_byzantine_peer_does_not_halt_and_screens_its_own_transactions() -> None:
-    build = peer_builder(attacks.get("forger"), seed=b"s", liars=[A])
+    build = peer_builder(attacks.get("forger"), seed=b"s", attackers=[A])
     attacker = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
     assert isinstance(attacker.machine, ByzantineCometBftPeer)
     embedded = build(run_of("embedded"), A, key_of(A), bytes(32), {})

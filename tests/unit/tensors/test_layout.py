@@ -183,7 +183,7 @@ def test_unsupported_and_lazy_tensors_are_rejected() -> None:
     with raises(MisuseError, "unsupported-tensor") as caught:
         StateLayout.from_module(complex_model)
     caught.match("complex64")
-    with raises(MisuseError, "uninitialised-tensor"):
+    with raises(MisuseError, "uninitialized-tensor"):
         StateLayout.from_module(nn.LazyLinear(3))
 
 

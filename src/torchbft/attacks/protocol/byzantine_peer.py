@@ -44,17 +44,17 @@ class ByzantineCometBftPeer(_ByzantinePeer, CometBftPeer):
 
 
 def peer_builder(
-    agent: type[Agent], *, seed: bytes, liars: Iterable[PeerId], strength: float | None = None
+    agent: type[Agent], *, seed: bytes, attackers: Iterable[PeerId], strength: float | None = None
 ) -> BuildPeer:
     """Return a replacement for ``create_peer`` that wraps the peer in an agent.
 
     Args:
         agent: The attack's class.
         seed: The seed of the whole attack. Each attacker combines it with its own name.
-        liars: All colluding peers.
+        attackers: All colluding peers.
         strength: The attack's strength, or None for its default.
     """
-    accomplices = tuple(liars)
+    accomplices = tuple(attackers)
 
     def build(run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records) -> Agent:
         peer_class = ByzantinePbftPeer if run.ledger.kind == "embedded" else ByzantineCometBftPeer

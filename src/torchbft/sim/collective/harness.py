@@ -69,7 +69,7 @@ class CollectiveCluster:
     Args:
         members: The size of the group.
         seed: Determines all randomness.
-        liars: The adversary for each Byzantine rank.
+        attackers: The adversary for each Byzantine rank.
         conditions: The network's latency, bandwidth and loss.
         timeouts: The members' timeouts.
 
@@ -90,12 +90,12 @@ class CollectiveCluster:
         members: int,
         *,
         seed: int = 0,
-        liars: Mapping[int, BuildAdversary] | None = None,
+        attackers: Mapping[int, BuildAdversary] | None = None,
         conditions: NetworkConditions = HEALTHY,
         timeouts: CollectiveTimeouts = TIMEOUTS,
     ) -> None:
         self.names = peer_names(members)
-        self._adversaries = {self.names[i]: adversary for i, adversary in (liars or {}).items()}
+        self._adversaries = {self.names[i]: adversary for i, adversary in (attackers or {}).items()}
         self.honest = tuple(name for name in self.names if name not in self._adversaries)
         self.keys = {name: SigningKey.derive(bytes(32), name) for name in self.names}
         publics = {name: key.public for name, key in self.keys.items()}

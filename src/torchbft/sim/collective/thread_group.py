@@ -31,7 +31,7 @@ class SimulatedGroup(ThreadGroup):
     Args:
         size: The number of ranks.
         lies: For each rank that sends incorrect values, how it changes them.
-        liars: For each rank that violates the protocol, its adversary.
+        attackers: For each rank that violates the protocol, its adversary.
         seed: Determines all randomness.
     """
 
@@ -39,12 +39,12 @@ class SimulatedGroup(ThreadGroup):
         self,
         size: int,
         lies: Mapping[int, Tamper] | None = None,
-        liars: Mapping[int, BuildAdversary] | None = None,
+        attackers: Mapping[int, BuildAdversary] | None = None,
         seed: int = 0,
     ) -> None:
         super().__init__(size, lies)
-        self._group, self._calls = CollectiveCluster(size, seed=seed, liars=liars), 0
-        self._byzantine = {*(liars or {}), *(lies or {})}
+        self._group, self._calls = CollectiveCluster(size, seed=seed, attackers=attackers), 0
+        self._byzantine = {*(attackers or {}), *(lies or {})}
 
     @property
     def first_honest_rank(self) -> int:

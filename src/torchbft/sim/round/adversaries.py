@@ -236,7 +236,7 @@ def from_agent(kind: type[Agent], strength: float | None = None) -> BuildAttacke
     """Return the builder of a peer that runs a protocol attack from ``torchbft.attacks``."""
 
     def attacker(seed: bytes, byzantine: tuple[PeerId, ...]) -> BuildMachine:
-        build = peer_builder(kind, seed=seed, liars=byzantine, strength=strength)
+        build = peer_builder(kind, seed=seed, attackers=byzantine, strength=strength)
         return lambda *arguments: ByzantineWrapper(build(*arguments))
 
     return attacker

@@ -44,7 +44,7 @@ def test_honest_members_get_the_exact_sum(members: int) -> None:
 
 @pytest.mark.parametrize("attack", attacks.VALUE_ATTACKS)
 def test_a_committed_wrong_value_counts_identically_for_everyone(attack: type) -> None:
-    group = CollectiveCluster(4, liars={2: attack})
+    group = CollectiveCluster(4, attackers={2: attack})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
@@ -71,7 +71,7 @@ CASES = {
 
 @pytest.mark.parametrize(("attack", "rank"), list(product(CASES, [0, 3])))
 def test_a_protocol_attacker_is_excluded_within_two_timeouts(attack: type, rank: int) -> None:
-    group = CollectiveCluster(4, liars={rank: attack})
+    group = CollectiveCluster(4, attackers={rank: attack})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
@@ -85,7 +85,7 @@ def test_a_protocol_attacker_is_excluded_within_two_timeouts(attack: type, rank:
 
 
 def test_denying_all_deliveries_has_no_effect() -> None:
-    group = CollectiveCluster(4, liars={1: attacks.Denier})
+    group = CollectiveCluster(4, attackers={1: attacks.Denier})
     group.call(1, SUM, tensors(group))
     assert group.run(1)
     assert agree(group) == group.names
@@ -101,7 +101,7 @@ def test_denying_all_deliveries_has_no_effect() -> None:
 def test_equivocation_and_bad_reveals_leave_valid_evidence(
     attack: type, faults: set[Fault]
 ) -> None:
-    group = CollectiveCluster(4, liars={2: attack})
+    group = CollectiveCluster(4, attackers={2: attack})
     group.call(1, SUM, tensors(group))
     assert group.run(1)
     found = [e for name in group.honest for e in group.hosts[name].accused]
@@ -119,7 +119,7 @@ def test_equivocation_and_bad_reveals_leave_valid_evidence(
     ),
 )
 def test_two_attackers_of_seven_cannot_split_the_honest_members(first: type, second: type) -> None:
-    group = CollectiveCluster(7, liars={0: first, 4: second})
+    group = CollectiveCluster(7, attackers={0: first, 4: second})
     given = tensors(group)
     group.call(1, MEAN, given)
     assert group.run(1)
@@ -154,7 +154,7 @@ class Predictor(attacks.CollectiveAgent):
 @pytest.mark.parametrize("rank", [0, 3])
 @pytest.mark.parametrize("mode", ["commitment", "strict"])
 def test_committing_to_a_predicted_tensor_does_not_block_its_author(mode: str, rank: int) -> None:
-    group = CollectiveCluster(4, liars={rank: Predictor})
+    group = CollectiveCluster(4, attackers={rank: Predictor})
     given = {**tensors(group), group.names[1]: torch.ones(D)}
     for call in (1, 2):
         began = group.cluster.clock.now
@@ -167,7 +167,7 @@ def test_committing_to_a_predicted_tensor_does_not_block_its_author(mode: str, r
 
 
 def test_one_honest_holder_serves_the_others() -> None:
-    group = CollectiveCluster(4, liars={3: attacks.SelectiveRevealer})
+    group = CollectiveCluster(4, attackers={3: attacks.SelectiveRevealer})
     given = tensors(group)
     group.call(1, SUM, given)
     assert group.run(1)
@@ -176,7 +176,7 @@ def test_one_honest_holder_serves_the_others() -> None:
 
 
 def test_later_calls_do_not_wait_for_an_absent_member() -> None:
-    group = CollectiveCluster(4, liars={3: attacks.SilentMember})
+    group = CollectiveCluster(4, attackers={3: attacks.SilentMember})
     took = []
     for call in (1, 2, 3):
         began = group.cluster.clock.now
@@ -252,7 +252,7 @@ def test_the_call_fails_everywhere_without_a_quorum_of_matching_calls() -> None:
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_lossy_or_slow_network_only_costs_time(conditions: NetworkConditions, seed: int) -> None:
     group = CollectiveCluster(
-        4, seed=seed, liars={seed: attacks.RevealWithholder}, conditions=conditions
+        4, seed=seed, attackers={seed: attacks.RevealWithholder}, conditions=conditions
     )
     group.call(1, SUM, tensors(group))
     assert group.run(1, seconds=300.0)
@@ -260,7 +260,7 @@ def test_a_lossy_or_slow_network_only_costs_time(conditions: NetworkConditions, 
 
 
 def test_members_report_which_calls_they_have_finished() -> None:
-    group = CollectiveCluster(4, liars={2: attacks.SilentMember})
+    group = CollectiveCluster(4, attackers={2: attacks.SilentMember})
     for call in (1, 2, 3):
         group.call(call, SUM, tensors(group, call))
         assert group.run(call)
@@ -295,14 +295,14 @@ def test_concurrent_calls_are_independent() -> None:
 
 def test_members_agree_on_a_broadcast_from_a_byzantine_root() -> None:
     spec = CallSpec("broadcast", "commitment", "gather", "float32", (D,), root="peer-01")
-    group = CollectiveCluster(4, liars={1: attacks.RevealWithholder})
+    group = CollectiveCluster(4, attackers={1: attacks.RevealWithholder})
     given: dict = dict.fromkeys(group.names)
     given[group.names[1]] = torch.ones(D)
     group.call(1, spec, given)
     assert group.run(1)
     agree(group)
     assert "peer-01" in group.hosts[group.honest[0]].decided[1].failure
-    fine = CollectiveCluster(4, liars={1: attacks.Noise})
+    fine = CollectiveCluster(4, attackers={1: attacks.Noise})
     fine.call(1, spec, given)
     assert fine.run(1)
     assert agree(fine) == ("peer-01",)

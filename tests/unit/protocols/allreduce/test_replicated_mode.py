@@ -65,7 +65,7 @@ ATTACKS = [
 
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_2f_plus_1_replicas_always_give_the_correct_result(attack: type) -> None:
-    group = CollectiveCluster(7, liars={1: attack, 3: attack})
+    group = CollectiveCluster(7, attackers={1: attack, 3: attack})
     (value,) = run_call(group, [0] * 7)
     assert disputed(group) == ()
     for name in group.honest:
@@ -74,7 +74,7 @@ def test_2f_plus_1_replicas_always_give_the_correct_result(attack: type) -> None
 
 
 def test_with_f_plus_1_replicas_a_wrong_value_disputes_only_its_part() -> None:
-    group = CollectiveCluster(4, liars={3: attacks.Ulp})
+    group = CollectiveCluster(4, attackers={3: attacks.Ulp})
     values = run_call(group, [0, 0, 1, 1])
     assert disputed(group) == (1,)
     assert torch.equal(group.result(group.honest[0], 1), values[0])
@@ -82,7 +82,7 @@ def test_with_f_plus_1_replicas_a_wrong_value_disputes_only_its_part() -> None:
 
 def test_2f_replicas_can_leave_a_part_disputed() -> None:
     """Negative control: one replica fewer than the guarantee requires."""
-    group = CollectiveCluster(7, liars={0: Colluder, 1: Colluder})
+    group = CollectiveCluster(7, attackers={0: Colluder, 1: Colluder})
     run_call(group, [0, 0, 0, 0, 1, 1, 1])
     assert disputed(group) == (0,)
 
@@ -92,7 +92,7 @@ def test_no_placement_of_attackers_adds_a_wrong_part() -> None:
     random, whole = Random(0), 0
     for seed in range(25):
         ranks = random.sample(range(7), random.randrange(3))
-        group = CollectiveCluster(7, seed=seed, liars=dict.fromkeys(ranks, Colluder))
+        group = CollectiveCluster(7, seed=seed, attackers=dict.fromkeys(ranks, Colluder))
         replicas = [0, 1, *(random.randrange(2) for _ in range(5))]
         values = run_call(group, replicas)
         missing = disputed(group)

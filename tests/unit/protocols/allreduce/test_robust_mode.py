@@ -110,7 +110,7 @@ CHEATING_REDUCERS = (
 )
 def test_a_cheating_reducer_is_detected_and_banned(mode: str, attack: type, rank: int) -> None:
     """With p = 1, or with f+1 reducers per slice, the result is correct despite the cheater."""
-    group = CollectiveCluster(4, liars={rank: attack})
+    group = CollectiveCluster(4, attackers={rank: attack})
     given = tensors(group)
     for call, counted in ((1, group.names), (2, group.honest)):
         group.call(call, spec(mode), given)
@@ -124,7 +124,7 @@ def test_a_cheating_reducer_is_detected_and_banned(mode: str, attack: type, rank
 
 def test_without_spot_checks_a_wrong_slice_survives_and_risk_is_one() -> None:
     """Negative control for the spot checks."""
-    group = CollectiveCluster(4, liars={2: attacks.ReversedSlice})
+    group = CollectiveCluster(4, attackers={2: attacks.ReversedSlice})
     given = tensors(group)
     group.call(1, spec(checks=0), given)
     assert group.run(1)
@@ -140,7 +140,7 @@ def test_a_wrong_slice_is_detected_with_the_requested_probability() -> None:
     """With p = 0.5 and 40 groups, fewer than 5 detections have a probability below 1e-6."""
     found = 0
     for seed in range(40):
-        group = CollectiveCluster(4, liars={seed % 4: attacks.ReversedSlice}, seed=seed)
+        group = CollectiveCluster(4, attackers={seed % 4: attacks.ReversedSlice}, seed=seed)
         group.call(1, spec(rule=BY_COORDINATE, checks=500, shape=(4,)), tensors(group, d=4))
         assert group.run(1)
         assert group.hosts[group.honest[0]].decided[1].risk == pytest.approx(0.5)
@@ -150,7 +150,7 @@ def test_a_wrong_slice_is_detected_with_the_requested_probability() -> None:
 
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE])
 def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
-    group = CollectiveCluster(7, liars={1: attacks.FalseAccuser})
+    group = CollectiveCluster(7, attackers={1: attacks.FalseAccuser})
     given = tensors(group)
     group.call(1, spec(rule=rule, checks=100), given)
     assert group.run(1)
@@ -161,7 +161,7 @@ def test_a_false_accuser_is_banned_and_the_accused_is_not(rule: str) -> None:
 
 def test_a_member_that_complains_about_everyone_is_suspended() -> None:
     """Non-delivery cannot be proved, so no one is banned, but its complaints stop counting."""
-    group = CollectiveCluster(4, liars={1: attacks.Complainer})
+    group = CollectiveCluster(4, attackers={1: attacks.Complainer})
     given = tensors(group)
     windows = []
     for call in (1, 2):
@@ -187,7 +187,7 @@ class ServesAllButOne(attacks.CollectiveAgent):
     [attacks.Idler, attacks.Hoarder, attacks.Deserter, attacks.RevealWithholder, ServesAllButOne],
 )
 def test_withholding_costs_at_most_two_timeouts_and_only_once(attack: type) -> None:
-    group = CollectiveCluster(4, liars={2: attack})
+    group = CollectiveCluster(4, attackers={2: attack})
     given, took = tensors(group), []
     for call in (1, 2, 3):
         began = group.cluster.clock.now
@@ -206,7 +206,7 @@ def test_withholding_costs_at_most_two_timeouts_and_only_once(attack: type) -> N
 )
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_commitment_attackers_are_excluded(mode: str, attack: type) -> None:
-    group = CollectiveCluster(4, liars={3: attack})
+    group = CollectiveCluster(4, attackers={3: attack})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1)
@@ -215,7 +215,7 @@ def test_commitment_attackers_are_excluded(mode: str, attack: type) -> None:
 
 @pytest.mark.parametrize("mode", ["commitment", "robust", "strict"])
 def test_garbage_items_harm_no_honest_member(mode: str) -> None:
-    group = CollectiveCluster(4, liars={1: attacks.Babbler})
+    group = CollectiveCluster(4, attackers={1: attacks.Babbler})
     rule = "" if mode == "commitment" else BY_DISTANCE
     group.call(1, spec(mode, rule), tensors(group))
     assert group.run(1)
@@ -235,7 +235,7 @@ class LeafReverser(attacks.CollectiveAgent):
 
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_reordered_leaves_exclude_their_author(mode: str) -> None:
-    group = CollectiveCluster(4, liars={0: LeafReverser})
+    group = CollectiveCluster(4, attackers={0: LeafReverser})
     given = {name: tensor[:-2] for name, tensor in tensors(group).items()}
     group.call(1, spec(mode, shape=(D - 2,)), given)
     assert group.run(1)
@@ -250,7 +250,7 @@ class MalformedDigest(attacks.CollectiveAgent):
 
 
 def test_a_malformed_result_digest_gets_its_reducer_banned() -> None:
-    group = CollectiveCluster(4, liars={2: MalformedDigest})
+    group = CollectiveCluster(4, attackers={2: MalformedDigest})
     given = tensors(group)
     group.call(1, spec("robust"), given)
     assert group.run(1)
@@ -265,7 +265,7 @@ class Accomplice(attacks.SelectiveRevealer):
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 def test_a_colluding_author_and_reducer_cannot_withhold_a_slice(mode: str) -> None:
-    group = CollectiveCluster(7, liars={0: attacks.Hoarder, 4: Accomplice})
+    group = CollectiveCluster(7, attackers={0: attacks.Hoarder, 4: Accomplice})
     given = tensors(group)
     group.call(1, spec(mode), given)
     assert group.run(1, seconds=120.0)
@@ -280,7 +280,7 @@ PAIRS = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("one", "other"), PAIRS)
 def test_two_attackers_of_seven_get_no_honest_member_banned(one: type, other: type) -> None:
-    group = CollectiveCluster(7, liars={1: one, 4: other})
+    group = CollectiveCluster(7, attackers={1: one, 4: other})
     given = tensors(group)
     for call in (1, 2):
         group.call(call, spec(rule="krum(variant=allouah)"), given)
@@ -296,7 +296,7 @@ def test_two_attackers_of_seven_get_no_honest_member_banned(one: type, other: ty
 def test_a_lossy_or_slow_network_gets_no_honest_member_banned(
     conditions: NetworkConditions,
 ) -> None:
-    group = CollectiveCluster(4, liars={2: attacks.WrongSlice}, conditions=conditions)
+    group = CollectiveCluster(4, attackers={2: attacks.WrongSlice}, conditions=conditions)
     group.call(1, spec(), tensors(group))
     assert group.run(1, seconds=300.0)
     assert agree(group)
@@ -407,7 +407,7 @@ def test_a_spot_check_exposes_an_infinity_that_only_its_reducer_saw(
         return honest_work(spec, order, [row.nan_to_num(posinf=0.0) for row in rows], members)
 
     monkeypatch.setattr(reduction, "compute_slice", work)
-    group = CollectiveCluster(4, liars={2: OwnInfinity})
+    group = CollectiveCluster(4, attackers={2: OwnInfinity})
     given = tensors(group)
     group.call(1, spec(), given)
     assert group.run(1)

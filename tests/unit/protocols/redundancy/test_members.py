@@ -174,7 +174,7 @@ def test_two_attackers_of_seven_cannot_change_the_answer(attack: type) -> None:
     """Exactly those attackers that were drawn are reported."""
     met = 0
     for seed in range(6):
-        group = CollectiveCluster(7, seed=seed, liars={1: attack, 4: attack})
+        group = CollectiveCluster(7, seed=seed, attackers={1: attack, 4: attack})
         decided = agreed(run_vote(group, right))
         assert decided.answer == "right"
         assert decided.risk == 0.0
@@ -188,7 +188,7 @@ def test_two_attackers_of_seven_cannot_change_the_answer(attack: type) -> None:
     "attack", slow_except([*PROTOCOL, attacks.Deserter, attacks.SelectiveRevealer], attacks.Copier)
 )
 def test_members_that_disrupt_the_draw_are_asked_last(attack: type) -> None:
-    group = CollectiveCluster(7, liars={1: attack, 4: attack})
+    group = CollectiveCluster(7, attackers={1: attack, 4: attack})
     decided = agreed(run_vote(group, right))
     assert decided.answer == "right"
     assert {*decided.outliers, *decided.failed} <= {group.names[1], group.names[4]}
@@ -212,7 +212,7 @@ def test_only_f_plus_1_workers_run_when_all_are_honest() -> None:
 def test_a_failing_worker_is_replaced_and_never_convicted() -> None:
     broken = 0
     for seed in range(8):
-        group = CollectiveCluster(4, seed=seed, liars={1: Colluder})
+        group = CollectiveCluster(4, seed=seed, attackers={1: Colluder})
 
         def answer(name: PeerId, broken: PeerId = group.names[0]) -> str:
             if name == broken:
@@ -236,14 +236,14 @@ def test_a_failing_worker_is_replaced_and_never_convicted() -> None:
 @pytest.mark.slow
 def test_colluders_win_a_small_committee_only_with_a_reported_risk() -> None:
     for seed in range(15):
-        group = CollectiveCluster(7, seed=seed, liars={0: Colluder, 1: Colluder})
+        group = CollectiveCluster(7, seed=seed, attackers={0: Colluder, 1: Colluder})
         decided = agreed(run_vote(group, right, k=3))
         assert decided.risk == (pytest.approx(1 / 21) if len(decided.asked) == 2 else 0.0)
         assert decided.answer == "right" or decided.risk
 
 
 def test_withheld_secrets_increase_the_risk() -> None:
-    group = CollectiveCluster(7, liars={0: attacks.RevealWithholder})
+    group = CollectiveCluster(7, attackers={0: attacks.RevealWithholder})
     decided = agreed(run_vote(group, right, k=3))
     assert decided.risk == pytest.approx(1 - (1 - 1 / 15) ** 2)  # 2 of the 6 in the draw
 
@@ -281,7 +281,7 @@ def test_rows_have_a_canonical_encoding() -> None:
 def test_evidence_against_an_outlier_verifies_offline() -> None:
     """It needs only the group's keys, and any modification invalidates it."""
     for seed in range(9):
-        group = CollectiveCluster(7, seed=seed, liars={1: Colluder, 4: Colluder})
+        group = CollectiveCluster(7, seed=seed, attackers={1: Colluder, 4: Colluder})
         decided = run_vote(group, right)[group.honest[0]]
         found = vote_evidence.find_outlier_evidence(decided, group.group)
         assert {*found} == {*decided.outliers}
@@ -307,7 +307,7 @@ def test_evidence_against_an_outlier_verifies_offline() -> None:
                 )
         if found:
             return
-    pytest.fail("no liar was ever drawn")
+    pytest.fail("no attacker was ever drawn")
 
 
 @pytest.mark.parametrize("exact", [True, False])
