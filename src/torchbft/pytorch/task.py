@@ -256,7 +256,7 @@ def load_task(spec: str, digest: str = "") -> Task:
     """Create a task from a user's file, or a built-in one.
 
     Args:
-        spec: ``path/to/file.py:ClassName``, or the name of a built-in task.
+        spec: ``file.py:ClassName``, or the name of a built-in task.
         digest: The SHA-256 that the source file must have, or empty to accept any. A user's file is
             checked before any of its code runs.
 

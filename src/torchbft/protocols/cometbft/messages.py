@@ -4,7 +4,7 @@ Every field is covered by a hash or a signature, so no byte of a record can chan
 Fields of CometBFT's RPC responses that are not covered, such as proposer priorities and sizes, are
 omitted.
 
-Reference: CometBFT v0.40.0, ``spec/core/data_structures.md`` and ``proto/tendermint/types``.
+Reference: the data structures of the CometBFT v0.40.0 specification, and its protobuf types.
 """
 
 from __future__ import annotations
