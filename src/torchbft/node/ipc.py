@@ -16,7 +16,7 @@ socket. Both ends have the same owner, but messages still go through the bounded
 from __future__ import annotations
 
 import os
-import select
+import selectors
 import socket
 import struct
 from collections.abc import Sequence
@@ -35,6 +35,8 @@ MAX_HEADER_BYTES = 64 * 1024
 """Enough for 64 member names and a reason. Anything larger is a blob."""
 MAX_BLOBS = 2
 _LENGTH = struct.Struct("!II")
+_Selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)
+"""``poll`` needs no descriptor of its own, but some builds of Python on macOS lack it."""
 
 MAX_TEXT_CHARS = 2000
 """Longest reason, hint or warning."""
@@ -109,6 +111,8 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
     assigned: bool
     peers: tuple[wire.Name, ...]
     seed: bytes = b""
+    last_accepted: int = -1
+    """The latest round that aggregated this member's update, or -1 if none is remembered."""
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):
@@ -125,11 +129,13 @@ class EndRun(wire.Wire, frozen=True, tag="over"):
     """Node to trainer: the run is over. Blob: the agreed state.
 
     If the node could not start, there is no blob, and ``reason`` and ``hint`` are the error's.
+    If it halted later because of its disk, ``code`` is ``StorageError.code``.
     """
 
     status: Text
     reason: Text
     hint: Text
+    code: Text = ""
 
 
 IpcMessage = (
@@ -239,7 +245,8 @@ class IpcEndpoint:
         try:
             descriptors += map(_descriptor_for, blobs)
             framed = _LENGTH.pack(len(body), len(blobs)) + body
-            sent = socket.send_fds(self.socket, [framed], descriptors)
+            # Not every system accepts a control message without descriptors.
+            sent = socket.send_fds(self.socket, [framed], descriptors) if descriptors else 0
             if sent < len(framed):
                 self.socket.sendall(framed[sent:])
         except OSError as error:
@@ -274,9 +281,9 @@ class IpcEndpoint:
 
     def has_message(self, timeout: float) -> bool:
         """Return whether ``receive`` has something to return, waiting up to ``timeout`` seconds."""
-        poller = select.poll()
-        poller.register(self.socket, select.POLLIN)
-        return bool(poller.poll(1000 * max(timeout, 0.0)))
+        with _Selector() as selector:
+            selector.register(self.socket, selectors.EVENT_READ)
+            return bool(selector.select(max(timeout, 0.0)))
 
     def _read_delivery(self, head: bytes, blobs: tuple[Blob, ...]) -> IpcDelivery | None:
         head += self._read_exactly(_LENGTH.size - len(head))

@@ -18,7 +18,7 @@ import numpy as np
 from torchbft.node import ipc
 from torchbft.node.model_store import StoredState
 from torchbft.primitives.errors import DecodeError, HaltError
-from torchbft.protocols.round.results import RoundResult
+from torchbft.protocols.round.results import RESULTS_KEPT, RoundResult
 
 UNCHANGED = b""
 """Sent instead of a state that the previous message already carried."""
@@ -111,14 +111,14 @@ class TrainerPort:
         self._submitted = True
         self._send_pending()
 
-    def finish(self, status: str, reason: str) -> None:
+    def finish(self, status: str, reason: str, code: str = "") -> None:
         """Announce the end of the run.
 
         The trainer is interrupted, even in the middle of a round, with one exception: if the run
         completed all its rounds without it, it first gets the result of its own round. A finished
         run with a ``reason`` was stopped early, which drops the round that was open.
         """
-        self._end, self._next = ipc.EndRun(status, reason[: ipc.MAX_TEXT_CHARS], ""), None
+        self._end, self._next = ipc.EndRun(status, reason[: ipc.MAX_TEXT_CHARS], "", code), None
         early = status == "finished" and bool(reason)
         training = self._training
         dropped = early and training is not None and training >= self._state().state.round
@@ -150,9 +150,14 @@ class TrainerPort:
             self._send(self._end, state)
         elif (work := self._next) is not None:
             positions = np.asarray(work.positions or (), dtype="<i8").tobytes()
-            message = ipc.OpenRound(work.round, work.positions is not None, self._peers, work.seed)
+            assigned, accepted = work.positions is not None, self._last_accepted(work.round)
+            message = ipc.OpenRound(work.round, assigned, self._peers, work.seed, accepted)
             self._training, self._submitted, self._next = work.round, False, None
             self._send(message, state, positions)
+
+    def _last_accepted(self, before: int) -> int:
+        earlier = reversed(range(max(before - RESULTS_KEPT, 0), before))
+        return next((number for number in earlier if self._result_of(number).accepted), -1)
 
     def _send_warnings(self) -> None:
         for warning in self._warnings():
