@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import msgspec
@@ -10,6 +9,7 @@ import tomli_w
 
 from torchbft.node.launch import KEY_FILES
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.storage.lock import lock_holder
 
@@ -80,5 +80,5 @@ def write_atomic(path: Path, text: str) -> None:
     with partial.open("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     partial.replace(path)

@@ -178,10 +178,12 @@ class EngineProcess:
         child = self._child
         if child is None:
             return
-        for number, grace in ((signal.SIGTERM, STOP_GRACE), (signal.SIGKILL, None)):
+        # Outside Linux the child is a watcher, which cannot forward SIGKILL to its own child.
+        steps = ((os.kill, signal.SIGTERM, STOP_GRACE), (os.killpg, signal.SIGKILL, None))
+        for send, number, grace in steps:
             if child.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
-                    child.send_signal(number)
+                    send(child.pid, number)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(grace):
                         await child.wait()

@@ -31,7 +31,7 @@ def set_child_tcp_user_timeout(pid: int, seconds: int = USER_TIMEOUT_SECONDS) ->
     Raises:
         OSError: Access was denied, or the process or a socket is gone.
     """
-    if sys.platform != "linux":
+    if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
         return 0
     pidfd, count = os.pidfd_open(pid), 0
     try:

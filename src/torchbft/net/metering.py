@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import socket
 import struct
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 
-_TCP_INFO = getattr(socket, "TCP_INFO", None)
+_TCP_INFO = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
 _TCP_CONGESTION = getattr(socket, "TCP_CONGESTION", None)
 _COUNTERS = struct.Struct("=128xQ64xQ")
 """``tcpi_bytes_received`` and ``tcpi_bytes_sent`` in Linux's ``struct tcp_info``, which only grows

@@ -91,6 +91,8 @@ def evict(address: int, size: int) -> None:
     The pages stay in the page cache and return on the next read, so a pass over a large file needs
     constant memory. Does nothing for any other memory.
     """
+    if not hasattr(mmap, "MADV_DONTNEED"):
+        return
     with _lock:
         for mapping in _private_maps:
             offset = address - mapping.address

@@ -18,6 +18,7 @@ from nacl.signing import SigningKey as _NaclKey
 
 from torchbft.primitives.digests import DOMAIN_PREFIX, sha256
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.filesync import sync_file
 
 SIGNATURE_BYTES = 64
 VERIFY_CACHE = 16_384
@@ -160,7 +161,7 @@ def save_key(path: Path, key: SigningKey) -> None:
     with os.fdopen(descriptor, "w") as file:
         file.write(key.seed().hex() + "\n")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def load_key(path: Path) -> SigningKey:

@@ -2,3 +2,7 @@
 
 ``docs/reference/peer-directory.md`` lists every file.
 """
+
+from torchbft.primitives.platforms import check_platform
+
+check_platform()

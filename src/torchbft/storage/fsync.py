@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from torchbft.primitives.errors import StorageError
+from torchbft.primitives.filesync import sync_file
 
 _HINTS = {
     errno.ENOSPC: "free space on this disk and restart; no durable data was lost",
@@ -47,7 +48,7 @@ def sync_directory(folder: Path) -> None:
     """Fsync a directory, which makes created, renamed and deleted entries durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -68,7 +69,7 @@ def replace_file(path: Path, fill: Callable[[Path], object]) -> None:
     try:
         fill(temporary)
         with temporary.open("rb") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         os.replace(temporary, path)
         sync_directory(path.parent)
     except OSError as error:

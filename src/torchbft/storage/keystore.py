@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import cast
 
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.keys import KeyRing, SigningKey, load_key, save_key
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.primitives.toml import decode_toml
@@ -139,7 +140,7 @@ def _erase(path: Path, public: bytes) -> None:
     try:
         with path.open("r+b", buffering=0) as file:
             file.write(ERASED[:1] * os.fstat(file.fileno()).st_size)
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     except OSError as error:
         raise storage_error(error, path, "erasing an old voting key") from error
     replace_file(path, fill)

@@ -38,6 +38,7 @@ from torchbft.primitives.digests import (
     root_of_chunks,
 )
 from torchbft.primitives.errors import StorageError
+from torchbft.primitives.filesync import sync_data
 from torchbft.primitives.ids import Round
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory, write_all
 
@@ -90,7 +91,7 @@ class IncomingPayload:
         A failure is saved for ``finish`` to raise, because the kernel reports it only once.
         """
         try:
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
         except OSError as error:
             self._sync_error = error
 

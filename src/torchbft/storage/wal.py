@@ -25,6 +25,7 @@ from typing import BinaryIO, overload
 
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import CorruptLogError, MisuseError, StorageError
+from torchbft.primitives.filesync import sync_data, sync_file
 from torchbft.storage.fsync import storage_error, sync_directory, write_all
 
 MAGIC = b"torchbft-log/1\r\n"
@@ -198,7 +199,7 @@ class AppendLog(Sequence[bytes]):
             if not self._size:
                 write_all(self._descriptor, MAGIC, 0)
                 self._size = len(MAGIC)
-            os.fsync(self._descriptor)
+            sync_file(self._descriptor)
         except OSError as error:
             raise storage_error(error, self.path, "opening a log") from error
 
@@ -235,7 +236,7 @@ class AppendLog(Sequence[bytes]):
             self._broken = failure
 
     def sync(self) -> None:
-        """Make every appended record durable (``fdatasync``).
+        """Make every appended record durable.
 
         After a failed sync the kernel may have dropped the dirty pages, and a second sync would
         report success although data was lost. The log therefore rejects all further writes until it
@@ -243,7 +244,7 @@ class AppendLog(Sequence[bytes]):
         """
         self._check_usable()
         try:
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
         except OSError as error:
             self._broken = storage_error(error, self.path, "syncing a log")
             raise self._broken from error

@@ -316,7 +316,8 @@ class PayloadLink(MeteredLink):
 
 def _enable_keepalive(sock: socket.socket) -> None:
     """Have the kernel detect a peer that vanished silently, where the platform supports it."""
-    options = {"TCP_KEEPIDLE": DEAD_SECONDS // 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
+    options = {idle: DEAD_SECONDS // 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in {**options, "TCP_USER_TIMEOUT": 1000 * DEAD_SECONDS}.items():
         if hasattr(socket, name):
