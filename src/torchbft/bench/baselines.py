@@ -13,11 +13,12 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+import msgspec
 from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.local_round import LocalRound, initial_state
@@ -25,6 +26,9 @@ from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import LedgerFields, advance, integer_median
 from torchbft.tensors.aggregation import get
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -90,13 +94,16 @@ def simulate(
         f: The f that the rule is called with.
         attackers: The trainer hook of each Byzantine peer. These peers train after the honest ones.
         publish: Receives each honest update.
-        checks: False skips the codec and its validation, and takes a plain mean.
+        checks: False skips the codec and its validation, and takes a plain mean. The outer
+            optimizer of ``mask`` or ``sparseloco`` is then replaced by the default one.
         shards: Each peer's private data. By default, peers get slices of the task's training set.
         evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
     """
     names = [PeerId(peer) for peer in peers or [member.name for member in run.contributors]]
     hooks = attackers or {}
     names.sort(key=lambda name: (name in hooks, name))
+    if not checks and isinstance(get_codec(run.aggregation.codec), LowBitCodec):
+        run = msgspec.structs.replace(run, outer=Outer())
     cohort = _Cohort(task, run, names, rule, f, hooks, shards)
     measured: list[tuple[int, float, float | None]] = []
     total = rounds or run.training.rounds
@@ -147,14 +154,15 @@ class _Cohort:
     def round(self, round: int, *, publish: Publish | None, checks: bool) -> None:
         """Train every member and aggregate their updates."""
         slices = self._slices.take(len(self._members)) if self._slices else None
-        decoded: list[tuple[PeerId, Update]] = []
+        decoded: list[tuple[PeerId, Update | PayloadReader]] = []
         for index, member in enumerate(self._members):
             positions = slices[index] if slices else self._private_positions(member, round)
             update = self._train(member, round, positions, checks=checks)
             if update is not None:
                 decoded.append((member.peer, update))
                 if publish is not None and member.hook is None:
-                    publish(round, member.peer, update.parameters_D)
+                    dense = update if isinstance(update, Update) else update.update()
+                    publish(round, member.peer, dense.parameters_D)
         accepted = {peer for peer, _ in decoded}
         self.state = self._aggregate(decoded) if checks else self._plain_mean(decoded)
         for member in self._members:
@@ -166,7 +174,7 @@ class _Cohort:
 
     def _train(
         self, member: _CohortMember, round: int, positions: Sequence[int], *, checks: bool
-    ) -> Update | None:
+    ) -> Update | PayloadReader | None:
         """Train one member and return its update, or None if the payload is undecodable."""
         member.work.begin(RoundStart(round, positions, self.state))
         for index, batch in enumerate(member.feed.batches(positions)):
@@ -178,11 +186,11 @@ class _Cohort:
             update = member.work.update()
             return update if isinstance(update, Update) else None
         try:
-            return member.work.codec.decode(member.work.finish().payload, self.state.layout)
+            return member.work.codec.read(member.work.finish().payload, self.state.layout)
         except DecodeError:
             return None
 
-    def _aggregate(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
+    def _aggregate(self, decoded: list[tuple[PeerId, Update | PayloadReader]]) -> AgreedState:
         state, _ = advance(
             self.state,
             decoded,
@@ -193,7 +201,7 @@ class _Cohort:
         )
         return state
 
-    def _plain_mean(self, decoded: list[tuple[PeerId, Update]]) -> AgreedState:
+    def _plain_mean(self, decoded: list[tuple[PeerId, Update | PayloadReader]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
         before = self.state.select(
             {n for each in (self.state.layout, *layouts) for n in each.slices}

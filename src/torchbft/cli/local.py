@@ -188,8 +188,10 @@ def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
 
 
 def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
+    from torchbft.tensors.compression.presets import with_codec_preset
+
     rule = plan.rule if plan.peers > 3 else "mean"  # up to three peers tolerate no faults
-    return RunSpec(
+    run = RunSpec(
         name=f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}",
         seed=plan.seed.to_bytes(32, "big").hex(),
         members=members,
@@ -206,6 +208,7 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
         storage=Storage(),
     )
+    return with_codec_preset(run)
 
 
 def _private_shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle]:

@@ -20,7 +20,10 @@ RULES = (
 )
 """Aggregation rules that need no input besides the updates."""
 STAGES = ("nnm", "arc", "norm_clipping", "static_clipping", "norm_scaling", "bucketing")
-CODECS = ("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]")
+CODECS = (
+    *("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
+    *("mask[:KEY=VALUE,...]", "sparseloco[:KEY=VALUE,...]"),
+)
 
 ENGINES: tuple[str, ...] = get_args(EngineName)
 TASK_CHOICES = f"{', '.join(names())}, or your own as file.py:Class"

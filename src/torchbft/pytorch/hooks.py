@@ -11,6 +11,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from torchbft.pytorch.links.base import TrainerHook
+from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -26,6 +27,8 @@ class HookRunner:
     def __init__(self, hook: TrainerHook, pipeline: UpdatePipeline) -> None:
         self._hook, self._codec, self._outer = hook, pipeline.codec, pipeline.outer
         self._history: deque[tuple[Tensor, StateLayout]] = deque(maxlen=HISTORY_ROUNDS)
+        self.has_altered = False
+        """Whether the hook has replaced an update, and did not only observe it."""
 
     def record(self, before: AgreedState, after: AgreedState) -> None:
         """Recover a round's aggregate by inverting the outer optimizer's step."""
@@ -34,10 +37,13 @@ class HookRunner:
             aggregate_D = (before.parameters_D - after.parameters_D) / self._outer.lr
         else:
             aggregate_D = after.outer_momentum_D - before.outer_momentum_D * self._outer.momentum
+            if isinstance(self._codec, MaskCodec):  # the momentum stands still outside the part
+                aggregate_D[after.outer_momentum_D == before.outer_momentum_D] = 0
         self._history.append((aggregate_D, after.layout))
 
     def alter(self, round: int, update: Update, layout: StateLayout) -> Update | bytes:
         """Return what the hook sends instead of ``update``."""
         history = tuple(layout.realign(values_D, own) for values_D, own in self._history)
         sent = self._hook.update(round, update, self._codec, layout, history)
+        self.has_altered |= sent is not update
         return replace(sent, layout=sent.layout or layout) if isinstance(sent, Update) else sent

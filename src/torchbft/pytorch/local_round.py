@@ -9,6 +9,9 @@ The run file's ``contribution`` selects what is submitted, where H is ``inner_st
 
 In a version 2 run, a contribution contains only the tensors that changed in the round.
 
+With a codec that has ``keep`` > 0, the inner steps start from the agreed parameters minus that
+fraction of the member's residual, and the pseudo-gradient is measured from there.
+
 Shape suffix: D parameter values.
 """
 
@@ -40,13 +43,15 @@ from torchbft.pytorch.transcript import (
     model_root,
     residual_root,
 )
-from torchbft.tensors.compression import PendingResidual, Residual
+from torchbft.tensors.compression import Codec, PendingResidual, Residual
+from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.exact import all_finite
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor
-from torchbft.tensors.update import Update, difference, update_error
+from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error, difference
+from torchbft.tensors.workspace import pooled_empty
 
 _log = logging.getLogger(__name__)
 
@@ -163,6 +168,8 @@ class LocalRound:
         )
         self._sync, self._traced = ModelSync(model), traced
         self._state, self._round, self.batches = start, 0, 0
+        self._origin = start
+        """What the model held when it was last loaded: the agreed state, or a shifted copy."""
         self._sent = start.layout
         """The tensors of the latest update. The next three fields are aligned with them."""
         self._residual: Residual | None = None
@@ -176,7 +183,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def resume(self, state: AgreedState) -> None:
         """Continue from an agreed state that this process did not help to compute."""
-        self._state = state
+        self._state = self._origin = state
         self._sync.load(state)
         self._inner.resume(state)
         if (
@@ -191,12 +198,32 @@ class LocalRound:
     @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
         """Load the agreed weights into the model, discarding local progress."""
+        self._load(state, state)
+
+    @standard_tensor_defaults()
+    def restart(self) -> None:
+        """Load the weights that the open round started from, discarding local progress."""
+        self._load(self._state, self._origin)
+
+    def _load(self, state: AgreedState, origin: AgreedState) -> None:
         if self._hook is not None and state.round != self._state.round:
             self._hook.record(self._state, state)
         if state is not self._state:  # the start state stays mapped, for its frozen tensors
             evict_tensor(self._state.parameters_D)
-        self._state, self._suspended = state, {}
-        self._sync.load(state)
+        self._state, self._origin, self._suspended = state, origin, {}
+        self._sync.load(origin)
+
+    def _shifted(self, state: AgreedState) -> AgreedState:
+        """Return the state to train from: the agreed one, with some of the unsent progress."""
+        keep = self.codec.keep if isinstance(self.codec, LowBitCodec) else 0.0
+        is_attacker = self._hook is not None and self._hook.has_altered
+        if not keep or self._residual is None or self._gradients is not None or is_attacker:
+            return state
+        unsent_D = state.layout.realign(self._residual.values_D, self._sent)
+        shifted_D = pooled_empty(len(unsent_D), unsent_D)
+        if keep != 1:
+            unsent_D = torch.mul(unsent_D, keep, out=shifted_D)
+        return replace(state, parameters_D=torch.sub(state.parameters_D, unsent_D, out=shifted_D))
 
     @standard_tensor_defaults()
     def suspend(self) -> None:
@@ -217,7 +244,7 @@ class LocalRound:
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state, and prepare the optimizers and schedulers for the round."""
         self._round, self.batches, self._pending = start.round, 0, None
-        self.load(start.state)
+        self._load(start.state, self._shifted(start.state))
         self._inner.begin(start.state)
         if self._gradients is not None:
             self._gradients.clear()
@@ -239,20 +266,24 @@ class LocalRound:
         layout = self._select()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
-        buffer = self._buffer_for(layout)
-        is_in_place = self.codec.lossless and self._residual is None and self._hook is None
-        update = self._update(self.codec.parameters_view(buffer, layout) if is_in_place else None)
+        codec, buffer, out_D = self.codec, None, None
+        if isinstance(codec, Codec) and self._hook is None:
+            buffer = self._buffer_for(layout)
+            if codec.lossless and self._residual is None:
+                out_D = codec.parameters_view(buffer, layout)
+        update = self._update(out_D)
         if isinstance(update, bytes):
             return Contribution(update)
         payload: bytes | memoryview
-        if self._hook is None:
-            payload, pending = self.codec.encode_into(buffer, update, self._residual)
-            if fault := update_error(replace(update, parameters_D=pending.sent_D), layout):
-                self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
-                return Contribution(b"", fault=fault)
+        if isinstance(codec, Codec) and buffer is not None:
+            payload, pending = codec.encode_into(buffer, update, self._residual)
             payload = bytes(payload) if self._buffer is None else payload
         else:
-            payload, pending = self.codec.encode(update, self._residual)
+            turn = self._state.inner_step // self._training.inner_steps
+            payload, pending = codec.encode(update, self._residual, turn=turn)
+        if self._hook is None and (fault := _sent_error(pending, update, layout)):
+            self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
+            return Contribution(b"", fault=fault)
         self._pending = pending
         return Contribution(
             payload, self._trace_root(payload, pending), is_empty=not layout.parameter_count
@@ -279,10 +310,14 @@ class LocalRound:
         """Choose the tensors to send. One that has stopped training loses its residual."""
         before, layout = self._sent, self._state.layout
         if layout.version > 1:
-            names = self._sync.changed(self._state)
+            names = self._sync.changed(self._origin)
             if self._gradients is not None:
                 buffers = {name for name in names if layout.specs[name].kind != "parameter"}
                 names = buffers | self._gradients.trainable()
+            elif self._residual is not None and isinstance(self.codec, LowBitCodec):
+                # Their residual holds many rounds, which must survive one without a gradient.
+                live = layout.tensors_of(self.model)
+                names |= {name for name in before.slices if live[name].requires_grad}
             layout = layout.select(names)
         self._sent = layout
         if self._residual is not None:
@@ -311,7 +346,7 @@ class LocalRound:
 
     def _update(self, out_D: Tensor | None) -> Update | bytes:
         layout = self._sent
-        update = difference(self._state, self.model, layout, out_D)
+        update = difference(self._origin, self.model, layout, out_D)
         if self._gradients is not None:
             update.parameters_D.copy_(self._with_momentum(self._gradients.take(layout)))
         if self._hook is None:
@@ -358,3 +393,10 @@ class LocalRound:
                 names[0],
                 f" and {len(names) - 1} more" if names[1:] else "",
             )
+
+
+def _sent_error(pending: PendingResidual, update: Update, layout: StateLayout) -> str | None:
+    """Return why the other members would reject an encoded update, or None."""
+    if not all_finite(pending.sent_D):
+        return NON_FINITE_PARAMETERS
+    return buffers_error(layout, update.read)

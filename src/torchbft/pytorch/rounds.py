@@ -116,7 +116,7 @@ class RoundCycle:
             self._work.settle(RoundOutcome(self.start.round, False, True, "", self.state))
             self._begin(self.start)
         elif self.start is not None:
-            self._work.load(self.state)
+            self._work.restart()
             self.seed("train")
 
     def seed(self, purpose: str) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
+from torchbft.primitives.errors import DecodeError, HaltError, MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, RunSpec, new_member
@@ -24,9 +24,10 @@ from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.compression.presets import with_codec_preset
+from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update
 
 LONGEST_WAIT_S = 120.0
 """Seconds that a trainer waits for the other threads, so that a test fails instead of hanging."""
@@ -43,7 +44,8 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         peers: The number of members. They are named ``peer-00``, ``peer-01`` and so on.
         seed: Determines the run's seed.
         **tables: Fields of the run file, with each table as a dict. See
-            ``docs/reference/run-file.md``.
+            ``docs/reference/run-file.md``. The codecs ``mask`` and ``sparseloco`` choose the outer
+            optimizer and the rule, as ``--codec`` does, unless those are given.
 
     Raises:
         msgspec.ValidationError: A field is unknown or has the wrong type.
@@ -65,7 +67,15 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         "version": LATEST_VERSION,
         "transport": {"max_payload_bytes": NEW_MAX_PAYLOAD_BYTES},
     }
-    return msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
+    run = msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
+    try:
+        preset = with_codec_preset(run)
+    except PreconditionError:  # an invalid codec is reported when the run starts
+        return run
+    rule = (run if "rule" in tables.get("aggregation", ()) else preset).aggregation.rule
+    aggregation = msgspec.structs.replace(preset.aggregation, rule=rule)
+    outer = (run if "outer" in tables else preset).outer
+    return msgspec.structs.replace(run, aggregation=aggregation, outer=outer)
 
 
 class Slices:
@@ -246,7 +256,7 @@ class LocalSwarm:
     def _close(self) -> None:
         """Decode and aggregate the submitted updates, and record every member's outcome."""
         number, before = self._round, self._agreed()
-        decoded: dict[PeerId, Update] = {}
+        decoded: dict[PeerId, PayloadReader] = {}
         reasons = {
             peer: "abstained" if (number, peer) in self.abstentions else "absent"
             for peer in self.peers
@@ -256,7 +266,7 @@ class LocalSwarm:
                 reasons[peer] = "refused"
                 continue
             try:
-                decoded[peer] = self._pipeline.codec.decode(payload, before.layout)
+                decoded[peer] = self._pipeline.codec.read(payload, before.layout)
             except DecodeError as error:
                 reasons[peer] = f"malformed: {error}"
         void = number in self._void or len(decoded) < self.run.m_min
@@ -276,7 +286,7 @@ class LocalSwarm:
         }
         self._round, self._starts = number + 1, {}
 
-    def _aggregate(self, before: AgreedState, decoded: dict[PeerId, Update]) -> AgreedState:
+    def _aggregate(self, before: AgreedState, decoded: dict[PeerId, PayloadReader]) -> AgreedState:
         after, _ = advance(
             before,
             tuple(decoded.items()),

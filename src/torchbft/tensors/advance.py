@@ -17,8 +17,12 @@ In a version 2 state a tensor moves only if more than f updates contain it, so f
 a tensor that the others froze. An update that omits a moving tensor counts as no change. A tensor
 that does not move keeps its values and loses its outer momentum.
 
-Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, B
-float buffer values, I integer buffer values, V BatchNorm variances.
+Payloads of the ``mask`` codec move only the round's part of the parameters, the momentum and the
+rule's state. Payloads of ``sparseloco`` are clipped chunk by chunk if f > 0. Both must be passed as
+readers, from ``codec.read`` or ``codec.open``.
+
+Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, P
+values of a mask's part, B float buffer values, I integer buffer values, V BatchNorm variances.
 """
 
 from __future__ import annotations
@@ -26,14 +30,17 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
+from torchbft.tensors.compression.mask import MaskReader, part_rows
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
@@ -45,6 +52,8 @@ from torchbft.tensors.workspace import pooled_empty
 
 STEP_VALUES = 1 << 17
 """Block size of the outer step, chosen so that its temporaries fit in a core's cache."""
+
+_Reader = TypeVar("_Reader", bound=PayloadReader)
 
 
 @dataclass(frozen=True)
@@ -132,14 +141,21 @@ def advance(
     rows = [(update, update.layout or state.layout) for _, update in ordered]
     moving = _select_moving(state, [layout for _, layout in rows], f)
     layout = moving.layout
-    gradient_D, rule_state, info = rule.aggregate(
-        UpdateRows(rows, layout),
-        f,
-        dict(moving.rule_state),
-        mode="deterministic",
-        out=pooled_empty(layout.parameter_count, moving.parameters_D),
-    )
-    parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
+    if masked := _readers(MaskReader, ordered):
+        turn = state.inner_step // max(ledger.inner_step - state.inner_step, 1)
+        parameters_D, momentum_D, rule_state, info = _step_part(
+            moving, *part_rows(masked, layout, turn, f), rule, f, outer
+        )
+    else:
+        sparse = _readers(SparseLoCoReader, ordered)
+        gradient_D, rule_state, info = rule.aggregate(
+            clipped_rows(sparse, layout, f) if sparse and f else UpdateRows(rows, layout),
+            f,
+            dict(moving.rule_state),
+            mode="deterministic",
+            out=pooled_empty(layout.parameter_count, moving.parameters_D),
+        )
+        parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
     moved = AgreedState(
         layout,
         parameters_D,
@@ -162,6 +178,47 @@ def advance(
         tuple(peers[row] for row in info.refused_by_norm),
         dict(zip(peers, info.norms_N, strict=True)),
     )
+
+
+def _readers(
+    kind: type[_Reader], updates: Sequence[tuple[PeerId, Update | PayloadReader]]
+) -> list[_Reader]:
+    """Return the updates if they are readers of this kind, or else an empty list."""
+    readers = [update for _, update in updates if isinstance(update, kind)]
+    if 0 < len(readers) < len(updates):
+        raise MisuseError(
+            f"only {len(readers)} of {len(updates)} updates are a {kind.__name__}",
+            code="invalid-update",
+            hint="encode every update with the run's codec, and pass codec.read(payload, layout)",
+        )
+    return readers
+
+
+def _step_part(
+    state: AgreedState,
+    positions_P: Tensor,
+    rows_NP: UpdateRows,
+    rule: Rule,
+    f: int,
+    outer: OuterOptimizer,
+) -> tuple[Tensor, Tensor, RuleState, AggregationInfo]:
+    """Aggregate and step at some positions. Return parameters, momentum, rule state and info."""
+
+    def take(values_D: Tensor) -> Tensor:
+        return values_D.index_select(0, positions_P)
+
+    def put(old_D: Tensor, values_P: Tensor) -> Tensor:
+        new_D = pooled_empty(len(old_D), old_D).copy_(old_D)
+        evict_tensor(old_D)
+        new_D.numpy()[positions_P.numpy()] = values_P.numpy()
+        return new_D
+
+    history = {key: take(values_D) for key, values_D in state.rule_state.items()}
+    gradient_P, history, info = rule.aggregate(rows_NP, f, history, mode="deterministic")
+    old = state.parameters_D, state.outer_momentum_D
+    parameters_D, momentum_D = map(put, old, outer.step(take(old[0]), take(old[1]), gradient_P))
+    rule_state = {key: put(state.rule_state[key], values_P) for key, values_P in history.items()}
+    return parameters_D, momentum_D, rule_state, info
 
 
 def _select_moving(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:

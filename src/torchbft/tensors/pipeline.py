@@ -10,7 +10,8 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import MAX_MEMBERS, RunSpec
 from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.compression import Codec, get_codec
+from torchbft.tensors.compression import BaseCodec, get_codec
+from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.outer import OuterSGD
 
 
@@ -19,7 +20,7 @@ class UpdatePipeline:
     """How a run encodes its updates, aggregates them and applies the aggregate."""
 
     rule: Rule
-    codec: Codec
+    codec: BaseCodec
     outer: OuterSGD
 
     @staticmethod
@@ -39,6 +40,8 @@ class UpdatePipeline:
             codec.check(rule.name, f)
         except PreconditionError as error:
             raise _config_error(run, error, error.hint) from None
+        if isinstance(codec, LowBitCodec):
+            _check_low_bit(run, codec)
         try:
             rule.check(n=run.m_min, f=f)
             if rule.last.inputs:
@@ -51,6 +54,25 @@ class UpdatePipeline:
             fitting = ", ".join(aggregation.rules_that_fit(run.m_min, f)) or "none; raise m_min"
             raise _config_error(run, error, f"rules that fit: {fitting}") from None
         return UpdatePipeline(rule, codec, outer_optimizer_for(run))
+
+
+def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
+    where = f"run file {run.name!r}, [aggregation]"
+    if run.version < 2:
+        raise ConfigError(
+            f"the codec {codec.kind} needs version = 2 or later, got {run.version}",
+            where=where,
+            code="needs-version-2",
+            hint="create a new run with torchbft init, or choose the codec int8",
+        )
+    if run.aggregation.codec.count("=") < codec.name.count("="):  # no key can be repeated
+        raise ConfigError(
+            f"codec {run.aggregation.codec!r} leaves parameters to defaults, which may change",
+            where=where,
+            code="codec-not-spelled-out",
+            hint=f'write codec = "{codec.name}" and sign again, or create the run with'
+            f" torchbft init --codec {codec.kind}, which also sets [outer]",
+        )
 
 
 def _config_error(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:

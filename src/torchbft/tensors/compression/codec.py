@@ -12,33 +12,36 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
+from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
+from torchbft.tensors.compression.base import BaseCodec
+from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.compression.quantiser import QUANTISERS, Quantiser
-from torchbft.tensors.compression.reader import FileSource, MemorySource, PayloadReader
+from torchbft.tensors.compression.reader import SectionReader, Source
 from torchbft.tensors.compression.residual import PendingResidual, Residual
 from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK
+from torchbft.tensors.compression.sparseloco import SparseLoCoCodec
 from torchbft.tensors.exact import spans
-from torchbft.tensors.layout import AGREED_DTYPES, StateLayout
+from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.tensor_file import tensor_from_bytes
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import lazy_zeros
 
-CODEC_NAMES = ("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]")
-SPARSE_SAFE_RULES = frozenset({"norm_clipping+mean"})
-"""Rules that still bound an attacker's influence on sparse updates. They are not robust."""
+CODEC_NAMES = (
+    *("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
+    *("mask[:KEY=VALUE,...]", "sparseloco[:KEY=VALUE,...]"),
+)
 
 
 @dataclass(frozen=True)
-class Codec:
-    """Encodes updates as payloads and decodes them again. Create one with ``get_codec``.
+class Codec(BaseCodec):
+    """A codec of float32, bfloat16 or int8 values. Create one with ``get_codec``.
 
     Attributes:
         name: The codec's name in a run file.
@@ -61,25 +64,6 @@ class Codec:
         """Whether decoded updates are dense, as robust rules require."""
         return self.selector is None
 
-    def check(self, rule_name: str, f: int) -> None:
-        """Check that the codec can be combined with a rule.
-
-        Args:
-            rule_name: The name of the aggregation rule.
-            f: The number of Byzantine updates to tolerate.
-
-        Raises:
-            PreconditionError: The codec is sparse, f > 0, and the rule is not in
-                ``SPARSE_SAFE_RULES``.
-        """
-        if f > 0 and not self.robust_compatible and rule_name not in SPARSE_SAFE_RULES:
-            raise PreconditionError(
-                f"codec {self.name} is not robust with rule {rule_name} and f={f}: honest top-k"
-                " updates barely overlap, so neither medians nor distances single out an attacker",
-                code="sparse-codec-not-robust",
-                hint="use a dense codec (int8), norm_clipping+mean (bounded, not robust), or f=0",
-            )
-
     @property
     def lossless(self) -> bool:
         """Whether the payload holds the plain float32 values."""
@@ -87,35 +71,12 @@ class Codec:
 
     def payload_bytes(self, layout: StateLayout) -> int:
         """Return the payload size for the tensors that ``layout`` stores; a bound if sparse."""
-        buffers = 4 * layout.float_buffer_count + 8 * layout.int_buffer_count
-        return wire.head_bytes(layout) + self._section.max_bytes(layout.parameter_count) + buffers
-
-    def max_bytes(self, layout: StateLayout) -> int:
-        """Return the size of the largest valid payload for the model of ``layout``.
-
-        This assumes that every frozen tensor is unfrozen. No larger payload is read from a peer.
-        """
-        mask = wire.max_head_bytes(layout) - wire.HEADER.size
-        return self.payload_bytes(layout.architecture) + mask
+        return wire.frame_bytes(layout) + self._section.max_bytes(layout.parameter_count)
 
     def encode(
-        self, update: Update, residual: Residual | None = None
+        self, update: Update, residual: Residual | None = None, *, turn: int = 0
     ) -> tuple[bytes, PendingResidual]:
-        """Encode the sum of an update and the error-feedback residual.
-
-        NaN and Inf are encoded as such, so that receivers can reject the payload with a clear
-        reason.
-
-        Args:
-            update: The update to send.
-            residual: What earlier payloads left out. Defaults to zero.
-
-        Returns:
-            The payload, and the pending residual to settle once the round is decided.
-
-        Raises:
-            MisuseError: The residual and the update differ in size.
-        """
+        """Encode the sum of an update and the residual. See ``BaseCodec.encode``."""
         size = wire.head_bytes(update.layout) + self._section.max_bytes(len(update.parameters_D))
         size += update.float_buffers_B.nbytes + update.int_buffers_I.nbytes
         payload, pending = self.encode_into(memoryview(bytearray(size)), update, residual)
@@ -155,54 +116,8 @@ class Codec:
         end = _write_parts(buffer, end, map(tensor_view, model_buffers))
         return buffer[:end], PendingResidual(before_D, update_D, sent_D)
 
-    def decode(self, payload: bytes | bytearray | memoryview, layout: StateLayout) -> Update:
-        """Decode and validate an untrusted payload.
-
-        The encoding is canonical: no two payloads decode to the same update. Memory use is bounded
-        by the layout, not by what the payload claims.
-
-        Args:
-            payload: The bytes received.
-            layout: The layout of the agreed state.
-
-        Returns:
-            An update that passes ``update_error``.
-
-        Raises:
-            DecodeError: The payload is malformed, not canonical, or contains invalid values.
-        """
-        reader = self._reader(MemorySource(payload), layout)
-        reader.validate()
-        own = reader.layout
-        parameters_D, float_buffers_B, int_buffers_I = (
-            reader.read(kind, slice(0, own.count(kind))) for kind in AGREED_DTYPES
-        )
-        return Update(parameters_D, float_buffers_B, int_buffers_I, own)
-
-    def open(self, path: Path, layout: StateLayout, *, validated: bool = False) -> PayloadReader:
-        """Validate a payload file like ``decode``, without loading it into memory.
-
-        Args:
-            path: The payload file.
-            layout: The layout of the agreed state.
-            validated: The same file was opened successfully before, so skip checking its values.
-
-        Raises:
-            DecodeError: The payload is invalid.
-            StorageError: The file cannot be read.
-        """
-        reader = self._reader(FileSource(path), layout)
-        if not validated:
-            reader.validate()
-        return reader
-
-    def _reader(self, source: MemorySource | FileSource, layout: StateLayout) -> PayloadReader:
-        if source.size > (limit := self.max_bytes(layout)):
-            raise DecodeError(
-                f"payload of {source.size} bytes exceeds the limit of {limit}",
-                code="payload-too-large",
-            )
-        return PayloadReader(self._section, source, layout)
+    def _reader(self, source: Source, layout: StateLayout) -> SectionReader:
+        return SectionReader(self._section, source, layout)
 
 
 def _float32_view(buffer: memoryview, offset: int, size: int) -> Tensor:
@@ -217,16 +132,17 @@ def _write_parts(buffer: memoryview, offset: int, parts: Iterable[bytes | memory
     return offset
 
 
-def get_codec(name: str) -> Codec:
+def get_codec(name: str) -> BaseCodec:
     """Return the codec with this name.
 
     Args:
         name: ``"float32"``, ``"bfloat16"``, ``"int8"``, or ``"topk:CHUNK:K"`` to send the K largest
             magnitudes of every CHUNK values. Top-k sends bfloat16 values unless another format is
-            appended, as in ``"topk:4096:64:int8"``.
+            appended, as in ``"topk:4096:64:int8"``. ``"mask"`` and ``"sparseloco"`` take named
+            parameters, as in ``"mask:parts=6,bits=1"``; see ``docs/protocol/compression.md``.
 
     Raises:
-        PreconditionError: The name is unknown, or CHUNK or K is out of range.
+        PreconditionError: The name is unknown, or a parameter is out of range.
 
     Example:
         >>> from torchbft.tensors.state import AgreedState
@@ -242,6 +158,9 @@ def get_codec(name: str) -> Codec:
         [0.5, 0.0, 0.25, 0.0]
     """
     parts = name.split(":")
+    for kind in (MaskCodec, SparseLoCoCodec):
+        if parts[0] == kind.kind:
+            return kind.parse(name)
     if len(parts) == 1 and name in QUANTISERS:
         return Codec(name, None, QUANTISERS[name])
     sparse = len(parts) in (3, 4) and parts[0] == "topk" and all(map(_is_count, parts[1:3]))
@@ -265,6 +184,6 @@ def _is_count(text: str) -> bool:
     return text.isascii() and text.isdecimal() and len(text) <= 6 and not text.startswith("0")
 
 
-def max_payload_bytes(layout: StateLayout, codec: Codec) -> int:
+def max_payload_bytes(layout: StateLayout, codec: BaseCodec) -> int:
     """Return ``codec.max_bytes(layout)``, the size limit for the network and for storage."""
     return codec.max_bytes(layout)

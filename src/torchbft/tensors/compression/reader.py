@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from abc import ABC, abstractmethod
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,7 @@ from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
 from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.update import NON_FINITE_PARAMETERS, buffers_error
+from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
 
 
 class MemorySource:
@@ -66,7 +67,10 @@ class FileSource:
         )
 
 
-class PayloadReader:
+Source = MemorySource | FileSource
+
+
+class PayloadReader(ABC):
     """An update that is decoded on demand. ``advance`` accepts it in place of an ``Update``.
 
     The constructor checks the header and the section sizes, and ``validate`` checks the values.
@@ -76,14 +80,63 @@ class PayloadReader:
         layout: The tensors that the payload contains.
     """
 
-    def __init__(
-        self, form: SectionFormat, source: MemorySource | FileSource, layout: StateLayout
-    ) -> None:
-        self._format, self._source = form, source
+    def __init__(self, header_fields: tuple[int, ...], source: Source, layout: StateLayout) -> None:
+        self._source = source
         head = self._bytes(0, min(source.size, wire.max_head_bytes(layout)))
-        self.layout, self._sections = wire.decode_head(
-            head, source.size, form.header_fields, layout
+        self.layout, self._sections = wire.decode_head(head, source.size, header_fields, layout)
+
+    def validate(self) -> None:
+        """Raise ``DecodeError`` unless every value is canonical and passes ``update_error``."""
+        self._validate_parameters()
+        reason = buffers_error(self.layout, self.read)
+        if reason is not None:
+            raise DecodeError(reason, code="payload-invalid-values")
+
+    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
+        """Return consecutive values of one group, written to contiguous ``into_B`` if given."""
+        if into_B is None:
+            into_B = torch.empty(span.stop - span.start, dtype=AGREED_DTYPES[kind], device="cpu")
+        if len(into_B) and kind == "parameter":
+            self._read_parameters(span, into_B)
+        elif len(into_B):
+            self._read_plain(kind, span, into_B)
+        return into_B
+
+    def update(self) -> Update:
+        """Return the whole update, with dense parameters."""
+        parameters_D, float_buffers_B, int_buffers_I = (
+            self.read(kind, slice(0, self.layout.count(kind))) for kind in AGREED_DTYPES
         )
+        return Update(parameters_D, float_buffers_B, int_buffers_I, self.layout)
+
+    @abstractmethod
+    def _validate_parameters(self) -> None:
+        """Raise ``DecodeError`` unless the parameters are finite and canonical."""
+
+    @abstractmethod
+    def _read_parameters(self, span: slice, into_B: Tensor) -> None:
+        """Decode a non-empty run of the parameters."""
+
+    def _read_plain(self, kind: Kind, span: slice, into_B: Tensor) -> None:
+        offset = self._sections[kind].start + span.start * into_B.itemsize
+        self._source.fill(offset, tensor_view(into_B))
+
+    def _parameter_section(self) -> memoryview:
+        section = self._sections["parameter"]
+        return self._bytes(section.start, len(section))
+
+    def _bytes(self, offset: int, size: int) -> memoryview:
+        data = np.empty(size, np.uint8).data
+        self._source.fill(offset, data)
+        return data
+
+
+class SectionReader(PayloadReader):
+    """A payload in a ``SectionFormat``, which is read from its source one block at a time."""
+
+    def __init__(self, form: SectionFormat, source: Source, layout: StateLayout) -> None:
+        super().__init__(form.header_fields, source, layout)
+        self._format = form
         section, size = self._sections["parameter"], self.layout.parameter_count
         rows, scales = form.rows(size), form.scale_bytes(size)
         code = form.quantiser.code_dtype.itemsize
@@ -109,30 +162,19 @@ class PayloadReader:
             raise DecodeError(f"a chunk has more than k={k} values", code="payload-not-canonical")
         return np.concatenate([[0], np.cumsum(counts_R, dtype=np.int64)])
 
-    def validate(self) -> None:
-        """Raise ``DecodeError`` unless every value is canonical and passes ``update_error``."""
+    def _validate_parameters(self) -> None:
         for span in spans(self.layout.parameter_count, self._format.block_values):
             if not all_finite(self._decode(span.start, span.stop, check=True)):
                 raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
-        reason = buffers_error(self.layout, self.read)
-        if reason is not None:
-            raise DecodeError(reason, code="payload-invalid-values")
 
-    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
-        """Return consecutive values of one group, written to contiguous ``into_B`` if given."""
-        dtype = AGREED_DTYPES[kind]
-        if into_B is None:
-            into_B = torch.empty(span.stop - span.start, dtype=dtype, device="cpu")
-        if not len(into_B):
-            return into_B
-        if kind != "parameter" or self._format.lossless:
-            offset = self._sections[kind].start + span.start * dtype.itemsize
-            self._source.fill(offset, tensor_view(into_B))
-            return into_B
+    def _read_parameters(self, span: slice, into_B: Tensor) -> None:
+        if self._format.lossless:
+            self._read_plain("parameter", span, into_B)
+            return
         width = self._format.row_width
         start = span.start - span.start % width
         stop = min(span.stop + -span.stop % width, self.layout.parameter_count)
-        return into_B.copy_(self._decode(start, stop)[span.start - start : span.stop - start])
+        into_B.copy_(self._decode(start, stop)[span.start - start : span.stop - start])
 
     def _decode(self, start: int, stop: int, *, check: bool = False) -> Tensor:
         """Decode the values from ``start`` to ``stop``, which must lie on row boundaries."""
@@ -148,8 +190,3 @@ class PayloadReader:
             self._bytes(at + a, b - a) for at, (a, b) in zip(self._columns, ranges, strict=True)
         ]
         return form.decode(columns, stop - start, check=check)
-
-    def _bytes(self, offset: int, size: int) -> memoryview:
-        data = np.empty(size, np.uint8).data
-        self._source.fill(offset, data)
-        return data

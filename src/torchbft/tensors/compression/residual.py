@@ -61,16 +61,33 @@ class PendingResidual:
             again: The work of a rejected update will be redone. Keep the previous residual, so that
                 the work does not count twice.
         """
-        total_D = self.before_D + self.update_D
         if accepted:
-            kept_D = total_D.sub_(self.sent_D)
+            kept_D = self._unsent()
         elif again:
             kept_D = self.before_D
         else:
+            total_D = self.before_D + self.update_D
             kept_D = _clipped(total_D, max(_norm(self.before_D), _norm(self.update_D)))
         if not all_finite(kept_D):
             return Residual(torch.zeros_like(kept_D))
         return Residual(kept_D)
+
+    def _unsent(self) -> Tensor:
+        return (self.before_D + self.update_D).sub_(self.sent_D)
+
+
+@dataclass(frozen=True, eq=False)
+class PendingRemainder(PendingResidual):
+    """The pending residual of a codec that sends few values. ``sent_D`` holds only those.
+
+    Attributes:
+        unsent_D: The next residual if the update is accepted, including the codec's decay.
+    """
+
+    unsent_D: Tensor
+
+    def _unsent(self) -> Tensor:
+        return self.unsent_D
 
 
 def _norm(values_D: Tensor) -> float:

@@ -4,11 +4,11 @@ Offset and length of each field::
 
     0   4  magic "TBUP"
     4   1  version: 1 contains all tensors of the model, 2 a subset
-    5   1  selector: 0 dense, 1 top-k of each chunk
-    6   1  quantiser: 1 float32, 2 bfloat16, 3 int8
+    5   1  selector: 0 dense, 1 top-k of each chunk, 2 mask, 3 sparseloco
+    6   1  quantiser: 1 float32, 2 bfloat16, 3 int8, 4 one bit, 5 two bits
     7   1  reserved, zero
-    8   4  chunk (0 if dense)
-    12  4  k (0 if dense)
+    8   4  chunk (0 if dense; the number of parts of a mask)
+    12  4  k (0 if dense or a mask)
     16  8  number of parameter values
     24  8  bytes in the parameter section
     32  8  bytes in the float buffer section (float32, never compressed)
@@ -33,6 +33,8 @@ A sparse parameter section has these columns:
 
 A sparse section never stores a zero, so a chunk of zeros has count 0 and, for int8, scale 0.
 
+``docs/protocol/compression.md`` specifies the parameter sections of ``mask`` and ``sparseloco``.
+
 Every field is checked against the run's codec and layout before anything is allocated. A decoder's
 memory use therefore depends on the layout, never on what the payload claims.
 """
@@ -48,7 +50,9 @@ from torchbft.tensors.update import Update
 MAGIC = b"TBUP"
 WHOLE, PARTIAL = 1, 2
 HEADER = struct.Struct("<4sBBBBIIQQQQ")
-DENSE, SPARSE = 0, 1
+DENSE, SPARSE, MASK, CODED_TOP_K = 0, 1, 2, 3
+LEVELS = {1: 4, 2: 5}
+"""The quantiser field for each number of bits per value."""
 
 
 def max_head_bytes(layout: StateLayout) -> int:
@@ -59,6 +63,11 @@ def max_head_bytes(layout: StateLayout) -> int:
 def head_bytes(layout: StateLayout | None) -> int:
     """Return the size of the header and mask in a payload of exactly these tensors."""
     return HEADER.size + (_mask_bytes(layout) if layout and layout.frozen else 0)
+
+
+def frame_bytes(layout: StateLayout) -> int:
+    """Return the size of everything but the parameter section in a payload of these tensors."""
+    return head_bytes(layout) + 4 * layout.float_buffer_count + 8 * layout.int_buffer_count
 
 
 def _mask_bytes(layout: StateLayout) -> int:

@@ -1,0 +1,229 @@
+"""The common part of ``mask`` and ``sparseloco``: send some positions, with 1 or 2 bits each.
+
+Shape suffixes: D parameter values, M values sent, G groups or chunks, B values of one block.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from functools import cached_property
+from typing import Any, ClassVar, Self
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import MisuseError, PreconditionError
+from torchbft.tensors.compression import wire
+from torchbft.tensors.compression.base import BaseCodec
+from torchbft.tensors.compression.levels import GROUP, NAN_SCALE, Levels, group_edges, quantise
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.compression.residual import PendingRemainder, Residual
+from torchbft.tensors.exact import Array, all_finite
+from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout
+from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.update import Update
+from torchbft.tensors.workspace import lazy_zeros, pooled_empty
+
+
+@dataclass(frozen=True, kw_only=True)
+class LowBitCodec(BaseCodec):
+    """A codec whose name lists its fields, as in ``mask:bits=2,keep=1.0,...``.
+
+    Attributes:
+        bits: Bits per value, 1 or 2.
+        keep: The fraction of its residual that a member subtracts from the agreed parameters before
+            its inner steps, so that progress which it has not sent yet stays in its model.
+        decay: The factor on the residual in each round. 0 disables error feedback.
+        dense: A tensor of at most this many values sends all of them in every round.
+
+    Raises:
+        PreconditionError: A field is out of range.
+    """
+
+    kind: ClassVar[str]
+    """The short name."""
+    outer_quarters: ClassVar[int]
+    """See ``levels.quantise``."""
+
+    bits: int = 2
+    keep: float = 0.0
+    decay: float = 1.0
+    dense: int = GROUP
+
+    def __post_init__(self) -> None:
+        self._require("bits", 1, 2)
+        self._require("keep", 0, 1)
+        self._require("decay", 0, 1)
+        self._require("dense", 0, MAX_VALUES)
+
+    def _require(self, key: str, low: int, high: int) -> None:
+        if not low <= (value := getattr(self, key)) <= high:
+            raise PreconditionError(
+                f"codec {self.kind} requires {key} between {low} and {high}, got {value}",
+                code="invalid-codec-parameter",
+            )
+
+    @classmethod
+    def parse(cls, name: str) -> Self:
+        """Return the codec ``KIND`` or ``KIND:KEY=VALUE,...``. Omitted keys take their defaults.
+
+        Raises:
+            PreconditionError: A key is unknown or repeated, or a value is invalid.
+        """
+        types = {field.name: type(field.default) for field in fields(cls)}
+        given: dict[str, Any] = {}
+        for pair in name.partition(":")[2].split(",") if ":" in name else ():
+            key, _, text = pair.partition("=")
+            try:
+                given[key] = types.pop(key)(text) + 0  # turns −0.0 into 0.0
+            except (KeyError, ValueError):
+                raise PreconditionError(
+                    f"invalid or repeated parameter {pair[:40]!r} of the codec {cls.kind}",
+                    code="invalid-codec-parameter",
+                    hint=f"give any of the parameters in {cls().name}",
+                ) from None
+        return cls(**given)
+
+    @property
+    def name(self) -> str:
+        """The codec's name in a run file, with every parameter spelled out."""
+        keys = [field.name for field in fields(self)]
+        shared = len(fields(LowBitCodec))
+        pairs = (f"{key}={getattr(self, key)}" for key in keys[shared:] + keys[:shared])
+        return f"{self.kind}:{','.join(pairs)}"
+
+    @property
+    @abstractmethod
+    def header_fields(self) -> tuple[int, ...]:
+        """The payload header's selector, quantiser, reserved, chunk and k fields."""
+
+    @abstractmethod
+    def _max_section_bytes(self, layout: StateLayout) -> int:
+        """Return the length of the longest parameter section."""
+
+    @abstractmethod
+    def _select(self, values_D: Array, layout: StateLayout, turn: int) -> tuple[Array, list[int]]:
+        """Return the ascending positions to send, and how many belong to each tensor."""
+
+    @abstractmethod
+    def _section(self, positions_M: Array, levels: Levels, layout: StateLayout, turn: int) -> bytes:
+        """Return the parameter section."""
+
+    def payload_bytes(self, layout: StateLayout) -> int:
+        """Return the largest payload size for the tensors that ``layout`` stores."""
+        return wire.frame_bytes(layout) + self._max_section_bytes(layout)
+
+    def encode(
+        self, update: Update, residual: Residual | None = None, *, turn: int = 0
+    ) -> tuple[bytes, PendingRemainder]:
+        """Encode ``decay`` × residual + update. See ``BaseCodec.encode``.
+
+        Raises:
+            MisuseError: The update has no layout, or it, its layout and the residual differ in
+                size.
+        """
+        layout, update_D = update.layout, update.parameters_D.detach()
+        before_D = lazy_zeros(len(update_D)) if residual is None else residual.values_D
+        if layout is None or not before_D.shape == update_D.shape == (layout.parameter_count,):
+            raise MisuseError(
+                f"{self.kind} needs an update with a layout and a residual of the same size",
+                where="codec",
+                code="invalid-update",
+                hint="pass layout=state.layout to Update",
+            )
+        total_D = pooled_empty(len(update_D), update_D)
+        if residual is None or not self.decay:
+            total_D.copy_(update_D)
+        elif self.decay == 1:
+            torch.add(before_D, update_D, out=total_D)
+        else:
+            torch.mul(before_D, self.decay, out=total_D).add_(update_D)
+        is_finite = all_finite(total_D)
+        values_D = total_D.numpy() if is_finite else np.ones(len(total_D), np.float32)
+        positions_M, counts = self._select(values_D, layout, turn)
+        values_M, cut = values_D.take(positions_M), self.outer_quarters if self.bits > 1 else None
+        levels = quantise(values_M, group_edges(counts), cut)
+        if not is_finite:
+            levels.codes_G[:] = NAN_SCALE
+        sent_M = levels.values(levels.scales())
+        total_D.numpy()[positions_M] = np.subtract(values_M, sent_M, out=values_M)
+        section = self._section(positions_M, levels, layout, turn)
+        head = wire.encode_head(self.header_fields, len(section), update)
+        buffers = map(tensor_view, (update.float_buffers_B, update.int_buffers_I))
+        pending = PendingRemainder(before_D, update_D, torch.from_numpy(sent_M), total_D)
+        return b"".join((head, section, *buffers)), pending
+
+
+def parameter_sizes(layout: StateLayout) -> list[int]:
+    """Return the size of each stored parameter, in order."""
+    return [spec.size for spec in layout.tensors if spec.kind == "parameter"]
+
+
+@dataclass(frozen=True, eq=False)
+class Scattered:
+    """Parameters that are zero except at some ascending positions, as a row of ``UpdateRows``."""
+
+    positions_M: Array
+    values_M: Array
+
+    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
+        """Return a dense run of the parameters, written to ``into_B`` if that is given."""
+        into_B = lazy_zeros(span.stop - span.start) if into_B is None else into_B.zero_()
+        sent = slice(*np.searchsorted(self.positions_M, (span.start, span.stop)))
+        into_B.numpy()[self.positions_M[sent] - span.start] = self.values_M[sent]
+        return into_B
+
+
+class LowBitReader(PayloadReader):
+    """A payload of a ``LowBitCodec``. It is small, so it is parsed at once and held in memory.
+
+    Attributes:
+        levels: The values that it holds.
+    """
+
+    levels: Levels
+
+    @abstractmethod
+    def positions(self) -> Array:
+        """Return the ascending positions of the values in the flat parameters."""
+
+    @abstractmethod
+    def encode_section(self) -> bytes:
+        """Return the canonical parameter section of the decoded values."""
+
+    @cached_property
+    def _scattered(self) -> Scattered:
+        return Scattered(self.positions(), self.levels.values(self.levels.scales()))
+
+    def _validate_parameters(self) -> None:
+        self.levels.validate()
+
+    def _read_parameters(self, span: slice, into_B: Tensor) -> None:
+        self._scattered.read("parameter", span, into_B)
+
+
+def ranked_norms(norms: Sequence[tuple[Array, StateLayout, list[int]]], larger: int) -> list[Array]:
+    """Return, for each group of each update, the (larger + 1)-th largest norm of that group.
+
+    Args:
+        norms: For each update: its groups' norms, its layout, and the groups per parameter. A
+            tensor that an update omits counts as norm 0.
+        larger: How many updates may have a larger norm.
+    """
+    found = [np.zeros_like(norms_G) for norms_G, _, _ in norms]
+    by_tensor: dict[str, list[tuple[Array, Array]]] = defaultdict(list)
+    for (norms_G, layout, counts), found_G in zip(norms, found, strict=True):
+        start = 0
+        for (spec, _), count in zip(layout.group("parameter"), counts, strict=True):
+            place = slice(start, start := start + count)
+            by_tensor[spec.name].append((norms_G[place], found_G[place]))
+    for senders in by_tensor.values():
+        if len(senders) > larger:
+            ranked_G = np.sort([norms_G for norms_G, _ in senders], axis=0)[-1 - larger]
+            for _, found_G in senders:
+                found_G[:] = ranked_G
+    return found
