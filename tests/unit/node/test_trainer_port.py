@@ -131,7 +131,7 @@ def test_a_round_is_opened_then_closed_before_the_next_one_opens(wired: Wired) -
     closed, opened = wired.delivery(), wired.delivery()
     assert closed.message == CloseRound(0, True, False, "")
     assert AgreedState.decode(closed.take()).root() == wired.state.root()
-    assert opened.message == OpenRound(1, False, ("peer-a", "peer-b"))
+    assert opened.message == OpenRound(1, False, ("peer-a", "peer-b"), last_accepted=0)
     assert opened.take() == b"", "the same state is not sent twice"
 
 
