@@ -21,7 +21,7 @@ def void(
     reason: Annotated[
         str,
         typer.Option(help="Reason to record in the vote and in the traces.", show_default=False),
-    ] = "its operator prefers so",
+    ] = "requested by the operator",
     name: MemberName = "",
     as_json: Json = False,
 ) -> None:

@@ -76,7 +76,7 @@ class CorruptLogError(StorageError):
         super().__init__(
             f"{what} at byte {offset}",
             where=where,
-            hint="restore this file from a backup, or delete the peer's directory and join again",
+            hint="keep the keys and restore no backup; see docs/guides/troubleshooting.md",
         )
 
 

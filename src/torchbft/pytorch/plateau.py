@@ -60,7 +60,7 @@ def save_plateaus(path: Path, inner_step: int, schedulers: Sequence[LRScheduler]
         )
         for scheduler in schedulers
     ]
-    # Unlike msgspec, json preserves the infinity that a plateau's best metric starts at.
+    # Unlike msgspec, json preserves the scheduler's initial best = inf.
     text = json.dumps(msgspec.to_builtins(SavedPlateaus(inner_step, saved)))
 
     def fill(draft: Path) -> None:

@@ -60,7 +60,7 @@ def model_root(tensors: Mapping[str, Tensor]) -> bytes:
 
 
 def residual_root(values_D: Tensor | None) -> bytes:
-    """Return the root of a residual, which is None if nothing is left over."""
+    """Return the root of a residual. ``values_D`` is None without error feedback."""
     return _value_root("residual", values_D)
 
 

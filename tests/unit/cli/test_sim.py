@@ -19,7 +19,7 @@ def result(
 ) -> RoundSimResult:
     return RoundSimResult(
         seed=seed,
-        parameters=RoundScenario.drawn(Random(f"swarm/{seed}"), 2),
+        parameters=RoundScenario.draw(Random(f"swarm/{seed}"), 2),
         safety_violations=list(safety),
         liveness_failures=list(liveness),
         trace_hash=f"hash of {seed}",

@@ -49,7 +49,7 @@ CRASH_EFFECTS = 60
 """A crash occurs within this many effects, about one phase of a round."""
 
 VOID_SHARE = 0.9
-"""Probability that an honest peer joins a void vote. With attackers, that is about a quorum."""
+"""Probability that an honest peer joins a void vote. Such votes sometimes miss a quorum."""
 
 MEMBERSHIP_CHANGES = ((), (), (), ("join",), ("rotate",), ("rotate", "join", "leave"))
 """Sequences of membership changes. A member leaves only after another has joined, so that the
@@ -98,7 +98,7 @@ class RoundScenario:
     stop_share: float = 0.0
 
     @classmethod
-    def drawn(cls, random: Random, byzantine: int, spare: int = 0) -> RoundScenario:
+    def draw(cls, random: Random, byzantine: int, spare: int = 0) -> RoundScenario:
         """Draw a scenario. ``spare`` is how many faults are tolerable besides the attackers."""
         conditions = NetworkConditions(
             latency=random.choice([0.002, 0.02, 0.1]),
@@ -157,7 +157,7 @@ class RoundSimResult:
             round counted.
         named: The Byzantine peers that honest peers named with evidence.
         epoch: The final epoch: how often votes or convictions changed the validators.
-        windows: The number of windows that timeout votes closed, where items could be lost.
+        windows: The windows closed by timeout votes, which are checked for omitted statements.
         seconds: The virtual time that passed.
         stopped: Whether stop votes ended the run early.
     """
@@ -184,7 +184,7 @@ class _RoundFuzzer:
     def __init__(self, seed: int, peers: int, byzantine: int) -> None:
         self.random = Random(f"swarm/{seed}")
         spare = FaultModel(peers).f - byzantine
-        self.parameters = drawn = RoundScenario.drawn(self.random, byzantine, spare)
+        self.parameters = drawn = RoundScenario.draw(self.random, byzantine, spare)
         names = peer_names(peers)
         chosen = tuple(sorted(self.random.sample(names, byzantine)))
         kinds = dict(zip(chosen, drawn.attackers, strict=True))
@@ -259,13 +259,13 @@ class _RoundFuzzer:
         drawn, random, clock = self.parameters, self.random, self.cluster.clock
         for count, act in ((drawn.outages, self.outage), (drawn.void_votes, self.void_next_round)):
             for _ in range(count):
-                clock.at(random.random() * SAFETY_SECONDS, partial(self.if_faulty, act))
+                clock.at(random.random() * SAFETY_SECONDS, partial(self.run_if_faults_active, act))
         if drawn.changes:
             clock.at(random.random() * SAFETY_SECONDS / 4, self.propose_next)
         for name in random.sample(self.harness.honest, drawn.slips):
             self.harness.models[name].incorrect_from = random.randint(0, SAFETY_ROUNDS)
 
-    def if_faulty(self, act: Callable[[], None]) -> None:
+    def run_if_faults_active(self, act: Callable[[], None]) -> None:
         """Run an action only during the safety phase."""
         if self.faults.is_active:
             act()

@@ -46,7 +46,7 @@ def test_membership_changes_under_faults_are_safe_and_live(monkeypatch: pytest.M
     """A rotation, an admission and a removal, with two attackers of which one is convicted."""
     monkeypatch.setattr(fuzz, "MEMBERSHIP_CHANGES", [("rotate", "join", "leave")])
     attackers = {"double_voter", "equivocator", "twins", "deaf"}
-    drawn = (RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(100))
+    drawn = (RoundScenario.draw(Random(f"swarm/{seed}"), 2) for seed in range(100))
     seed = next(n for n, p in enumerate(drawn) if attackers & set(p.attackers) and p.rounds == 64)
     result = run(seed)
     assert result.safety_violations == [], result.parameters.describe()
@@ -58,7 +58,7 @@ def test_a_run_with_abstentions_and_a_pause_stops_by_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     drawn = replace(
-        RoundScenario.drawn(Random(0), 1),
+        RoundScenario.draw(Random(0), 1),
         attackers=("quitter",),
         rounds=64,
         version=2,
@@ -89,7 +89,7 @@ def test_more_than_f_attackers_are_rejected() -> None:
 
 
 def test_seeds_cover_every_attacker_and_kind_of_network() -> None:
-    drawn = [RoundScenario.drawn(Random(f"swarm/{seed}"), 2) for seed in range(200)]
+    drawn = [RoundScenario.draw(Random(f"swarm/{seed}"), 2) for seed in range(200)]
     assert {attacker for p in drawn for attacker in p.attackers} == set(ATTACKERS)
     assert {p.conditions.loss for p in drawn} == {0.0, 0.01, 0.1, 0.2}
     assert {p.rounds for p in drawn} == {4, 6, 64}
