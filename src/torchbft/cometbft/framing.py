@@ -9,8 +9,8 @@ from google.protobuf.message import Message
 from torchbft.primitives.errors import DecodeError
 from torchbft.protocols.cometbft.varint import decode_varint, encode_varint
 
-MAX_REQUEST_BYTES = 4 * 1024 * 1024
-"""Ample for a 1 MiB block with its vote metadata, or for a snapshot chunk."""
+MAX_REQUEST_BYTES = 16 * 1024 * 1024
+"""Fits the largest request: CometBFT passes on any snapshot chunk of up to 16 MB from a peer."""
 
 MAX_PREFIX_BYTES = 4
 """Size limit of the length prefix. Four bytes can express far more than ``MAX_REQUEST_BYTES``."""

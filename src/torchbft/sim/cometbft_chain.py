@@ -36,6 +36,7 @@ from torchbft.protocols.cometbft.hashes import (
 )
 from torchbft.protocols.cometbft.messages import (
     NO_TIME,
+    BlockEvidence,
     BlockHeader,
     BlockId,
     BlockIdFlag,
@@ -90,7 +91,7 @@ class ChainBuilder:
         self,
         txs: Sequence[bytes] = (),
         *,
-        evidence: Sequence[DuplicateVote] = (),
+        evidence: Sequence[BlockEvidence] = (),
         absent: Collection[int] = (),
         nil: Collection[int] = (),
         **header: object,
@@ -120,7 +121,7 @@ class ChainBuilder:
         """Override the application-determined fields of the next header."""
         self.expected = replace(self.expected, **fields)
 
-    def _header(self, txs: Sequence[bytes], evidence: Sequence[DuplicateVote]) -> BlockHeader:
+    def _header(self, txs: Sequence[bytes], evidence: Sequence[BlockEvidence]) -> BlockHeader:
         before = self.records[-1] if self.records else None
         last = before.commit if before else None
         time = median_time(last, before.validators) if last and before else self.genesis.time

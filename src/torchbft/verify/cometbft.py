@@ -30,10 +30,12 @@ from torchbft.protocols.cometbft.checks import (
 from torchbft.protocols.cometbft.evidence import (
     duplicate_vote_error,
     find_fork_evidence,
+    light_client_attack_error,
     misbehaviour_in,
 )
 from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.protocols.cometbft.messages import (
+    BlockEvidence,
     BlockIdFlag,
     ChainRecord,
     DuplicateVote,
@@ -180,16 +182,26 @@ class CometChain:
         for one in self.blocks[height].evidence:
             self._check_evidence(one, height)
 
-    def _check_evidence(self, duplicate: DuplicateVote, height: int) -> None:
-        """Check a double vote. It convicts even if nobody submitted it to the application."""
-        at = self.blocks.get(duplicate.first.height)
-        reason = (
-            duplicate_vote_error(duplicate, at)
-            if at is not None
-            else "it refers to a future height"
+    def _check_evidence(self, evidence: BlockEvidence, height: int) -> None:
+        """Check a block's evidence. It convicts even if nobody submitted it to the application."""
+        when = (
+            evidence.first.height if isinstance(evidence, DuplicateVote) else evidence.common_height
         )
-        if reason or at is None:
-            self.findings.problem(self.places[height], f"evidence in block {height}: {reason}")
-            return
-        self.findings.count("double votes")
-        self.convicted.add(self.names(at)[duplicate.first.address])
+        at = self.blocks.get(when) if when < height else None
+        if at is None:
+            self._reject_evidence(height, "it refers to a future height")
+        elif isinstance(evidence, DuplicateVote):
+            if reason := duplicate_vote_error(evidence, at):
+                self._reject_evidence(height, reason)
+            else:
+                self.findings.count("double votes")
+                self.convicted.add(self.names(at)[evidence.first.address])
+        elif reason := light_client_attack_error(evidence, at):
+            self._reject_evidence(height, reason)
+        else:
+            self.findings.count("light client attacks")
+            names = self.names(at)
+            self.convicted.update(names[address_of(one.public)] for one in evidence.accused)
+
+    def _reject_evidence(self, height: int, reason: str) -> None:
+        self.findings.problem(self.places[height], f"evidence in block {height}: {reason}")

@@ -293,19 +293,17 @@ def test_logged_evidence_is_reported_again_after_a_restart(
     assert [record.header.height for record in seen] == [14, 16, 17]
 
 
-def test_light_client_attack_evidence_is_unsupported(
-    recorded: dict[str, Any], tmp_path: Path
-) -> None:
+def test_an_unknown_kind_of_evidence_is_reported(recorded: dict[str, Any], tmp_path: Path) -> None:
     def edit(method: str, height: int, answer: Any) -> None:
         if (method, height) == ("block", 14):
-            kind = "tendermint/LightClientAttackEvidence"
+            kind = "tendermint/FutureEvidence"
             answer["block"]["evidence"]["evidence"][0]["type"] = kind
 
     rpc = RecordedRpc(recorded, 15)
     rpc.edit = edit
     with raises(DecodeError, "unsupported-evidence") as caught:
         asyncio.run(follow_once(tmp_path / "chain.log", rpc))
-    assert "LightClientAttack" in str(caught.value)
+    assert "FutureEvidence" in str(caught.value)
     assert caught.value.code == "unsupported-evidence"
     assert heights(tmp_path / "chain.log") == list(range(1, 14))
 

@@ -15,24 +15,26 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from torchbft.cometbft.binary import find_binary
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.rpc.client import RpcError
-from torchbft.cometbft.rpc.responses import parse_time
+from torchbft.cometbft.rpc.responses import ED25519, parse_signed_header, parse_time
 from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, new_member
-from torchbft.protocols.cometbft.hashes import sign_bytes
+from torchbft.protocols.cometbft.hashes import header_hash, merkle_root, sign_bytes
 from torchbft.protocols.cometbft.messages import BlockId, SignedMsgType
 
 SECONDS = 120.0
 """Timeout in seconds for any wait. An idle machine needs less than ten."""
 PAUSE = 0.05
+SECP256K1_KEY = bytes.fromhex("0279BE667EF9DCBBAC55A06295CE870B07029BFCDB2DCE28D959F2815B16F81798")
 TOOLS = ("ip", "tc", "unshare", "mount")
 
 
@@ -191,24 +193,89 @@ async def wait_for_signature(swarm: Swarm, name: PeerId) -> None:
     await until(seen, f"{name} does not sign", swarm.notices[name])
 
 
-def double_vote_evidence(key: SigningKey, block: dict[str, Any]) -> dict[str, Any]:
-    """Return JSON evidence of two conflicting prevotes by one of four validators."""
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def double_vote_evidence(
+    key: SigningKey, block: dict[str, Any], extension: bytes = b"", extension_signature: bytes = b""
+) -> dict[str, Any]:
+    """Return JSON evidence of two conflicting precommits by one of four validators."""
     header = block["header"]
 
     def vote(letter: int) -> dict[str, Any]:
         hash_ = bytes([letter]) * 32
         text = sign_bytes(
-            header["chain_id"], SignedMsgType.PREVOTE, int(header["height"]), 0,
+            header["chain_id"], SignedMsgType.PRECOMMIT, int(header["height"]), 0,
             BlockId(hash_, 1, hash_), parse_time(header["time"]),
         )  # fmt: skip
         named = hash_.hex().upper()
         return {
-            "type": 1, "height": header["height"], "round": 0, "timestamp": header["time"],
+            "type": 2, "height": header["height"], "round": 0, "timestamp": header["time"],
             "block_id": {"hash": named, "parts": {"total": 1, "hash": named}},
             "validator_address": validator_address(key.public), "validator_index": 0,
-            "signature": base64.b64encode(key.sign_foreign(text)).decode(),
+            "signature": _base64(key.sign_foreign(text)), "extension": _base64(extension),
+            "extension_signature": _base64(extension_signature),
         }  # fmt: skip
 
     value = {"vote_a": vote(1), "vote_b": vote(2), "TotalVotingPower": "40",
              "ValidatorPower": "10", "Timestamp": header["time"]}  # fmt: skip
     return {"type": "tendermint/DuplicateVoteEvidence", "value": value}
+
+
+def light_client_attack(
+    keys: list[SigningKey], common: dict[str, Any], later: dict[str, Any]
+) -> dict[str, Any]:
+    """Return JSON evidence that some of four validators signed a false version of a block.
+
+    The false block is as unusual as CometBFT allows: empty hashes, a long application hash, the
+    largest version, another chain id, and a validator with no power and another type of key.
+
+    Args:
+        keys: The signers.
+        common: The ``commit`` result of an earlier height.
+        later: The ``commit`` result of the block to falsify.
+    """
+    keys = sorted(keys, key=lambda key: validator_address(key.public))
+    signers = [
+        {"address": validator_address(key.public), "voting_power": "10", "proposer_priority": "-7",
+         "pub_key": {"type": ED25519, "value": _base64(key.public)}}
+        for key in keys
+    ]  # fmt: skip
+    other = {  # the generator of secp256k1, and its address
+        "address": "751E76E8199196D454941C45D1B3A323F1433BD6", "voting_power": "0",
+        "proposer_priority": "0",
+        "pub_key": {"type": "tendermint/PubKeySecp256k1", "value": _base64(SECP256K1_KEY)},
+    }  # fmt: skip
+    leaves = [b"\x0a\x22\x0a\x20" + key.public + b"\x10\x0a" for key in keys]
+    validators_hash = merkle_root([*leaves, b"\x0a\x23\x12\x21" + SECP256K1_KEY])
+    real, _ = parse_signed_header(later)
+    false = msgspec.structs.replace(
+        real, app_version=2**64 - 1, chain_id="é", validators_hash=validators_hash,
+        app_hash=bytes(100), data_hash=b"",
+    )  # fmt: skip
+    header = later["signed_header"]["header"] | {
+        "version": {"block": "11", "app": str(false.app_version)}, "chain_id": false.chain_id,
+        "validators_hash": validators_hash.hex(), "app_hash": false.app_hash.hex(), "data_hash": "",
+    }  # fmt: skip
+    id_ = BlockId(header_hash(false), 0, b"")
+    text = sign_bytes(real.chain_id, SignedMsgType.PRECOMMIT, real.height, 5, id_, real.time)
+    votes = [
+        {"block_id_flag": 2, "validator_address": validator_address(key.public),
+         "timestamp": header["time"], "signature": _base64(key.sign_foreign(text))}
+        for key in keys
+    ]  # fmt: skip
+    absent = {"block_id_flag": 1, "validator_address": "", "timestamp": "0001-01-01T00:00:00Z"}
+    commit = {"height": header["height"], "round": 5, "signatures": [*votes, absent],
+              "block_id": {"hash": id_.hash.hex(), "parts": {"total": 0, "hash": ""}}}  # fmt: skip
+    value = {
+        "ConflictingBlock": {
+            "signed_header": {"header": header, "commit": commit},
+            "validator_set": {"validators": [*signers, other], "proposer": signers[0]},
+        },
+        "CommonHeight": common["signed_header"]["header"]["height"],
+        "ByzantineValidators": signers,
+        "TotalVotingPower": "40",
+        "Timestamp": common["signed_header"]["header"]["time"],
+    }
+    return {"type": "tendermint/LightClientAttackEvidence", "value": value}

@@ -7,9 +7,11 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from comet_swarm import Swarm, double_vote_evidence, needs_cometbft, until
+from comet_swarm import Swarm, double_vote_evidence, light_client_attack, needs_cometbft, until
 
+from checks import raises
 from torchbft.cometbft.genesis import chain_genesis, chain_id
+from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.cometbft.checks import first_block_error, link_error, record_error
@@ -17,11 +19,14 @@ from torchbft.protocols.cometbft.evidence import (
     duplicate_vote_error,
     evidence_in,
     is_double_vote_proof,
+    light_client_attack_error,
 )
 from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.protocols.cometbft.messages import (
+    MAX_UNVERIFIED_SIGNATURE,
     BlockIdFlag,
     ChainRecord,
+    LightClientAttack,
     address_of,
     decode_record,
 )
@@ -52,10 +57,11 @@ def assert_valid_chain(swarm: Swarm, found: list[ChainRecord]) -> None:
         assert link_error(before, record) is None
 
 
-def test_chain_logs_verify_and_contain_double_vote_evidence(tmp_path: Path) -> None:
+def test_chain_logs_verify_and_contain_the_most_unusual_valid_evidence(tmp_path: Path) -> None:
     swarm = Swarm(tmp_path)
     first, second, _, attacker = swarm.names
     seen: list[ChainRecord] = []
+    signers = [swarm.voting[second], swarm.voting[attacker]]
 
     genesis = chain_genesis(swarm.run, KVSTORE_HASH)
 
@@ -73,16 +79,24 @@ def test_chain_logs_verify_and_contain_double_vote_evidence(tmp_path: Path) -> N
         for key in range(4):
             height = await swarm.order(b"b%d=1" % key, first)
         await steady.catch_up()
-        block = await swarm.engines[first].rpc.block(Height(2))
-        await swarm.engines[first].rpc.call(
-            "broadcast_evidence",
-            evidence=double_vote_evidence(swarm.voting[attacker], block["block"]),
-        )
+        rpc = swarm.engines[first].rpc
+        block = (await rpc.block(Height(2)))["block"]
+
+        async def submit_double_vote(padding: int) -> None:
+            key, extension = swarm.voting[attacker], bytes(20_000)
+            evidence = double_vote_evidence(key, block, extension, bytes(padding))
+            await rpc.call("broadcast_evidence", evidence=evidence)
+
+        with raises(RpcError, "rpc-rejected"):
+            await submit_double_vote(MAX_UNVERIFIED_SIGNATURE + 1)
+        await submit_double_vote(MAX_UNVERIFIED_SIGNATURE)
+        common, later = await rpc.commit(Height(2)), await rpc.commit(Height(3))
+        await rpc.call("broadcast_evidence", evidence=light_client_attack(signers, common, later))
 
         async def has_evidence() -> bool:
             await swarm.order(b"c%d=1" % await swarm.height(first), first)
             await steady.catch_up()
-            return any(record.evidence for record in seen)
+            return sum(len(record.evidence) for record in seen) == 2
 
         await until(has_evidence, "no block holds the evidence")
         await swarm.reached(await swarm.height(first), second)
@@ -104,8 +118,12 @@ def test_chain_logs_verify_and_contain_double_vote_evidence(tmp_path: Path) -> N
         assert header_hash(left.header) == header_hash(right.header)
     assert abs(len(one) - len(two)) <= 2, "both were closed at about the same height"
     assert any(sig.flag == BlockIdFlag.ABSENT for record in one for sig in record.commit.signatures)
-    (record,) = [record for record in one if record.evidence]
-    (duplicate,) = record.evidence
+    (attack,) = [e for record in one for e in record.evidence if isinstance(e, LightClientAttack)]
+    assert light_client_attack_error(attack, one[1]) is None
+    assert {each.public for each in attack.accused} == {key.public for key in signers}
+    (record,) = [record for record in one if record.double_votes]
+    (duplicate,) = record.double_votes
+    assert len(duplicate.first.extension_signature) == MAX_UNVERIFIED_SIGNATURE
     assert duplicate_vote_error(duplicate, one[1]) is None
     public = swarm.voting[attacker].public
     (evidence,) = evidence_in(record, {address_of(public): attacker})

@@ -57,9 +57,10 @@ def test_a_double_vote_bans_the_validator_and_the_run_verifies(tmp_path: Path) -
         )
         rpc: RpcClient = private(swarm.hosts[A], "_orderer", "_engine", "rpc")
         block = (await rpc.block(SIGNED_AT))["block"]
-        await rpc.call(
-            "broadcast_evidence", evidence=double_vote_evidence(swarm.keys[ATTACKER].voting, block)
-        )
+        # CometBFT accepts this unsigned field although it is longer than an Ed25519 signature.
+        key, padding = swarm.keys[ATTACKER].voting, bytes(65)
+        evidence = double_vote_evidence(key, block, extension_signature=padding)
+        await rpc.call("broadcast_evidence", evidence=evidence)
         await swarm.until(lambda: len(convicted()) == len(swarm.names))
         ended = max(swarm.rounds(A), default=-1)
         await swarm.until(lambda: max(swarm.rounds(A), default=-1) > ended + 1)
@@ -69,4 +70,5 @@ def test_a_double_vote_bans_the_validator_and_the_run_verifies(tmp_path: Path) -
     assert verdict.problems == ()
     assert verdict.convicted == (ATTACKER,)
     assert verdict.checked["double votes"] == verdict.checked["convictions"] == 1
+    assert {fault.peer for fault in verdict.faults if fault.proven} == {ATTACKER}
     assert ATTACKER not in verdict.rounds[-1].accepted

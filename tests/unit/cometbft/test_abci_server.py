@@ -90,7 +90,7 @@ def test_the_decoder_raises_only_decode_errors(data: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "head", [b"\xff\xff\xff\x7f", b"\xff\xff\xff\xff\x01", b"\x80\x80\x80\x80", b"\x81\x80\x80\x02"]
+    "head", [b"\xff\xff\xff\x7f", b"\xff\xff\xff\xff\x01", b"\x80\x80\x80\x80", b"\x81\x80\x80\x08"]
 )
 def test_an_oversized_length_is_rejected_before_its_body(head: bytes) -> None:
     with pytest.raises(DecodeError):
@@ -103,6 +103,12 @@ def test_the_largest_message_is_accepted() -> None:
     assert list(frames.feed(data[:-1])) == []
     (found,) = frames.feed(data[-1:])
     assert pb.Request.FromString(found) == body
+
+
+def test_the_largest_snapshot_chunk_that_cometbft_passes_on_is_accepted() -> None:
+    chunk = pb.RequestApplySnapshotChunk(chunk=bytes(16_000_000))  # statesync.chunkMsgSize
+    (found,) = DelimitedDecoder().feed(encode_delimited(pb.Request(apply_snapshot_chunk=chunk)))
+    assert pb.Request.FromString(found).apply_snapshot_chunk == chunk
 
 
 # One connection

@@ -22,9 +22,11 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import apply_validator_updates
 from torchbft.protocols.cometbft.evidence import double_vote_evidence
 from torchbft.protocols.cometbft.messages import (
+    AccusedValidator,
     ChainRecord,
     CometValidator,
     DuplicateVote,
+    LightClientAttack,
     address_of,
     decode_record,
 )
@@ -390,6 +392,29 @@ def test_invalid_evidence_that_a_quorum_signed_is_found(
     findings, replay = verified(run, builder)
     assert any("evidence in block 6" in p.what and expected in p.what for p in findings.problems)
     assert replay.convicted == set()
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, ""),
+        ({"total_power": 30}, "wrong voting power"),
+        ({"common_height": 6}, "a future height"),
+        ({"accused": (AccusedValidator(bytes(32), 10, 0),)}, "not a validator"),
+    ],
+)
+def test_a_light_client_attack_convicts_its_signers_only_if_it_fits_the_chain(
+    ordered_run: Ordered, change: dict[str, Any], expected: str
+) -> None:
+    run = ordered_run[0]
+    builder, _ = chain_prefix(run, 5)
+    names = {"peer-c", "peer-d"}
+    accused = tuple(AccusedValidator(run.voting[name].public, 10, -1) for name in sorted(names))
+    attack = LightClientAttack(b"false block", 3, accused, 40, builder.records[2].header.time)
+    builder.block(blocks_of(run)[5], evidence=[dataclasses.replace(attack, **change)])
+    findings, replay = verified(run, builder)
+    assert [expected in p.what for p in findings.problems] == [True] * bool(expected)
+    assert replay.convicted == (set() if expected else names)
 
 
 def test_a_log_that_continues_from_a_different_block_is_found(ordered_run: Ordered) -> None:

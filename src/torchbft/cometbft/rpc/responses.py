@@ -19,8 +19,11 @@ import msgspec
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import decode, encode
+from torchbft.protocols.cometbft.hashes import ED25519_FIELD, light_block_bytes, validator_bytes
 from torchbft.protocols.cometbft.messages import (
     MAX_RECORD_BYTES,
+    AccusedValidator,
+    BlockEvidence,
     BlockHeader,
     BlockId,
     ChainRecord,
@@ -29,6 +32,7 @@ from torchbft.protocols.cometbft.messages import (
     Commit,
     CommitSig,
     DuplicateVote,
+    LightClientAttack,
     Timestamp,
     decode_record,
 )
@@ -37,8 +41,18 @@ _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?Z", re.ASCI
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ED25519 = "tendermint/PubKeyEd25519"
 DUPLICATE_VOTE = "tendermint/DuplicateVoteEvidence"
+LIGHT_CLIENT_ATTACK = "tendermint/LightClientAttackEvidence"
+KEY_FIELDS = {
+    ED25519: ED25519_FIELD,
+    "tendermint/PubKeySecp256k1": 2,
+    "cometbft/PubKeyBls12_381": 3,
+    "cometbft/PubKeyMlDsa65": 4,
+    "tendermint/PubKeySecp256k1eth": 5,
+}
+"""The protobuf field of each key type. A false block's made-up validators can have any of them."""
 
 _Number = Annotated[str, msgspec.Meta(pattern=r"^\d{1,19}\Z")]
+_AnyInteger = Annotated[str, msgspec.Meta(pattern=r"^-?\d{1,20}\Z")]
 _Byte = Annotated[int, msgspec.Meta(ge=0, le=255)]
 _Int32 = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 
@@ -59,7 +73,7 @@ class _BlockId(_Json, frozen=True):
 
 class _Version(_Json, frozen=True):
     block: _Number
-    app: _Number = "0"
+    app: _AnyInteger = "0"
 
 
 class _Header(_Json, frozen=True):
@@ -157,6 +171,29 @@ class _Validator(_Json, frozen=True):
     voting_power: _Number
 
 
+class _FullValidator(_Validator, frozen=True):
+    address: str
+    proposer_priority: _AnyInteger
+
+
+class _ValidatorSet(_Json, frozen=True):
+    validators: tuple[_FullValidator, ...]
+    proposer: _FullValidator
+
+
+class _LightBlock(_Json, frozen=True):
+    signed_header: _SignedHeader
+    validator_set: _ValidatorSet
+
+
+class _LightClientAttack(_Json, frozen=True):
+    ConflictingBlock: _LightBlock
+    CommonHeight: _Number
+    ByzantineValidators: tuple[_FullValidator, ...] | None
+    TotalVotingPower: _Number
+    Timestamp: str
+
+
 class _ValidatorsResult(_Json, frozen=True):
     block_height: _Number
     validators: tuple[_Validator, ...]
@@ -241,8 +278,11 @@ def _header(raw: _Header) -> BlockHeader:
 
 
 def _commit(raw: _Commit | None) -> Commit | None:
-    """Convert a commit. The first block's empty ``last_commit`` becomes None."""
-    id_ = _block_id(raw.block_id) if raw else None
+    """Convert a commit. The first block's ``last_commit``, which has no votes, becomes None.
+
+    Its proposer may put any round and block id there, because no hash covers them.
+    """
+    id_ = _block_id(raw.block_id) if raw and raw.signatures else None
     if raw is None or id_ is None:
         return None
     signatures = [
@@ -272,13 +312,56 @@ def _vote(raw: _Vote) -> CometVote:
     )
 
 
-def _evidence(raw: _Evidence) -> DuplicateVote:
-    if raw.type != DUPLICATE_VOTE:
-        raise DecodeError(
-            f"evidence of type {raw.type[:60]!r} cannot be recorded",
-            code="unsupported-evidence",
-            hint="this needs more than f Byzantine validators; ask the members what happened",
+def _unsupported(what: str) -> DecodeError:
+    return DecodeError(
+        f"evidence {what} cannot be recorded",
+        code="unsupported-evidence",
+        hint="check that all members run CometBFT v0.40, and that no retired voting keys leaked",
+    )
+
+
+def _validator_bytes(raw: _FullValidator) -> bytes:
+    if raw.pub_key.type not in KEY_FIELDS:
+        raise _unsupported(f"with a key of type {raw.pub_key.type[:60]!r}")
+    return validator_bytes(
+        _hex(raw.address),
+        KEY_FIELDS[raw.pub_key.type],
+        _base64(raw.pub_key.value),
+        int(raw.voting_power),
+        int(raw.proposer_priority),
+    )
+
+
+def _light_client_attack(raw: _LightClientAttack) -> LightClientAttack:
+    """Convert the evidence. Its false block need not be within the bounds of a real one."""
+    signed, members = raw.ConflictingBlock.signed_header, raw.ConflictingBlock.validator_set
+    commit = _commit(signed.commit)
+    if signed.header is None or commit is None:
+        raise DecodeError("evidence of a light client attack lacks its header or commit")
+    if "\ufffd" in signed.header.chain_id:  # the JSON encoder has replaced the original bytes
+        raise _unsupported("with a chain id that is not UTF-8")
+    validators = [_validator_bytes(one) for one in members.validators]
+    proposer = _validator_bytes(members.proposer)
+    accused = (
+        AccusedValidator(
+            _base64(one.pub_key.value), int(one.voting_power), int(one.proposer_priority)
         )
+        for one in raw.ByzantineValidators or ()
+    )
+    return LightClientAttack(
+        light_block_bytes(_header(signed.header), commit, validators, proposer),
+        int(raw.CommonHeight),
+        tuple(accused),
+        int(raw.TotalVotingPower),
+        parse_time(raw.Timestamp),
+    )
+
+
+def _evidence(raw: _Evidence) -> BlockEvidence:
+    if raw.type == LIGHT_CLIENT_ATTACK:
+        return _light_client_attack(_convert(raw.value, _LightClientAttack))
+    if raw.type != DUPLICATE_VOTE:
+        raise _unsupported(f"of type {raw.type[:60]!r}")
     votes = _convert(raw.value, _DuplicateVote)
     return DuplicateVote(
         _vote(votes.vote_a),
@@ -346,15 +429,15 @@ def parse_record(
     raw = _convert(block, _BlockResult).block
     if commit is None:
         raise DecodeError(f"CometBFT has no commit for block {raw.header.height}")
-    record = ChainRecord(
-        _header(raw.header),
-        tuple(_base64(tx) for tx in raw.data.txs or ()),
-        tuple(_evidence(one) for one in raw.evidence.evidence or ()),
-        _commit(raw.last_commit),
-        commit,
-        validators,
-    )
     try:
+        record = ChainRecord(
+            _header(raw.header),
+            tuple(_base64(tx) for tx in raw.data.txs or ()),
+            tuple(_evidence(one) for one in raw.evidence.evidence or ()),
+            _commit(raw.last_commit),
+            commit,
+            validators,
+        )
         data = encode(record)
     except (UnicodeError, OverflowError) as error:
         raise DecodeError(f"block {raw.header.height} cannot be encoded: {error}") from None

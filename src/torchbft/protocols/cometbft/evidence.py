@@ -5,7 +5,8 @@ different blocks, where nil counts as a block. Timestamps are ignored, because a
 that restarts may sign the same vote again with a new time.
 
 Amnesia attacks (votes in different rounds) and lunatic attacks (an invalid header signed by a third
-of the power) leave no two signatures in one slot, so they convict no one here.
+of the power) leave no two signatures in one slot, so the ledger bans no one for them. The verifier
+still names the signers in a block's ``LightClientAttack``.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from torchbft.protocols.cometbft.messages import (
     CometVote,
     Commit,
     DuplicateVote,
+    LightClientAttack,
     SignedMsgType,
     address_of,
 )
@@ -105,6 +107,19 @@ def duplicate_vote_error(duplicate: DuplicateVote, at: ChainRecord) -> str | Non
     return None if exact else "wrong voting power or time"
 
 
+def light_client_attack_error(attack: LightClientAttack, at: ChainRecord) -> str | None:
+    """Return why a block's light client attack does not fit the chain, or None.
+
+    ``at`` is the verified record at the common height. The signatures on the false block are not
+    checked again: the quorum that signed the block with this evidence vouches for them.
+    """
+    powers = {v.public: v.power for v in at.validators}
+    if any(powers.get(one.public) != one.power for one in attack.accused):
+        return "an accused key was not a validator with that power"
+    exact = (attack.total_power, attack.time) == (sum(powers.values()), at.header.time)
+    return None if exact else "wrong voting power or time"
+
+
 def evidence_in(record: ChainRecord, names: Mapping[bytes, PeerId]) -> list[Evidence]:
     """Convert a block's double votes to ``Evidence``, for the members in ``names`` (by address).
 
@@ -114,7 +129,7 @@ def evidence_in(record: ChainRecord, names: Mapping[bytes, PeerId]) -> list[Evid
         double_vote_evidence(
             record.header.chain_id, names[one.first.address], one.first, one.second
         )
-        for one in record.evidence
+        for one in record.double_votes
         if one.first.address in names
     ]
 
@@ -126,7 +141,7 @@ def misbehaviour_in(record: ChainRecord, keys: Mapping[bytes, bytes]) -> tuple[M
     """
     return tuple(
         Misbehaviour(keys[one.first.address], Height(one.first.height))
-        for one in record.evidence
+        for one in record.double_votes
         if one.first.address in keys
     )
 

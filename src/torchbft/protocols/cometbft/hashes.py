@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from torchbft.primitives.abci import TxResult
 from torchbft.protocols.cometbft.messages import (
+    BlockEvidence,
     BlockHeader,
     BlockId,
     CometValidator,
@@ -21,12 +22,16 @@ from torchbft.protocols.cometbft.messages import (
     Commit,
     CommitSig,
     DuplicateVote,
+    LightClientAttack,
     SignedMsgType,
     Timestamp,
+    address_of,
 )
 from torchbft.protocols.cometbft.varint import encode_varint
 
 _VARINT, _FIXED64, _LENGTH = 0, 1, 2
+ED25519_FIELD = 1
+"""The field of an Ed25519 key in the ``PublicKey`` message."""
 
 
 def _int(field: int, number: int) -> bytes:
@@ -69,6 +74,21 @@ def _block_id(id_: BlockId | None) -> bytes:
     return _bytes(1, id_.hash) + _message(2, _int(1, id_.parts) + _bytes(2, id_.parts_hash))
 
 
+def _byte_fields(header: BlockHeader) -> tuple[bytes, ...]:
+    """Return fields 6 to 14 of a header."""
+    return (
+        header.last_commit_hash,
+        header.data_hash,
+        header.validators_hash,
+        header.next_validators_hash,
+        header.consensus_hash,
+        header.app_hash,
+        header.last_results_hash,
+        header.evidence_hash,
+        header.proposer,
+    )
+
+
 def header_hash(header: BlockHeader) -> bytes:
     """Return the block hash: the Merkle root of the protobuf-encoded header fields."""
     h = header
@@ -79,15 +99,7 @@ def header_hash(header: BlockHeader) -> bytes:
             _int(1, h.height),
             _timestamp(h.time),
             _block_id(h.last_block_id),
-            _bytes(1, h.last_commit_hash),
-            _bytes(1, h.data_hash),
-            _bytes(1, h.validators_hash),
-            _bytes(1, h.next_validators_hash),
-            _bytes(1, h.consensus_hash),
-            _bytes(1, h.app_hash),
-            _bytes(1, h.last_results_hash),
-            _bytes(1, h.evidence_hash),
-            _bytes(1, h.proposer),
+            *(_bytes(1, body) for body in _byte_fields(h)),
         ]
     )
 
@@ -116,9 +128,57 @@ def data_hash(txs: Sequence[bytes]) -> bytes:
     return merkle_root([hashlib.sha256(tx).digest() for tx in txs])
 
 
-def evidence_hash(evidence: Sequence[DuplicateVote]) -> bytes:
+def evidence_hash(evidence: Sequence[BlockEvidence]) -> bytes:
     """Return the hash of a block's evidence."""
-    return merkle_root([_duplicate(one) for one in evidence])
+    return merkle_root(
+        [_duplicate(one) if isinstance(one, DuplicateVote) else _attack(one) for one in evidence]
+    )
+
+
+def _attack(evidence: LightClientAttack) -> bytes:
+    accused = (
+        validator_bytes(address_of(one.public), ED25519_FIELD, one.public, one.power, one.priority)
+        for one in evidence.accused
+    )
+    return (
+        _message(1, evidence.conflicting_block)
+        + _int(2, evidence.common_height)
+        + b"".join(_message(3, one) for one in accused)
+        + _int(4, evidence.total_power)
+        + _message(5, _timestamp(evidence.time))
+    )
+
+
+def validator_bytes(address: bytes, key_field: int, key: bytes, power: int, priority: int) -> bytes:
+    """Encode a ``Validator``. ``key_field`` selects the key type in the ``PublicKey`` message."""
+    public = _message(key_field, key)
+    return _bytes(1, address) + _message(2, public) + _int(3, power) + _int(4, priority)
+
+
+def light_block_bytes(
+    header: BlockHeader, commit: Commit, validators: Sequence[bytes], proposer: bytes
+) -> bytes:
+    """Encode a ``LightBlock``, given the ``validator_bytes`` of its validators and proposer."""
+    votes = (
+        _int(1, commit.height)
+        + _int(2, commit.round)
+        + _message(3, _block_id(commit.block_id))
+        + b"".join(_message(4, _commit_sig(one)) for one in commit.signatures)
+    )
+    signed_header = _message(1, _header(header)) + _message(2, votes)
+    validator_set = b"".join(_message(1, one) for one in validators) + _message(2, proposer)
+    return _message(1, signed_header) + _message(2, validator_set)
+
+
+def _header(header: BlockHeader) -> bytes:
+    return (
+        _message(1, _int(1, header.block_version) + _int(2, header.app_version))
+        + _bytes(2, header.chain_id.encode())
+        + _int(3, header.height)
+        + _message(4, _timestamp(header.time))
+        + _message(5, _block_id(header.last_block_id))
+        + b"".join(_bytes(field, body) for field, body in enumerate(_byte_fields(header), 6))
+    )
 
 
 def _duplicate(evidence: DuplicateVote) -> bytes:

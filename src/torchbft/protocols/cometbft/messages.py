@@ -4,12 +4,16 @@ Every field is covered by a hash or a signature, so no byte of a record can chan
 Fields of CometBFT's RPC responses that are not covered, such as proposer priorities and sizes, are
 omitted.
 
+No bound here may be tighter than what CometBFT can finalize, or one block would stop every chain
+log. ``docs/decisions/0008-cometbft-verified-offline.md`` compares them.
+
 Reference: the data structures of the CometBFT v0.40.0 specification, and its protobuf types.
 """
 
 from __future__ import annotations
 
 import hashlib
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Annotated
 
@@ -27,7 +31,11 @@ MAX_RECORD_BYTES = 8 * 1024 * 1024
 for a larger block limit.
 """
 MAX_TXS = 16_384
+"""More than fit in 1 MiB, since validators accept only transactions with a 64-byte signature."""
 MAX_EVIDENCE = 1024
+"""More than fit in the 64 KiB of evidence that a block may have."""
+MAX_UNVERIFIED_SIGNATURE = 3309
+"""CometBFT's ``types.MaxSignatureSize``, which is the size of an ML-DSA-65 signature."""
 MAX_POWER = 2**60
 """CometBFT's limit on the total voting power: 2^63 / 8."""
 FIRST_SECOND, LAST_SECOND = -62_135_596_800, 253_402_300_799
@@ -37,6 +45,7 @@ Address = Annotated[bytes, msgspec.Meta(min_length=ADDRESS_BYTES, max_length=ADD
 ChainId = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_CHAIN_ID)]
 Power = Annotated[int, msgspec.Meta(ge=1, le=MAX_POWER)]
 Signature = Annotated[bytes, msgspec.Meta(max_length=64)]
+"""A signature that CometBFT has verified against an Ed25519 key."""
 AppHash = Annotated[bytes, msgspec.Meta(max_length=64)]
 """CometBFT leaves the length to the application. torchbft uses 32 bytes."""
 
@@ -138,8 +147,8 @@ class CometValidator(Wire, frozen=True):
 class CometVote(Wire, frozen=True):
     """A signed vote as it appears in evidence.
 
-    ``index`` and the extension fields are not signed. They are kept because the evidence hash
-    covers them.
+    ``index`` and the extension fields are not signed, and CometBFT accepts any content in them,
+    even with vote extensions disabled. They are kept because the evidence hash covers them.
     """
 
     kind: Annotated[int, msgspec.Meta(ge=1, le=2)]
@@ -151,14 +160,13 @@ class CometVote(Wire, frozen=True):
     index: Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
     signature: Signature
     extension: bytes = b""
-    extension_signature: Signature = b""
+    extension_signature: Annotated[bytes, msgspec.Meta(max_length=MAX_UNVERIFIED_SIGNATURE)] = b""
 
 
 class DuplicateVote(Wire, frozen=True):
     """Evidence in a block: two votes by one key in one slot.
 
-    The powers and ``time`` are those at the votes' height. CometBFT's other kind of evidence, a
-    light client attack, requires more than f Byzantine validators and cannot be represented.
+    The powers and ``time`` are those at the votes' height.
     """
 
     first: CometVote
@@ -166,6 +174,36 @@ class DuplicateVote(Wire, frozen=True):
     total_power: Count
     power: Count
     time: Timestamp
+
+
+class AccusedValidator(Wire, frozen=True):
+    """A signer of a false block. ``priority`` is arbitrary, but the evidence hash covers it."""
+
+    public: Bytes32
+    power: Power
+    priority: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+@dataclass(frozen=True, slots=True)
+class LightClientAttack:
+    """Evidence in a block: over a third of the power at ``common_height`` signed a false block.
+
+    The keys may have been retired since, so this can happen while at most f validators are
+    Byzantine. It is encoded as a map, which distinguishes it from a ``DuplicateVote``.
+
+    Attributes:
+        conflicting_block: The false block, as a protobuf ``LightBlock``. It is only hashed.
+        accused: Its signers, as determined by each CometBFT that voted for the evidence.
+    """
+
+    conflicting_block: bytes
+    common_height: Count
+    accused: Annotated[tuple[AccusedValidator, ...], msgspec.Meta(max_length=MAX_EVIDENCE)]
+    total_power: Count
+    time: Timestamp
+
+
+BlockEvidence = DuplicateVote | LightClientAttack
 
 
 class ChainRecord(Wire, frozen=True):
@@ -178,12 +216,17 @@ class ChainRecord(Wire, frozen=True):
 
     header: BlockHeader
     txs: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MAX_TXS)]
-    evidence: Annotated[tuple[DuplicateVote, ...], msgspec.Meta(max_length=MAX_EVIDENCE)]
+    evidence: Annotated[tuple[BlockEvidence, ...], msgspec.Meta(max_length=MAX_EVIDENCE)]
     last_commit: Commit | None
     commit: Commit
     validators: Annotated[
         tuple[CometValidator, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)
     ]
+
+    @property
+    def double_votes(self) -> list[DuplicateVote]:
+        """The duplicate votes among the block's evidence."""
+        return [one for one in self.evidence if isinstance(one, DuplicateVote)]
 
 
 def decode_record(data: bytes) -> ChainRecord:
