@@ -57,7 +57,7 @@ def main() -> None:
     rank, address, redundancy = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
     served, server = KINDS[sys.argv[4]](), None
     if rank == BYZANTINE and redundancy:
-        serving.embed = lambda model, tokens: 3 * torch.ones(tokens.shape[1], 64)  # type: ignore[assignment]
+        serving.embed = lambda model, tokens, head: 3 * torch.ones(tokens.shape[1], 64)  # type: ignore[assignment]
         serving.TextGenerator.generate = lambda *given: "eeeee"  # type: ignore[method-assign]
     elif rank == BYZANTINE:
         serving.parallelize = partial(serving.parallelize, lies={BYZANTINE: tamper})  # type: ignore[assignment]

@@ -40,6 +40,7 @@ def serve(
 
     Answers are correct as long as fewer than a third of the peers are Byzantine. The endpoints
     POST /v1/embeddings and POST /v1/completions (with optional streaming) follow the OpenAI API.
+    A sentence-transformers model keeps its pooling, layers, length limit and prompts.
     Without --rank, all peers run on this machine. Press Ctrl-C to stop.
 
     Example: torchbft serve ./all-MiniLM-L6-v2 --peers 4

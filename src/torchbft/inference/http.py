@@ -44,9 +44,13 @@ Texts = list[str]
 
 
 class EmbeddingsRequest(msgspec.Struct):
-    """The body of an embeddings request. Other fields of the OpenAI API are ignored."""
+    """The body of an embeddings request. Other fields of the OpenAI API are ignored.
+
+    ``prompt_name`` extends that API. It selects a prompt of a sentence-transformers model.
+    """
 
     input: str | Annotated[Texts, msgspec.Meta(min_length=1, max_length=MAX_TEXTS)]
+    prompt_name: str | None = None
 
 
 class CompletionRequest(msgspec.Struct):
@@ -83,12 +87,14 @@ class Job:
         length: The number of tokens to generate, or 0 for embeddings.
         answer: Set by the serving rank.
         pieces: The text as it is generated, followed by None.
+        prompt_name: The model's prompt for the texts to embed, or None for its default.
     """
 
     texts: Texts
     length: int = 0
     answer: Future[InferenceResult] = field(default_factory=Future)
     pieces: queue.SimpleQueue[str | None] = field(default_factory=queue.SimpleQueue)
+    prompt_name: str | None = None
 
     def __post_init__(self) -> None:
         self.answer.add_done_callback(lambda _: self.pieces.put(None))
@@ -150,7 +156,8 @@ class _Handler(BaseHTTPRequestHandler):
             request = self._read()
             if isinstance(request, EmbeddingsRequest):
                 texts = [request.input] if isinstance(request.input, str) else request.input
-                self._reply(200, self._embeddings(self.server.submit(Job(texts)).result()))
+                job = self.server.submit(Job(texts, prompt_name=request.prompt_name))
+                self._reply(200, self._embeddings(job.result()))
                 return
             job = self.server.submit(Job([request.prompt], request.max_tokens))
             if request.stream:

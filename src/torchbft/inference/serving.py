@@ -36,6 +36,14 @@ from torchbft.inference.http import (
     Texts,
 )
 from torchbft.inference.redundant import vote_among_ranks
+from torchbft.inference.sentence_modules import (
+    NORMALIZED_MEAN,
+    POOLED,
+    PROMPT,
+    EmbeddingHead,
+    SentenceModules,
+    read_modules,
+)
 from torchbft.inference.tensor_parallel.module import parallelize
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import ConfigError, HaltError, UserCodeError
@@ -49,10 +57,10 @@ HEARTBEAT_SECONDS = 5.0
 """How often an idle rank 0 broadcasts, to stay within the group's 30-second timeout."""
 
 MAX_TEXT_TOKENS = 512
-"""Tokens per text; longer texts are truncated.
+"""Tokens per text in a request of ``MAX_TEXTS``, and the truncation of a plain encoder.
 
-This also bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in
-MiniLM.
+This bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in MiniLM.
+Fewer texts may be longer, up to the same cost and ``MAX_PASS_TOKENS`` each.
 """
 
 MAX_PASS_TOKENS = 4096
@@ -67,36 +75,79 @@ STOP, HEARTBEAT = [-1, 0, 0], [0, 0, 0]
 
 @dataclass
 class TextEncoder:
-    """Embeds a text as the normalized mean of a model's last hidden states.
+    """Embeds a text from a model's last hidden states.
 
     Attributes:
         model: A ``transformers`` encoder.
         tokenizer: Its tokenizer.
         heads: The number of attention heads, or 0 to read it from the model's config.
+        modules: The settings of a sentence-transformers model. Without them, an embedding is the
+            normalized mean of the hidden states.
     """
 
     model: nn.Module
     tokenizer: Any
     heads: int = 0
+    modules: SentenceModules | None = None
     path: ClassVar = EMBEDDINGS
 
     @staticmethod
     def load(folder: Path) -> TextEncoder:
-        """Load a ``save_pretrained`` directory. Raises as ``check_model_directory`` does."""
-        check_model_directory(folder)
+        """Load a directory of sentence-transformers or of ``save_pretrained``.
+
+        Raises as ``check_model_directory`` does.
+        """
+        modules = check_model_directory(folder)
         import transformers
+        from tokenizers import normalizers
 
+        folder = modules.transformer if modules else folder
         model = transformers.AutoModel.from_pretrained(folder, local_files_only=True)
-        tokenizer = transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True)
-        return TextEncoder(model.float().eval(), tokenizer)
+        tokenizer: Any = transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True)
+        if modules and modules.lower_case:  # unlike str.lower, this leaves special tokens intact
+            backend = tokenizer.backend_tokenizer
+            rest = [] if backend.normalizer is None else [backend.normalizer]
+            backend.normalizer = normalizers.Sequence([normalizers.Lowercase(), *rest])
+        return TextEncoder(model.float().eval(), tokenizer, modules=modules)
 
-    def tokens(self, texts: Texts) -> Tensor:
-        """Return ids and attention mask as int64 (2, B, T), truncated to the model's context."""
-        positions = getattr(self.model.config, "max_position_embeddings", MAX_TEXT_TOKENS)
-        limit = getattr(self.tokenizer, "model_max_length", MAX_TEXT_TOKENS)
-        options = {"truncation": True, "max_length": min(MAX_TEXT_TOKENS, positions, limit)}
+    @property
+    def head(self) -> EmbeddingHead:
+        """Turns hidden states into embeddings."""
+        return self.modules.head if self.modules else NORMALIZED_MEAN
+
+    @property
+    def max_tokens(self) -> int:
+        """The length to which a text is truncated."""
+        if self.modules and self.modules.max_tokens:
+            return self.modules.max_tokens
+        # One token too many gets a long text rejected, where truncating it would change the result.
+        most = MAX_PASS_TOKENS + 1 if self.modules else MAX_TEXT_TOKENS
+        positions = getattr(self.model.config, "max_position_embeddings", -1)
+        limit: int = getattr(self.tokenizer, "model_max_length", most)
+        return min(most, limit, positions if positions > 0 else most)
+
+    def tokens(self, texts: Texts, prompt_name: str | None = None) -> Tensor:
+        """Return ids and mask as int64 (2, B, T), with the named or default prompt prepended.
+
+        Raises:
+            ValueError: The model has no such prompt.
+        """
+        prompts = self.modules.prompts if self.modules else {}
+        if prompt_name is not None and prompt_name not in prompts:
+            raise ValueError(f"prompt_name must be one of {sorted(prompts)}, got {prompt_name!r}")
+        prompt = self.modules.default_prompt if self.modules else ""
+        prompt = prompt if prompt_name is None else prompts[prompt_name]
+        ids_BT, mask_BT = self._encode([prompt + text for text in texts])
+        if prompt and self.modules and not self.modules.pools_prompt:
+            (prompt_T,), _ = self._encode([prompt])
+            length = len(prompt_T) - (int(prompt_T[-1]) in self.tokenizer.all_special_ids)
+            mask_BT = mask_BT * torch.where(mask_BT.cumsum(1) <= length, PROMPT, POOLED)
+        return torch.stack([ids_BT, mask_BT])
+
+    def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
+        options = {"truncation": True, "max_length": self.max_tokens}
         encoded = self.tokenizer(texts, padding=True, return_tensors="pt", **options)
-        return torch.stack([encoded["input_ids"], encoded["attention_mask"]])
+        return encoded["input_ids"], encoded["attention_mask"]
 
 
 @dataclass
@@ -166,8 +217,12 @@ class TextGenerator:
         return text
 
 
-def check_model_directory(folder: Path) -> None:
-    """Raise ConfigError unless ``transformers`` is installed and ``folder`` holds a model."""
+def check_model_directory(folder: Path) -> SentenceModules | None:
+    """Check that ``folder`` can be served, and return its sentence-transformers modules if any.
+
+    Raises:
+        ConfigError: ``transformers`` is not installed, or the model is missing or not supported.
+    """
     try:
         import transformers  # noqa: F401
     except ImportError:
@@ -176,30 +231,40 @@ def check_model_directory(folder: Path) -> None:
             hint="pip install transformers",
             code="missing-dependency",
         ) from None
-    if not (folder / "config.json").is_file():
-        raise ConfigError(f"no config.json in {folder}", where="serve", code="unusable-model")
+    modules = read_modules(folder)
+    transformer = modules.transformer if modules else folder
+    if not (transformer / "config.json").is_file():
+        raise ConfigError(f"no config.json in {transformer}", where="serve", code="unusable-model")
+    return modules
 
 
-def embed(model: Callable[..., Any], tokens: Tensor) -> Tensor:
-    """Map ids and mask (2, B, T) to unit vectors (B, E)."""
-    ids, mask = tokens
-    hidden = model(input_ids=ids, attention_mask=mask).last_hidden_state
-    weight = mask[..., None].to(hidden.dtype)
-    return nn.functional.normalize((hidden * weight).sum(1) / weight.sum(1).clamp(min=1.0))
+def embed(
+    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
+) -> Tensor:
+    """Map ids and mask (2, B, T) to embeddings (B, E)."""
+    ids_BT, mask_BT = tokens
+    output = model(input_ids=ids_BT, attention_mask=mask_BT.clamp(max=1))
+    embeddings_BE: Tensor = head(output.last_hidden_state, mask_BT)
+    return embeddings_BE
 
 
-def embed_in_parts(model: Callable[..., Any], tokens: Tensor) -> Tensor:
+def embed_in_parts(
+    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
+) -> Tensor:
     """Like ``embed``, with at most ``MAX_PASS_TOKENS`` tokens, or else one text, per pass."""
     texts = max(1, MAX_PASS_TOKENS // tokens.shape[2])
-    return torch.cat([embed(model, part) for part in torch.split(tokens, texts, 1)])
+    return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
 
 
 def request_shape(length: int, texts: int, tokens: int) -> tuple[int, int, int]:
     """Return the shape of a request's tokens. Raises HaltError if it exceeds the limits."""
-    if 0 <= length <= MAX_NEW_TOKENS and 0 < texts <= MAX_TEXTS and 0 < tokens <= MAX_TEXT_TOKENS:
+    fits = 0 < tokens <= MAX_PASS_TOKENS and texts * tokens**2 <= MAX_TEXTS * MAX_TEXT_TOKENS**2
+    if 0 <= length <= MAX_NEW_TOKENS and 0 < texts <= MAX_TEXTS and fits:
         return 2, texts, tokens
     raise HaltError(
-        f"{texts} texts of {tokens} tokens, with {length} to generate, exceed the limits",
+        f"{texts} texts of {tokens} tokens, with {length} to generate, exceed the limits:"
+        f" at most {MAX_PASS_TOKENS} tokens per text, and texts * tokens^2 of at most"
+        f" {MAX_TEXTS} * {MAX_TEXT_TOKENS}^2",
         code="request-too-large",
     )
 
@@ -228,7 +293,8 @@ class ServingRank:
         self._model = parallelize(served.model, heads=served.heads)
         self._width = 1
         if isinstance(served, TextEncoder):
-            self._width = embed(served.model, torch.ones(2, 1, 1, dtype=torch.int64)).shape[-1]
+            probe = torch.ones(2, 1, 1, dtype=torch.int64)
+            self._width = embed(served.model, probe, served.head).shape[-1]
 
     def follow(self) -> None:
         """Run a rank other than 0, until rank 0 stops.
@@ -274,7 +340,7 @@ class ServingRank:
     def _serve(self, job: Job) -> None:
         """Broadcast a job to the other ranks, and set its result or error."""
         try:
-            tokens = call_user_code(partial(self._served.tokens, job.texts))
+            tokens = call_user_code(partial(self._tokenize, job))
             request_shape(job.length, *tokens.shape[1:])
         except (UserCodeError, HaltError) as error:
             job.answer.set_exception(RequestError(400, f"cannot tokenize the input: {error}"))
@@ -289,6 +355,11 @@ class ServingRank:
             if not self._redundancy:
                 raise
 
+    def _tokenize(self, job: Job) -> Tensor:
+        if isinstance(self._served, TextEncoder):
+            return self._served.tokens(job.texts, job.prompt_name)
+        return self._served.tokens(job.texts)
+
     def _broadcast(self, tensor: Tensor) -> Tensor:
         """Overwrite ``tensor`` with rank 0's, and return it."""
         dist.broadcast(tensor, 0)
@@ -298,7 +369,7 @@ class ServingRank:
         self, tokens: Tensor, length: int, emit: Callable[[str], None] = lambda piece: None
     ) -> InferenceResult:
         """Compute one answer, by a vote or with tensor parallelism."""
-        input_tokens = int(tokens[1].sum())
+        input_tokens = int(tokens[1].count_nonzero())
         if self._redundancy:
             vote = self._vote(tokens, length)
             if length:
@@ -308,8 +379,10 @@ class ServingRank:
             by_rank = {names.index(name): reason for name, reason in excluded.items()}
             return InferenceResult(vote.answer, input_tokens, by_rank, vote.risk)
         model, served = self._model, self._served
-        compute: Callable[[], Tensor | str] = partial(embed_in_parts, model, tokens)
-        if isinstance(served, TextGenerator):
+        compute: Callable[[], Tensor | str]
+        if isinstance(served, TextEncoder):
+            compute = partial(embed_in_parts, model, tokens, served.head)
+        else:
             compute = partial(served.generate, model, tokens[0], length, self._broadcast, emit)
         return InferenceResult(call_user_code(compute), input_tokens, model.excluded)
 
@@ -328,7 +401,7 @@ class ServingRank:
     def _answer_locally(self, tokens: Tensor, length: int) -> Tensor | str:
         if isinstance(self._served, TextGenerator):
             return self._served.generate(self._served.model, tokens[0], length)
-        return embed(self._served.model, tokens)
+        return embed(self._served.model, tokens, self._served.head)
 
 
 def serve_rank(
