@@ -301,7 +301,7 @@ def run(
             "lost": lost_results(local, verdict)[:5],
             "rounds_counted": sum(not r.void for r in verdict.rounds),
             "rounds_void": sum(r.void for r in verdict.rounds),
-            "named": sorted(a.peer for a in view.accusations() if a.named),
+            "named": sorted({fault.peer for fault in verdict.faults if fault.proven}),
             "return_seconds_median": statistics.median(killer.recovery_seconds)
             if killer.recovery_seconds
             else None,

@@ -11,6 +11,7 @@ from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
+from torchbft.report.accusations import unverified_reports
 from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
 from torchbft.verify.findings import Verdict
 
@@ -116,13 +117,13 @@ def flagged_peers(
 ) -> dict[str, list[str]]:
     """Return the peers that are proven faulty (``named``), suspected and down-weighted.
 
-    An accusation counts only if at least f+1 honest peers recorded it.
+    Only the verifier proves a fault. A peer is suspected if at least f+1 honest peers recorded so.
     """
     threshold = min(FaultModel(len(view.members)).one_honest, len(honest))
-    confirmed = [a for a in view.accusations() if len({*a.accusers} & {*honest}) >= threshold]
-    proven = {a.peer for a in confirmed if a.named} | set(verdict.convicted)
+    confirmed = [a for a in unverified_reports(view) if len({*a.accusers} & {*honest}) >= threshold]
+    proven = {fault.peer for fault in verdict.faults if fault.proven} | set(verdict.convicted)
     down_weighted = []
-    for name, row in sorted(view.matrix().items()):
+    for name, row in sorted(view.with_verdict(verdict).matrix().items()):
         weights = [
             cell.relative_weight for cell in row.values() if cell.relative_weight is not None
         ]

@@ -10,8 +10,9 @@ import typer
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure, print_problems
+from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.run_view import load_run_view
+from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
 
 
 def report(
@@ -29,6 +30,9 @@ def report(
     With --json, the underlying data is printed as well. If verification fails, the report is
     still written and the exit code is 1.
 
+    Accusations come only from the verified ledger, so there are none with --no-verify. Whatever
+    comes from the peers' unsigned traces is labelled as such.
+
     Example: torchbft report ./run --out run.html
     """
     from torchbft.report.html import render
@@ -43,13 +47,21 @@ def report(
         page.unlink(missing_ok=True)
     page.write_text(render(view, verdict), encoding="utf-8")
     print_status(f"wrote {page}")
+    view = view.with_verdict(verdict)
     data = {
         "page": str(page),
         "ledger_verified": verdict.ok if verdict else None,
-        "ordering": consensus_stats(view),
+        "ordering": consensus_stats(view, verdict),
         "rounds": view.costs(),
         "matrix": view.matrix(),
-        "accusations": view.accusations(),
+        "accusations": ledger_accusations(verdict),
+        "unverified_reports": unverified_reports(view, verdict),
+        "model": verdict.model if verdict else None,
+        "sources": {
+            **dict.fromkeys(("ordering", "rounds", "unverified_reports"), UNSIGNED),
+            **dict.fromkeys(("accusations", "model"), LEDGER),
+            "matrix": view.source,
+        },
     }
     print_result(data, as_json=as_json, text=str(page))
     if verdict is not None and not verdict.ok:

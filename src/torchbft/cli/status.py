@@ -10,8 +10,11 @@ import typer
 
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.verify import describe_failure
+from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.run_view import PeerView, RunView, load_run_view
+from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
+from torchbft.verify.findings import Verdict
 
 
 def status(
@@ -24,33 +27,53 @@ def status(
     Prints the current phase, the quorum, each peer's loss and the outcome of each update. It only
     reads the run directory, so it is safe to use during a run. Exits with 3 if the run halted.
 
+    All of that comes from unsigned traces. If one claims that there is evidence against a peer,
+    the ledger is verified (except with --watch), and accusations are taken only from there.
+
     Example: torchbft status ./run --watch
     """
     from rich.console import Console
 
-    from torchbft.report.terminal import LiveView, render_status
+    from torchbft.report.terminal import UNSIGNED_NOTE, LiveView, render_status
 
     view = load_run_view(run_dir)
+    now = time.time()
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
     if as_json:
-        print_result(status_data(view, time.time()), as_json=True)
+        print_result(status_data(view, now, _check_claims(view)), as_json=True)
     elif watch:
+        print_status(f"note: progress is {UNSIGNED_NOTE}")
         live = LiveView(run_dir)
         view = live.run(lambda: live.view.end is not None)
     else:
-        console = Console()
+        console, verdict = Console(), _check_claims(view)
         width, ascii_only = console.width, console.options.ascii_only
-        console.print(render_status(view, now=time.time(), width=width, ascii_only=ascii_only))
+        console.print(
+            render_status(view, now=now, width=width, ascii_only=ascii_only, verdict=verdict)
+        )
     if view.end and view.end.status == "halted":
         raise typer.Exit(ExitCode.HALTED)
 
 
-def status_data(view: RunView, now: float) -> dict[str, Any]:
+def _check_claims(view: RunView) -> Verdict | None:
+    """Verify the ledger if a trace claims proof of a fault. Otherwise it is not worth the time."""
+    if not has_claim_of_proof(view):
+        return None
+    print_status("a trace claims that there is evidence against a peer; verifying the ledger")
+    from torchbft.verify.run import verify_ledger
+
+    verdict = verify_ledger(view.run_dir)
+    if not verdict.ok:
+        print_status(f"warning: the ledger is {describe_failure(verdict)}")
+    return verdict
+
+
+def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> dict[str, Any]:
     """Return the output of ``status --json`` at Unix time ``now``."""
     phase, waiting_for, deadline = view.current_phase()
     last_round = view.agreed(view.last_round)
-    return {
+    unsigned = {
         "phase": phase,
         "waiting_for": waiting_for,
         "seconds_left": None if deadline is None else max(0.0, deadline - now),
@@ -61,11 +84,17 @@ def status_data(view: RunView, now: float) -> dict[str, Any]:
         "votes": view.votes,
         "seen": view.active_peers(now),
         "last_round": last_round,
-        "ordering": consensus_stats(view),
-        "accusations": view.accusations(),
+        "ordering": consensus_stats(view, verdict),
+        "unverified_reports": unverified_reports(view, verdict),
         "end": view.end,
         "run_file_problem": view.spec_problem,
         "peers": {name: _peer_data(peer) for name, peer in view.peers.items()},
+    }
+    return {
+        **unsigned,
+        "ledger_verified": verdict.ok if verdict else None,
+        "accusations": ledger_accusations(verdict),
+        "sources": {**dict.fromkeys(unsigned, UNSIGNED), "accusations": LEDGER},
     }
 
 

@@ -19,6 +19,9 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
     certificates. Then it repeats the aggregation of each round and compares the resulting model
     root with the one that a quorum signed. Exits with 1 and prints the location of any problem.
 
+    It names the newest checkpoint that passed, with its member, round and root. If DIR has no
+    checkpoint, it says that only the ledger was verified.
+
     Rounds that cannot be replayed are listed: those that the members in DIR missed, and those
     pruned under the disk budget. Their signed roots are still checked. Anyone can fabricate a
     consistent run, so compare the printed run id with one that you got from a member.
@@ -35,6 +38,7 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
     if not verdict.ok and counts:
         print_status(f"checks that passed: {counts}")
+    last = verdict.last_signed
     data = {
         "ledger_verified": verdict.ok,
         "checked": verdict.checked,
@@ -43,8 +47,14 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         "problems": verdict.problems,
         "not_replayed": verdict.not_replayed,
         "pruned": verdict.pruned,
+        "model": verdict.model,
+        "signed_round": last.round if last else None,
+        "signed_root": last.root if last else "",
     }
-    text = f"verified: run {verdict.run_id}: {counts}" if verdict.ok else describe_failure(verdict)
+    text = describe_failure(verdict)
+    if verdict.ok:
+        what = "verified" if verdict.model else "verified the ledger only"
+        text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
     print_result(data, as_json=as_json, text=text)
     if not verdict.ok:
         raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
+from torchbft.report.accusations import ledger_accusations
 from torchbft.report.run_view import RunView, median
+from torchbft.verify.findings import Verdict
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +22,7 @@ class ConsensusStats:
         seconds_per_round: Consensus overhead of a round that counted, including payload transfer
             and aggregation.
         proposer_failures: Views whose leader did not get a block finalized in time.
-        evidence: Faults with evidence that a third party can verify.
+        evidence: Faults whose evidence the verifier checked; 0 if it did not run.
     """
 
     engine: str
@@ -32,8 +34,8 @@ class ConsensusStats:
     evidence: int
 
 
-def consensus_stats(view: RunView) -> ConsensusStats:
-    """Compute the statistics from the peers' traces."""
+def consensus_stats(view: RunView, verdict: Verdict | None = None) -> ConsensusStats:
+    """Compute the statistics from the peers' traces, and ``evidence`` from the verdict."""
     costs = view.measured_costs()
     block_times: dict[int, list[float]] = {}
     for peer in view.peers.values():
@@ -47,7 +49,7 @@ def consensus_stats(view: RunView) -> ConsensusStats:
         seconds_per_block=median(map(median, block_times.values())),
         seconds_per_round=median(cost.consensus for cost in costs),
         proposer_failures=_proposer_failures(view),
-        evidence=sum(accusation.named for accusation in view.accusations()),
+        evidence=sum(accusation.named for accusation in ledger_accusations(verdict)),
     )
 
 

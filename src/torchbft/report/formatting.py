@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from torchbft.primitives.evidence import ContributionOutcome as Outcome
-from torchbft.report.run_view import VOID, Accusation, Matrix, MatrixCell
+from torchbft.report.accusations import Accusation
+from torchbft.report.run_view import LEDGER, VOID, Matrix, MatrixCell
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +71,23 @@ def describe_cell(cell: MatrixCell) -> str:
     """Return a cell's outcome, reason, evidence and weight as one line."""
     parts = [cell_style(cell).label, cell.reason, cell.evidence and f"evidence: {cell.evidence}"]
     if cell.relative_weight is not None:
-        parts.append(f"relative weight {cell.relative_weight:.2f}")
+        note = "" if cell.weight_source == cell.source else " (unsigned)"
+        parts.append(f"relative weight {cell.relative_weight:.2f}{note}")
     return "; ".join(filter(None, parts))
 
 
 def accusation_label(accusation: Accusation) -> str:
-    """Return ``proven faulty``, ``suspected`` or ``absent``."""
+    """Return ``proven faulty``, ``suspected`` or ``absent``, or ``unverified`` for a trace's."""
+    if accusation.source != LEDGER:
+        return "unverified"
     return "proven faulty" if accusation.named else "absent" if accusation.absent else "suspected"
+
+
+def accusation_reason(accusation: Accusation) -> str:
+    """Return the reason of an accusation, or why an absent peer is not suspected."""
+    if not accusation.absent:
+        return accusation.reason
+    return "never contributed" if accusation.source == LEDGER else "never connected"
 
 
 def printable(text: str) -> str:

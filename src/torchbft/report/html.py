@@ -18,6 +18,7 @@ from markupsafe import Markup
 from torchbft._version import __version__
 from torchbft.primitives.faults import FaultModel
 from torchbft.report import formatting, summary
+from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
@@ -33,13 +34,15 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
 
     Args:
         view: The run's traces.
-        verdict: The result of offline verification, if it was run.
+        verdict: The result of offline verification, if it was run. Accusations come only from it,
+            and its rounds replace those of the traces.
 
     Example:
         >>> from pathlib import Path
         >>> render(RunView(Path("empty-run"), peers={})).splitlines()[0]
         '<!doctype html>'
     """
+    last_traced, view = view.last_round, view.with_verdict(verdict)
     matrix, costs = view.matrix(), view.costs()
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
     rule = view.spec.aggregation.rule if view.spec else view.started.rule if view.started else ""
@@ -53,13 +56,17 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         costs=costs,
         loss=median(evaluation.loss for evaluation in latest),
         accuracy=median(evaluation.accuracy for evaluation in latest),
-        accusations=view.accusations(),
+        is_verified=view.ledger is not None,
+        last_traced=last_traced,
+        accusations=ledger_accusations(verdict),
+        reports=unverified_reports(view, verdict),
+        unsigned_weights=summary.rounds_with_unsigned_weights(matrix),
         attackers=summary.demo_attackers(view),
         final_roots=summary.final_roots(view),
         tolerance=summary.fault_tolerance(view),
         signatures_needed=FaultModel(len(view.spec.members)).quorum if view.spec else 0,
         overhead=summary.consensus_overhead(view),
-        stats=consensus_stats(view),
+        stats=consensus_stats(view, verdict),
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,
@@ -81,6 +88,7 @@ def _environment() -> Environment:
     )
     environment.filters |= {
         "accusation_label": formatting.accusation_label,
+        "accusation_reason": formatting.accusation_reason,
         "bytes": formatting.format_bytes,
         "cell_style": formatting.cell_style,
         "describe_cell": formatting.describe_cell,

@@ -2,7 +2,8 @@
 
 Traces are not signed, and a Byzantine peer can write anything into its own. Facts that honest peers
 agree on, such as which updates were accepted, are therefore taken by plurality over all traces.
-Times and byte counts are medians over peers. For proof, use ``torchbft.verify``.
+Times and byte counts are medians over peers. None of that proves anything.
+``RunView.with_verdict`` replaces the rounds with those of the verified ledger.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -21,12 +22,12 @@ from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.telemetry import (
-    NOT_CONNECTED,
     VOTED_OUT,
     Accused,
     BlockFinalized,
     Certified,
     Evaluated,
+    Exclusion,
     Notice,
     PhaseTimed,
     RoundEnded,
@@ -35,12 +36,15 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
+from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run
 
 PHASES = ("train", "wait", "encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The phases of a round, in order. ``wait`` is the time until the slowest member has trained."""
 OVERHEAD_PHASES = PHASES[2:]
 """The phases that count as consensus overhead."""
+LEDGER, UNSIGNED = "ledger", "unsigned"
+"""Where a statement comes from: the verified ledger, or files that their holder can forge."""
 VOID = "void"
 """Outcome of a valid update in a round that did not count."""
 DOWN_WEIGHT_THRESHOLD = 0.5
@@ -84,6 +88,8 @@ class MatrixCell:
     Attributes:
         weight: The update's weight in the aggregate, or None if no trace recorded it.
         equal_share: The weight that a plain mean would give it: 1 / accepted updates.
+        source: Where the outcome comes from: ``LEDGER`` or ``UNSIGNED``.
+        weight_source: ``LEDGER`` only if the verifier repeated the round's aggregation.
     """
 
     outcome: str
@@ -91,6 +97,8 @@ class MatrixCell:
     evidence: str = ""
     weight: float | None = None
     equal_share: float = 0.0
+    source: str = UNSIGNED
+    weight_source: str = UNSIGNED
 
     @property
     def accepted(self) -> bool:
@@ -227,25 +235,6 @@ class RoundCost:
         return (self.sent_control + self.sent_payload) / self.steps
 
 
-@dataclass(frozen=True, slots=True)
-class Accusation:
-    """All accusations of one fault against one peer.
-
-    Attributes:
-        named: The fault is proven: at least f+1 traces report verifiable evidence of it.
-        accusers: The peers whose traces report the fault.
-        absent: The peer never connected and never contributed, so it is merely offline.
-    """
-
-    peer: str
-    fault: str
-    named: bool
-    rounds: tuple[int, ...]
-    accusers: tuple[str, ...]
-    reason: str
-    absent: bool = False
-
-
 @dataclass(slots=True)
 class RunView:
     """A run as recorded in its traces.
@@ -254,6 +243,7 @@ class RunView:
         spec: The run file, if it could be read.
         demo: The content of ``demo.json``, if the run is a demo.
         spec_problem: Why the run file cannot be trusted, or an empty string.
+        ledger: The verified rounds by number, or None if the rounds come from the traces.
     """
 
     run_dir: Path
@@ -261,7 +251,24 @@ class RunView:
     spec: RunSpec | None = None
     demo: dict[str, Any] = field(default_factory=dict)
     spec_problem: str = ""
+    ledger: dict[int, VerifiedRound] | None = None
     _agreed: dict[int, tuple[tuple[int, ...], RoundEnded]] = field(default_factory=dict)
+
+    def with_verdict(self, verdict: Verdict | None) -> RunView:
+        """Return a view whose rounds are exactly the verified ones, if any block was verified."""
+        if verdict is None or not verdict.checked.get("blocks"):
+            return self
+        return replace(self, ledger={ended.round: ended for ended in verdict.rounds}, _agreed={})
+
+    @property
+    def source(self) -> str:
+        """Where the rounds and their outcomes come from: ``LEDGER`` or ``UNSIGNED``."""
+        return UNSIGNED if self.ledger is None else LEDGER
+
+    def _round_numbers(self) -> set[int]:
+        if self.ledger is not None:
+            return set(self.ledger)
+        return {number for peer in self.peers.values() for number in peer.rounds}
 
     @property
     def started(self) -> RunStarted | None:
@@ -325,7 +332,7 @@ class RunView:
     @property
     def last_round(self) -> int:
         """The number of the latest recorded round, or -1."""
-        return max((r for peer in self.peers.values() for r in peer.rounds), default=-1)
+        return max(self._round_numbers(), default=-1)
 
     @property
     def total_rounds(self) -> int:
@@ -346,7 +353,8 @@ class RunView:
         if self.spec is None or self.spec.version == 1:
             return last + 1
         recorded = {n for peer in self.peers.values() for n, r in peer.rounds.items() if r.void}
-        void = sum(n <= last and bool((ended := self.agreed(n)) and ended.void) for n in recorded)
+        maybe = recorded.union(n for n, ended in (self.ledger or {}).items() if ended.void)
+        void = sum(n <= last and bool((ended := self.agreed(n)) and ended.void) for n in maybe)
         return min(last + 1 - void, self.total_rounds)
 
     def round_records(self, number: int) -> list[RoundEnded]:
@@ -354,7 +362,13 @@ class RunView:
         return [peer.rounds[number] for peer in self.peers.values() if number in peer.rounds]
 
     def agreed(self, number: int) -> RoundEnded | None:
-        """Return the record of a round that most traces agree on, or None if there is none."""
+        """Return a round as verified, or without a ledger as most traces record it, or None."""
+        if self.ledger is None:
+            return self._most_recorded(number)
+        verified = self.ledger.get(number)
+        return _round_record(verified, self._most_recorded(number)) if verified else None
+
+    def _most_recorded(self, number: int) -> RoundEnded | None:
         records = self.round_records(number)
         if not records:
             return None
@@ -367,14 +381,17 @@ class RunView:
 
     def rounds(self) -> list[RoundEnded]:
         """Return the ``agreed`` record of every round, in order."""
-        numbers = sorted({r for peer in self.peers.values() for r in peer.rounds})
-        return [ended for number in numbers if (ended := self.agreed(number))]
+        return [ended for number in sorted(self._round_numbers()) if (ended := self.agreed(number))]
 
     def matrix(self) -> Matrix:
         """Return the outcome of every member's update in every round."""
         cells: Matrix = {name: {} for name in self.members}
         for ended in self.rounds():
-            for name, cell in round_cells(ended, self.members_of(ended)).items():
+            row = round_cells(ended, self.members_of(ended))
+            if self.ledger is not None:
+                weights = LEDGER if self.ledger[ended.round].weights else UNSIGNED
+                row = {n: replace(c, source=LEDGER, weight_source=weights) for n, c in row.items()}
+            for name, cell in row.items():
                 cells.setdefault(name, {})[ended.round] = cell
         return cells
 
@@ -388,10 +405,9 @@ class RunView:
 
     def cost(self, number: int) -> RoundCost | None:
         """Return the time and traffic of one round, or None if no peer recorded it."""
-        ended = self.agreed(number)
-        if ended is None:
+        ended, records = self.agreed(number), self.round_records(number)
+        if ended is None or not records:
             return None
-        records = self.round_records(number)
         times = [peer.phases[number] for peer in self.peers.values() if number in peer.phases]
         names = [name for name in PHASES if any(name in each for each in times)]
         phases = {name: median(each.get(name, 0.0) for each in times) or 0.0 for name in names}
@@ -410,31 +426,11 @@ class RunView:
             phases=phases,
         )
 
-    def accusations(self) -> list[Accusation]:
-        """Return accusations grouped by peer and fault, ignoring the accused peer's own trace."""
-        groups: dict[tuple[str, str], list[tuple[str, Accused]]] = {}
-        for accuser, peer in self.peers.items():
-            for record in peer.accusations:
-                if record.peer != accuser:
-                    groups.setdefault((record.peer, record.fault), []).append((accuser, record))
-        result = []
-        for (name, fault), reports in sorted(groups.items()):
-            named = len({accuser for accuser, r in reports if r.named}) >= self._traces_needed
-            reason = _plurality(reports, lambda report: report[1].reason)[1].reason
-            rounds = tuple(sorted({record.round for _, record in reports}))
-            accusers = tuple(sorted({accuser for accuser, _ in reports}))
-            absent = not named and reason == NOT_CONNECTED and self._never_contributed(name)
-            result.append(Accusation(name, fault, named, rounds, accusers, reason, absent))
-        return result
-
-    def _never_contributed(self, name: str) -> bool:
-        cells = [round_cells(ended, self.members_of(ended)).get(name) for ended in self.rounds()]
-        return {cell.outcome for cell in cells if cell} <= {ContributionOutcome.ABSENT, VOID}
-
     @property
     def _traces_needed(self) -> int:
         """f+1 traces, so that one is honest, or all of them if the directory has fewer."""
-        return min(max(1, (self.started.f if self.started else 0) + 1), len(self.peers))
+        faults = self.faults_of(None)
+        return min(faults.f + 1 if faults else 1, len(self.peers))
 
     @property
     def end(self) -> RunEnded | None:
@@ -449,6 +445,38 @@ class RunView:
         if len(ends) < self._traces_needed and all(end.status != "finished" for end in ends):
             return None
         return _plurality(ends, lambda end: (end.status, end.root)) if ends else None
+
+
+def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEnded:
+    """Convert a verified round. Weights that were not recomputed are taken from ``traced``."""
+    exclusions = [
+        Exclusion(
+            result.peer,
+            result.outcome,
+            result.detail if result.outcome == ContributionOutcome.ABSTAINED else result.reason,
+            result.proof,
+        )
+        for result in verified.results
+        if result.outcome != ContributionOutcome.ACCEPTED
+    ]
+    exclusions += [
+        Exclusion(name, ContributionOutcome.REJECTED_BY_RULE, "norm-outlier", "rule")
+        for name in verified.norm_outliers
+    ]
+    weights = verified.weights or (traced.weights if traced else {})
+    return RoundEnded(
+        at=traced.at if traced else 0.0,
+        round=verified.round,
+        void=verified.void,
+        reason=verified.reason,
+        members=verified.members,
+        contributors=verified.contributors,
+        f=verified.f,
+        accepted=verified.accepted,
+        refusals=tuple(exclusions),
+        weights={name: weights[name] for name in verified.accepted if name in weights},
+        root=verified.root,
+    )
 
 
 def _consensus_fields(ended: RoundEnded) -> object:

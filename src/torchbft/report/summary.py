@@ -16,7 +16,7 @@ from torchbft.report.formatting import (
     format_percent,
     format_seconds,
 )
-from torchbft.report.run_view import OVERHEAD_PHASES, VOID, Matrix, RoundCost, RunView
+from torchbft.report.run_view import OVERHEAD_PHASES, UNSIGNED, VOID, Matrix, RoundCost, RunView
 from torchbft.tensors.aggregation import describe
 from torchbft.verify.findings import Verdict
 
@@ -171,6 +171,12 @@ def weight_stats(matrix: Matrix) -> Mapping[str, tuple[float, float, int, int]]:
     return stats
 
 
+def rounds_with_unsigned_weights(matrix: Matrix) -> set[int]:
+    """Return the rounds whose weights come from the traces and were not recomputed."""
+    cells = ((number, cell) for row in matrix.values() for number, cell in row.items())
+    return {n for n, cell in cells if cell.weight is not None and cell.weight_source == UNSIGNED}
+
+
 def rule_stages(rule: str) -> list[tuple[str, str]]:
     """Return the name and summary line of each stage of a rule, or nothing if it is unknown."""
     try:
@@ -187,7 +193,8 @@ def final_roots(view: RunView) -> tuple[int, set[str]] | None:
         return None
     ends = [peer.ended for peer in view.peers.values() if peer.ended]
     roots = {record.root for record in view.round_records(last.round)}
-    return last.round, roots | {end.root for end in ends if end.status == "finished"}
+    roots |= {end.root for end in ends if end.status == "finished"}
+    return (last.round, roots) if roots else None
 
 
 def demo_attackers(view: RunView) -> tuple[str, ...]:

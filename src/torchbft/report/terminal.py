@@ -19,12 +19,14 @@ from rich.text import Text
 
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.telemetry import RoundEnded
+from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.formatting import (
     DOWN_WEIGHTED,
     CellStyle,
     accusation_label,
+    accusation_reason,
     cell_style,
     format_percent,
     format_rounds,
@@ -33,12 +35,14 @@ from torchbft.report.formatting import (
     printable,
 )
 from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView, median
+from torchbft.verify.findings import Verdict
 
 REFRESH_SECONDS = 0.5
 """Rendering 7 peers and 200 rounds takes about 20 ms, so this costs 4 % of a core."""
 TREND_ROUNDS = 12
 MAX_FAULT_LINES = 8
 """Lines about accused and excluded peers. The HTML report lists all of them."""
+UNSIGNED_NOTE = "from unsigned traces; torchbft verify checks the ledger"
 _COLOURS = {"ok": "green", "low": "yellow", "warn": "magenta", "bad": "bold red"}
 _BARS = "▁▂▃▄▅▆▇█"
 _ASCII_BARS = "_.-=*#"
@@ -113,7 +117,13 @@ class LiveView:
 
 
 def render_status(
-    view: RunView, *, total: int = 0, now: float = 0.0, width: int = 100, ascii_only: bool = False
+    view: RunView,
+    *,
+    total: int = 0,
+    now: float = 0.0,
+    width: int = 100,
+    ascii_only: bool = False,
+    verdict: Verdict | None = None,
 ) -> RenderableType:
     """Return the full status display as a rich renderable.
 
@@ -123,9 +133,11 @@ def render_status(
         now: The current Unix time; 0 omits the timeout and the count of active peers.
         width: Terminal width in columns.
         ascii_only: Use ASCII glyphs.
+        verdict: The verified ledger. Without it, no peer is accused.
     """
     matrix = view.matrix()
-    faults = list(_fault_lines(view, matrix))[:MAX_FAULT_LINES]
+    faults = list(_fault_lines(view, matrix, verdict))[:MAX_FAULT_LINES]
+    accused = [_accusation_line(item) for item in ledger_accusations(verdict)]
     return Group(
         _headline(view, total or view.total_rounds, now),
         _quorum_line(view, now),
@@ -136,6 +148,8 @@ def render_status(
         _matrix_table(view, matrix, width, ascii_only),
         _legend_line(matrix, ascii_only),
         *([Text(""), *faults] if faults else []),
+        Text(f"All of the above is {UNSIGNED_NOTE}", "dim"),
+        *([Text(""), Text("From the verified ledger:", "bold"), *accused] if accused else []),
     )
 
 
@@ -166,7 +180,8 @@ def _elapsed(view: RunView, now: float) -> float:
 
 def _remaining(view: RunView, rounds_left: int) -> float:
     """Estimate the seconds for ``rounds_left`` more rounds, or return 0 if that is not possible."""
-    times = [min(r.at for r in view.round_records(ended.round)) for ended in view.rounds()]
+    records = (view.round_records(ended.round) for ended in view.rounds())
+    times = [min(record.at for record in each) for each in records if each]
     if len(times) < 2 or rounds_left <= 0:
         return 0.0
     return (max(times) - min(times)) / (len(times) - 1) * rounds_left
@@ -282,13 +297,20 @@ def _legend_line(matrix: Matrix, ascii_only: bool) -> Text:
     return line
 
 
-def _fault_lines(view: RunView, matrix: Matrix) -> Iterator[Text]:
-    """Yield a line for each accusation, then for each peer and reason of an excluded update."""
-    for item in view.accusations():
-        colour = "bold red" if item.named else "dim" if item.absent else "yellow"
-        what = "never connected" if item.absent else f"{item.fault}, {item.reason}"
-        detail = printable(f"{item.peer}: {what} (round {format_rounds(item.rounds)})")
-        yield Text.assemble((f"{accusation_label(item)} ", colour), detail)
+def _describe_fault(item: Accusation) -> str:
+    return accusation_reason(item) if item.absent else f"{item.fault}, {item.reason}"
+
+
+def _accusation_line(item: Accusation) -> Text:
+    colour = "bold red" if item.named else "dim" if item.absent else "yellow"
+    when = f" (round {format_rounds(item.rounds)})" if item.rounds else ""
+    detail = printable(f"{item.peer}: {_describe_fault(item)}{when}")
+    return Text.assemble((f"{accusation_label(item)} ", colour), detail)
+
+
+def _fault_lines(view: RunView, matrix: Matrix, verdict: Verdict | None) -> Iterator[Text]:
+    """Yield a line for each unverified report, then for each peer and reason of an exclusion."""
+    yield from map(_accusation_line, unverified_reports(view, verdict))
     excluded: dict[str, list[int]] = {}
     for name, row in matrix.items():
         for number, cell in row.items():
@@ -301,7 +323,7 @@ def _fault_lines(view: RunView, matrix: Matrix) -> Iterator[Text]:
 
 
 class _LineLog:
-    """Output for pipes and log files: one line for each round, notice and accusation."""
+    """Output for pipes and log files: one line for each round, notice and report of a fault."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -326,9 +348,8 @@ class _LineLog:
         for peer in view.peers.values():
             counts |= Counter(notice.text for notice in peer.notices)
         counts |= Counter(
-            f"{accusation_label(item)}: {item.peer}, "
-            + ("never connected" if item.absent else f"{item.fault}: {item.reason}")
-            for item in view.accusations()
+            f"{accusation_label(item)}: {item.peer}, {_describe_fault(item)}"
+            for item in unverified_reports(view)
         )
         new, self._printed = counts - self._printed, counts
         return list(new)

@@ -4,9 +4,25 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from torchbft.verify.run import MemberResult, Problem, Verdict, VerifiedRound, verify
+    from torchbft.verify.run import (
+        CheckedModel,
+        LedgerFault,
+        MemberResult,
+        Problem,
+        Verdict,
+        VerifiedRound,
+        verify,
+    )
 
-__all__ = ["MemberResult", "Problem", "Verdict", "VerifiedRound", "verify"]
+__all__ = [
+    "CheckedModel",
+    "LedgerFault",
+    "MemberResult",
+    "Problem",
+    "Verdict",
+    "VerifiedRound",
+    "verify",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -32,7 +32,8 @@ class MemberResult:
         outcome: A value of ``ContributionOutcome``, such as ``"accepted"`` or ``"malformed"``.
         reason: A reason code, such as ``"no-commitment"``.
         proof: ``"transferable"``, ``"f+1 signed observations"``, or empty if there is no evidence.
-        detail: For a malformed payload, the defect that the verifier found in it.
+        detail: For a malformed payload, the defect that the verifier found in it. For an
+            abstention, the reason that the member signed.
     """
 
     peer: str
@@ -53,6 +54,12 @@ class VerifiedRound:
         accepted: The members whose updates were aggregated.
         results: The outcome for each contributor. A void round lists only those at fault.
         root: The signed root of the resulting state in hex, or empty until a quorum has signed it.
+        members: The members during the round.
+        contributors: How many of them were expected to send an update.
+        f: How many Byzantine contributors the round tolerated.
+        weights: Each accepted update's share of the aggregate. Empty unless the verifier repeated
+            the aggregation and got the signed root.
+        norm_outliers: The accepted members whose updates the rule dropped in that aggregation.
     """
 
     round: int
@@ -61,6 +68,52 @@ class VerifiedRound:
     accepted: tuple[str, ...]
     results: tuple[MemberResult, ...]
     root: str = ""
+    members: tuple[str, ...] = ()
+    contributors: int = 0
+    f: int = 0
+    weights: dict[str, float] = field(default_factory=dict, hash=False)
+    norm_outliers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerFault:
+    """A member's fault or omission, according to the verified blocks.
+
+    Attributes:
+        peer: The member's name.
+        fault: A value of ``Fault``, such as ``"equivocation"`` or ``"late"``.
+        round: The round, or None for a fault in consensus.
+        proven: The verifier checked its evidence. An omission has none, and happens to honest
+            members too.
+        reason: A reason code or a short explanation.
+    """
+
+    peer: str
+    fault: str
+    round: int | None
+    proven: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedModel:
+    """A checkpoint file that passed verification.
+
+    Attributes:
+        member: The member in whose directory it is.
+        file: Its path.
+        round: It is the state after this round, counted from 0.
+        root: Its root in hex.
+        signed: A quorum signed that root. False while the round still waits for its signatures.
+        replayed: The verifier got that root by repeating the round's aggregation.
+    """
+
+    member: str
+    file: str
+    round: int
+    root: str
+    signed: bool
+    replayed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +134,10 @@ class Verdict:
             so compare it with the id that you got from its members.
         pruned: The rounds of ``not_replayed`` whose payloads were deleted under the run's disk
             budget. The quorum's signatures on their roots cover them.
+        model: The newest checkpoint that passed, or None if there is none. ``ok`` alone says
+            nothing about a model, because the ledger verifies without checkpoints.
+        faults: The proven faults and the omissions in the verified blocks.
+        finished: Whether the verified blocks reach the end of the run.
     """
 
     checked: dict[str, int]
@@ -91,11 +148,41 @@ class Verdict:
     not_replayed: tuple[int, ...] = ()
     run_id: str = ""
     pruned: tuple[int, ...] = ()
+    model: CheckedModel | None = None
+    faults: tuple[LedgerFault, ...] = ()
+    finished: bool = False
 
     @property
     def ok(self) -> bool:
         """Whether at least one block was verified and no problem was found."""
         return not self.problems and self.checked.get("blocks", 0) > 0
+
+    @property
+    def last_signed(self) -> VerifiedRound | None:
+        """The newest round with a signed root, if there is one."""
+        return next((ended for ended in reversed(self.rounds) if ended.root), None)
+
+    @property
+    def model_summary(self) -> str:
+        """A sentence on which model was checked and how, or on why none was."""
+        model, last = self.model, self.last_signed
+        if model is None and last is None:
+            return "no model was checked: no round has a signed root in these logs"
+        missing = ""
+        if last is not None and (model is None or model.round < last.round):
+            missing = (
+                f"no valid checkpoint here has the newest signed root, {last.root} of round"
+                f" {last.round}; copy a member's checkpoints directory to check that model"
+            )
+        if model is None:
+            return f"no model was checked: {missing}"
+        signed = "signed by a quorum" if model.signed else "not yet signed by a quorum"
+        replayed = "recomputed" if model.replayed else "not recomputed"
+        checked = (
+            f"checked the model of {model.member} after round {model.round}: {model.file},"
+            f" root {model.root} ({signed}, {replayed} from the round's updates)"
+        )
+        return f"{checked}. It is outdated: {missing}" if missing else checked
 
     @property
     def left_out(self) -> str:

@@ -32,6 +32,7 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.state import GENESIS_DIGEST
 from torchbft.protocols.peer import create_application, evidence_checks
+from torchbft.protocols.round.accusations import fault_reports
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.events import (
     Convicted,
@@ -41,6 +42,8 @@ from torchbft.protocols.round.events import (
     RoundDecided,
     RoundVoid,
 )
+from torchbft.protocols.round.interface import ReportFault
+from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention
 from torchbft.protocols.round.outcomes import (
     OBSERVATIONS,
     check_bad_opening,
@@ -51,12 +54,18 @@ from torchbft.protocols.round.queries import equivocators
 from torchbft.protocols.round.state import PayloadRef, RoundState
 from torchbft.protocols.round.validation import check_equivocation
 from torchbft.storage.checkpoints import checkpoint_name
-from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.advance import Advanced, LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.findings import Findings, MemberResult, VerifiedRound
+from torchbft.verify.findings import (
+    CheckedModel,
+    Findings,
+    LedgerFault,
+    MemberResult,
+    VerifiedRound,
+)
 from torchbft.verify.logs import LogRecord, transaction_error
 from torchbft.verify.pruning import PayloadListing
 from torchbft.verify.validator_sets import ValidatorSets
@@ -230,6 +239,7 @@ class ModelReplay:
         state: The state after the last replayed round. None after a round that could not be
             replayed, until a checkpoint with a signed root is found.
         unchecked: The checkpoints that have not been compared with the ledger yet.
+        model: The newest checkpoint that passed its check.
     """
 
     run: RunSpec
@@ -240,6 +250,7 @@ class ModelReplay:
     state: AgreedState | None = None
     unchecked: set[Path] = field(default_factory=set)
     layout: StateLayout | None = field(init=False, default=None)
+    model: CheckedModel | None = field(init=False, default=None)
     _listings: dict[Path, PayloadListing] = field(init=False)
     _missing: list[_MissingPayload] = field(init=False, default_factory=list)
 
@@ -322,30 +333,33 @@ class ModelReplay:
 
     def replay_round(
         self, ended: RoundState, accepted: Sequence[PayloadRef], signed: bytes
-    ) -> None:
+    ) -> Advanced | None:
         """Repeat a round's aggregation and check the result against the signed root.
 
         If a payload or the preceding state is missing, continue from a checkpoint with that root.
+
+        Returns:
+            How the rule treated the updates, if the aggregation gave the signed root.
         """
-        where, after = f"round {ended.number}", self._try_aggregate(ended, accepted)
+        after, advanced = self._try_aggregate(ended, accepted) or (None, None)
         if after is None:
             self.findings.not_replayed.append(ended.number)
             after = self._from_checkpoint(ended.number, signed)
         elif after.root() != signed:
+            advanced = None
             self.findings.problem(
-                where,
+                f"round {ended.number}",
                 f"the replay gives root {after.root().hex()[:16]}…,"
                 f" but a quorum signed {signed.hex()[:16]}…",
             )
         self.state = after
-        self._check_checkpoints(ended.number, signed, "does not have the root that a quorum signed")
+        self._check_checkpoints(ended.number, signed, signed=True, replayed=advanced is not None)
+        return advanced
 
     def _try_aggregate(
         self, ended: RoundState, accepted: Sequence[PayloadRef]
-    ) -> AgreedState | None:
-        """Return the state after a round, or None if it cannot be computed from the available
-        files.
-        """
+    ) -> tuple[AgreedState, Advanced] | None:
+        """Repeat a round's aggregation, or return None if the available files do not suffice."""
         if self.state is None or any(item.payload_root not in self.payloads for item in accepted):
             return None
         try:
@@ -365,15 +379,14 @@ class ModelReplay:
         other remaining checkpoint is a problem.
         """
         for ended, accepted in unsigned:
-            after = self._try_aggregate(ended, accepted)
-            if after is not None:
-                self._check_checkpoints(
-                    ended.number, after.root(), "differs from the replayed state"
-                )
+            if result := self._try_aggregate(ended, accepted):
+                self._check_checkpoints(ended.number, result[0].root(), signed=False, replayed=True)
         for path in sorted(path for path in self.unchecked if path.exists()):
             self.findings.problem(str(path), "no quorum signed this state in the available logs")
 
-    def _check_checkpoints(self, number: int, expected: bytes, message: str) -> None:
+    def _check_checkpoints(
+        self, number: int, expected: bytes, *, signed: bool, replayed: bool
+    ) -> None:
         """Check that every member's checkpoint after a round has the expected root."""
         for path in self._checkpoints_after(number):
             self.unchecked.discard(path)
@@ -384,9 +397,16 @@ class ModelReplay:
             except TorchbftError as error:
                 self.findings.problem(str(path), error.what)
                 continue
-            self.findings.count("saved states")
             if root != expected:
-                self.findings.problem(str(path), message)
+                wrong = "does not have the root that a quorum signed"
+                self.findings.problem(
+                    str(path), wrong if signed else "differs from the replayed state"
+                )
+                continue
+            self.findings.count("saved states")
+            if self.model is None or self.model.round < number:
+                member = path.parents[1].name
+                self.model = CheckedModel(member, str(path), number, root.hex(), signed, replayed)
 
     def _checkpoints_after(self, number: int) -> list[Path]:
         """Return where each available member would have saved the state after a round."""
@@ -395,11 +415,11 @@ class ModelReplay:
 
     def _aggregate(
         self, before: AgreedState, ended: RoundState, accepted: Sequence[PayloadRef]
-    ) -> AgreedState:
+    ) -> tuple[AgreedState, Advanced]:
         updates = [
             (PeerId(item.author), self._open_payload(item, before.layout)) for item in accepted
         ]
-        after, _ = advance(
+        result = advance(
             before,
             updates,
             rule=self.pipeline.rule,
@@ -408,7 +428,7 @@ class ModelReplay:
             ledger=fields_after(self.run, before, ended),
         )
         self.findings.count("rounds aggregated again")
-        return after
+        return result
 
     def payload_error(self, item: PayloadRef) -> str | None:
         """Return why a payload is malformed, None if it is valid, or ``""`` if it is missing."""
@@ -460,6 +480,7 @@ class LedgerReplay:
     Attributes:
         rounds: The rounds so far, by number.
         convicted: The members convicted on the ledger.
+        faults: The omissions so far, and the faults whose evidence passed.
         unsigned: The decided rounds whose root has not been signed yet, with their accepted sets.
     """
 
@@ -468,6 +489,7 @@ class LedgerReplay:
     findings: Findings
     rounds: dict[int, VerifiedRound] = field(default_factory=dict)
     convicted: set[str] = field(default_factory=set)
+    faults: list[LedgerFault] = field(default_factory=list)
     unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
     _largest: int = field(init=False, default=0)
@@ -528,50 +550,70 @@ class LedgerReplay:
                 self._on_decided(event, ended, place)
             case RoundVoid():
                 self.unsigned.pop(event.round, None)
-                results = self._results(event.outcomes, round_of(event.round), place)
-                self.rounds[event.round] = VerifiedRound(
-                    event.round, True, event.reason, (), results
-                )
-                self._check_evidence(event.outcomes, round_of(event.round), place)
+                self._record_round(event, round_of(event.round), place)
             case RootSigned():
                 self._on_root_signed(event, place)
             case Convicted():
-                self.convicted.add(event.peer)
                 self._check_conviction(event.evidence, place)
 
     def _on_decided(self, event: RoundDecided, ended: RoundState, place: str) -> None:
         self.unsigned[event.round] = (ended, event.accepted)
-        accepted = tuple(item.author for item in event.accepted)
-        results = self._results(event.outcomes, ended, place)
-        self.rounds[event.round] = VerifiedRound(event.round, False, "", accepted, results)
         self.findings.count("rounds")
         self.models.note_missing(ended, event.accepted)
-        self._check_evidence(event.outcomes, ended, place)
+        self._record_round(event, ended, place)
 
-    def _results(
-        self, outcomes: Sequence[MemberOutcome], ended: RoundState | None, place: str
-    ) -> tuple[MemberResult, ...]:
-        """Convert a round's outcomes, checking that payloads attested as malformed really are."""
+    def _record_round(
+        self, event: RoundDecided | RoundVoid, ended: RoundState | None, place: str
+    ) -> None:
+        """Record a round's outcomes, and its faults except for those whose evidence fails."""
+        if isinstance(event, RoundVoid):
+            verified = VerifiedRound(event.round, True, event.reason, (), ())
+        else:
+            accepted = tuple(item.author for item in event.accepted)
+            verified = VerifiedRound(event.round, False, "", accepted, ())
+        self.rounds[event.round] = verified
         if ended is None:  # a quorum signed all of the next round before this one ended
-            if outcomes:
+            if event.outcomes:
                 self.findings.problem(
                     place, "settles two rounds at once, which honest members never do"
                 )
-            return ()
-        revealed = {item.author: item for item in ended.revealed}
-        results = []
-        for outcome in outcomes:
-            detail: str | None = ""
-            if outcome.outcome == ContributionOutcome.MALFORMED and outcome.proof == OBSERVATIONS:
-                detail = self.models.payload_error(revealed[outcome.peer])
-                if detail is None:
-                    self.findings.problem(place, f"the payload of {outcome.peer} is not malformed")
-            results.append(
-                MemberResult(
-                    outcome.peer, str(outcome.outcome), outcome.reason, outcome.proof, detail or ""
-                )
-            )
-        return tuple(results)
+            return
+        details = {one.peer: self._detail(one, ended, place) for one in event.outcomes}
+        self.rounds[event.round] = replace(
+            verified,
+            results=tuple(
+                MemberResult(o.peer, str(o.outcome), o.reason, o.proof, details[o.peer] or "")
+                for o in event.outcomes
+            ),
+            members=tuple(member.name for member in ended.members),
+            contributors=len(ended.contributors),
+            f=ended.f,
+        )
+        self.faults += [
+            LedgerFault(report.peer, str(report.fault), event.round, report.named, report.reason)
+            for report in fault_reports(event)
+            if isinstance(report, ReportFault) and details[report.peer] is not None
+        ]
+
+    def _detail(self, outcome: MemberOutcome, ended: RoundState, place: str) -> str | None:
+        """Check an outcome's evidence. Return ``MemberResult.detail``, or None if it fails."""
+        detail: str | None = ""
+        if outcome.outcome == ContributionOutcome.MALFORMED and outcome.proof == OBSERVATIONS:
+            (item,) = (item for item in ended.revealed if item.author == outcome.peer)
+            detail = self.models.payload_error(item)
+            if detail is None:
+                self.findings.problem(place, f"the payload of {outcome.peer} is not malformed")
+        elif outcome.outcome == ContributionOutcome.ABSTAINED:
+            slot = ended.slot(ABSTAIN_SLOT, outcome.peer)
+            if slot is not None and isinstance(statement := slot.statement, Abstention):
+                detail = statement.reason
+        if outcome.evidence is None:
+            return detail
+        if not self._is_valid_evidence(outcome.evidence, ended):
+            self.findings.problem(place, f"evidence against {outcome.peer} is invalid")
+            return None
+        self.findings.count("evidence")
+        return detail
 
     def _on_root_signed(self, event: RootSigned, place: str) -> None:
         decided = self.unsigned.pop(event.round, None)
@@ -579,23 +621,14 @@ class LedgerReplay:
             self.findings.problem(place, f"signs a root for the undecided round {event.round}")
             return
         self.findings.count("signed roots")
-        self.rounds[event.round] = replace(self.rounds[event.round], root=event.root.hex())
-        self.models.replay_round(*decided, event.root)
-
-    def _check_evidence(
-        self, outcomes: Sequence[MemberOutcome], ended: RoundState | None, place: str
-    ) -> None:
-        """Check that the evidence on the ledger also convinces a third party."""
-        for outcome in outcomes:
-            evidence = outcome.evidence
-            if evidence is None or ended is None:
-                continue
-            if self._is_valid_evidence(evidence, ended):
-                self.findings.count("evidence")
-            else:
-                self.findings.problem(place, f"evidence against {evidence.accused} is invalid")
+        verified = replace(self.rounds[event.round], root=event.root.hex())
+        if advanced := self.models.replay_round(*decided, event.root):
+            weights = {str(peer): share for peer, share in advanced.weights.items()}
+            verified = replace(verified, weights=weights, norm_outliers=advanced.refused_by_norm)
+        self.rounds[event.round] = verified
 
     def _is_valid_evidence(self, evidence: Evidence, ended: RoundState) -> bool:
+        """Return whether evidence on the ledger also convinces a third party."""
         member = ended.member(evidence.accused)
         if member is None:
             return False
@@ -611,5 +644,10 @@ class LedgerReplay:
         holds = check is not None and any(check(evidence, public) for public in keys)
         if holds:
             self.findings.count("convictions")
+            self.convicted.add(evidence.accused)
+            # the number in a double vote is a block height
+            number = None if evidence.fault == Fault.DOUBLE_VOTE else evidence.round
+            fault = LedgerFault(evidence.accused, str(evidence.fault), number, True, "signed twice")
+            self.faults.append(fault)
         else:
             self.findings.problem(place, f"{evidence.accused} is convicted without proof")

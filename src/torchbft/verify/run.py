@@ -35,19 +35,37 @@ from pathlib import Path
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.model_store import START
 from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.peer import create_application
+from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.verify.cometbft import CometChain
-from torchbft.verify.findings import Findings, MemberResult, Problem, Verdict, VerifiedRound
+from torchbft.verify.findings import (
+    CheckedModel,
+    Findings,
+    LedgerFault,
+    MemberResult,
+    Problem,
+    Verdict,
+    VerifiedRound,
+)
 from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
 from torchbft.verify.run_directory import check_files, member_directories
 from torchbft.verify.validator_sets import ValidatorSets
 
-__all__ = ["MemberResult", "Problem", "Verdict", "VerifiedRound", "verify"]
+__all__ = [
+    "CheckedModel",
+    "LedgerFault",
+    "MemberResult",
+    "Problem",
+    "Verdict",
+    "VerifiedRound",
+    "verify",
+]
 
 
 def verify(run_dir: Path) -> Verdict:
@@ -67,6 +85,7 @@ def verify(run_dir: Path) -> Verdict:
     Returns:
         A ``Verdict``, whose ``ok`` is true if at least one block was verified and nothing was
         wrong. Damaged, forged and missing files are reported in ``problems`` instead of raising.
+        ``model`` is the newest checkpoint that passed, or None if the directory has none.
 
     Example:
         >>> verdict = verify(Path("runs/demo"))  # doctest: +SKIP
@@ -81,6 +100,15 @@ def verify(run_dir: Path) -> Verdict:
         >>> verdict.ok, Path(verdict.problems[0].where).name
         (False, 'run.toml')
     """
+    return _verify(run_dir, with_models=True)
+
+
+def verify_ledger(run_dir: Path) -> Verdict:
+    """Like ``verify``, but read no payloads or checkpoints, and so check no model."""
+    return _verify(run_dir, with_models=False)
+
+
+def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     findings = Findings()
     try:
         check_files(run_dir)
@@ -93,8 +121,9 @@ def verify(run_dir: Path) -> Verdict:
         return Verdict({}, tuple(findings.problems))
     findings.count("run file signatures", len(run.countersigned_by()))
     folders = member_directories(run_dir)
+    holders = folders if with_models else []
     # List the checkpoints before reading the logs, because a running node adds to both.
-    saved = {path for folder in folders for path in folder.glob("checkpoints/*.safetensors")}
+    saved = {path for folder in holders for path in folder.glob("checkpoints/*.safetensors")}
     chain = load_chain(run, folders, findings)
     if isinstance(chain, PbftChain):
         logs = (folder / "votes.log" for folder in folders)
@@ -102,14 +131,19 @@ def verify(run_dir: Path) -> Verdict:
     if not chain.places:
         findings.problem(str(run_dir / "peers"), "no log holds a finalized block")
     payloads: dict[bytes, Path] = {}
-    for folder in folders:
+    for folder in holders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)
-    models = ModelReplay(run, pipeline, payloads, folders, findings, unchecked=saved)
-    models.load_start([path for folder in folders for path in _start_states(folder)])
+    models = ModelReplay(run, pipeline, payloads, holders, findings, unchecked=saved)
+    if with_models:
+        models.load_start([path for folder in folders for path in _start_states(folder)])
     replay = LedgerReplay(run, models, findings)
     replay.replay(chain)
     for folder in folders:
         check_statements(folder / "statements.log", run, replay.voting_keys, findings)
+    unbanned = [
+        LedgerFault(name, str(Fault.DOUBLE_VOTE), None, True, "signed a conflicting block")
+        for name in sorted(chain.convicted - replay.convicted)
+    ]
     return Verdict(
         checked=dict(findings.checked),
         problems=tuple(findings.problems),
@@ -119,6 +153,9 @@ def verify(run_dir: Path) -> Verdict:
         not_replayed=tuple(findings.not_replayed),
         run_id=run.run_id.hex(),
         pruned=tuple(findings.pruned),
+        model=models.model,
+        faults=(*replay.faults, *unbanned),
+        finished=replay.application.state.phase == RoundPhase.FINISHED,
     )
 
 

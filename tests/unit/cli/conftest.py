@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from run_directories import away, copied, proven  # noqa: F401
+from run_directories import attacked, away, copied, proven  # noqa: F401
 from torchbft.cli import output
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports

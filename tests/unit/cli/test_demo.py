@@ -47,7 +47,7 @@ from torchbft.primitives.wire import encode
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.tensors import aggregation
-from torchbft.verify.findings import Findings, Problem, Verdict, VerifiedRound
+from torchbft.verify.findings import Findings, LedgerFault, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import LogRecord
 from torchbft.verify.replay import PbftChain
 
@@ -274,8 +274,8 @@ def test_no_peer_is_flagged_without_accusations() -> None:
 def test_it_takes_f_plus_1_honest_accusers(accusers: int, listed: bool, named: bool) -> None:
     records: Records = {name: [accusation(ATTACKERS[0], named=named)] for name in HONEST[:accusers]}
     result = flagged_peers(view_of(records), verdict(), HONEST)
-    assert result["named"] == ([ATTACKERS[0]] if listed and named else [])
-    assert result["suspected"] == ([ATTACKERS[0]] if listed and not named else [])
+    assert result["named"] == [], "traces prove nothing"
+    assert result["suspected"] == ([ATTACKERS[0]] if listed else [])
 
 
 def test_attackers_cannot_get_an_honest_peer_flagged() -> None:
@@ -304,7 +304,8 @@ def test_a_proven_faulty_peer_is_not_also_suspected() -> None:
         name: [accusation(ATTACKERS[0]), accusation(ATTACKERS[0], named=True, fault="equivocation")]
         for name in HONEST
     }
-    result = flagged_peers(view_of(records), verdict(), HONEST)
+    fault = LedgerFault(ATTACKERS[0], "bad-opening", 0, True, "bad-opening")
+    result = flagged_peers(view_of(records), Verdict({"blocks": 9}, faults=(fault,)), HONEST)
     assert (result["named"], result["suspected"]) == ([ATTACKERS[0]], [])
 
 
@@ -325,7 +326,7 @@ def test_down_weighted_means_less_than_half_an_equal_weight_on_average() -> None
         round_ended(number, ROOT, accepted=NAMES, weights=shares)
         for number, shares in enumerate((weights, heavier))
     ]
-    result = flagged_peers(view_of(dict.fromkeys(NAMES, rounds)), verdict(), HONEST)
+    result = flagged_peers(view_of(dict.fromkeys(NAMES, rounds)), verdict(blocks=0), HONEST)
     assert result["down_weighted"] == [ATTACKERS[0]]
     assert result["named"] == result["suspected"] == []
 

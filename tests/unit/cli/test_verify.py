@@ -1,13 +1,16 @@
 """``verify``, ``report`` and ``status`` on a run with real logs, intact and damaged."""
 
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from torchbft.node.model_store import START
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.telemetry import RunStarted, TraceWriter
+from torchbft.tensors.state import AgreedState
 
 Torchbft = Callable[..., Any]
 
@@ -149,3 +152,46 @@ def test_status_of_a_run_without_traces(torchbft: Torchbft, proven: Path) -> Non
     assert data["rounds"] == 0
     assert data["total_rounds"] == 3
     assert data["phase"] == "starting"
+
+
+def test_verify_names_the_model_that_it_checked(torchbft: Torchbft, proven: Path) -> None:
+    (path,) = proven.glob("peers/peer-a/checkpoints/*.safetensors")
+    root = AgreedState.load(path).root().hex()
+    data = torchbft("verify", proven, "--json").data
+    assert data["model"] == {
+        "member": "peer-a", "file": str(path), "round": 2, "root": root,
+        "signed": True, "replayed": True,
+    }  # fmt: skip
+    assert (data["signed_round"], data["signed_root"]) == (2, root)
+    line = torchbft("verify", proven).out.splitlines()[1]
+    assert all(text in line for text in ("peer-a", str(path), "round 2", root))
+
+
+def test_verify_says_so_if_there_is_no_model(torchbft: Torchbft, copied: Path) -> None:
+    for path in copied.glob("peers/*/checkpoints/*.safetensors"):
+        path.unlink()
+    ran = torchbft("verify", copied)
+    assert ran.code == 0
+    assert ran.out.startswith("verified the ledger only: ")
+    assert "no model was checked" in ran.out
+    data = torchbft("verify", copied, "--json").data
+    assert (data["ledger_verified"], data["model"], data["signed_round"]) == (True, None, 2)
+
+
+def test_verify_never_names_a_checkpoint_that_failed(torchbft: Torchbft, copied: Path) -> None:
+    (path,) = copied.glob("peers/peer-a/checkpoints/*.safetensors")
+    path.write_bytes((copied / "peers" / "peer-a" / START).read_bytes())
+    data = torchbft("verify", copied, "--json").data
+    assert (data["ledger_verified"], data["model"]["member"]) == (False, "peer-b")
+    assert data["checked"]["saved states"] == 3
+
+
+def test_verify_says_so_if_the_newest_model_is_missing(
+    torchbft: Torchbft, away: Path, tmp_path: Path
+) -> None:
+    run_dir = Path(shutil.copytree(away, tmp_path / "away"))
+    Path(torchbft("verify", run_dir, "--json").data["model"]["file"]).unlink()
+    data = torchbft("verify", run_dir, "--json").data
+    assert data["model"]["round"] < data["signed_round"]
+    assert data["model"]["replayed"] is False, "this member copied that state"
+    assert data["signed_root"] in torchbft("verify", run_dir).out.partition("outdated")[2]

@@ -49,7 +49,7 @@ def test_blocks_and_times_are_medians_over_the_run(make_run: Make) -> None:
     assert stats.seconds_per_block == 0.01
     assert stats.seconds_per_round is not None
     assert stats.proposer_failures == 0
-    assert stats.evidence == 1, "the poisoner's malformed payload"
+    assert stats.evidence == 0, "traces are no evidence"
 
 
 def test_failed_leaders_are_counted_from_blocks_and_certificates(
@@ -77,7 +77,7 @@ def test_a_run_without_blocks_has_no_ledger_line(tmp_path: Path) -> None:
     append(tmp_path, "peer-a")
     stats = consensus_stats(load_run_view(tmp_path))
     assert (stats.blocks, stats.blocks_per_round, stats.seconds_per_block) == (0, None, None)
-    assert "ledger" not in status_text(tmp_path)
+    assert "\nledger" not in status_text(tmp_path)
 
 
 def test_status_and_report_print_the_same_statistics(

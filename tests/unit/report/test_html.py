@@ -97,7 +97,7 @@ def test_a_malformed_payload_shows_the_verifiers_diagnosis(make_run: Make) -> No
 
 
 def test_demo_json_labels_attackers_but_changes_no_finding(make_run: Make) -> None:
-    run_dir, label = make_run(4), " attacker (demo)"
+    run_dir, label = make_run(4), " attacker (demo, unsigned)"
     before = page_of(run_dir).section("rejections")
     (run_dir / "demo.json").write_text('{"liars": ["peer-a"], "reference_accuracy": 98.1}')
     page = page_of(run_dir)
@@ -127,7 +127,7 @@ def test_peers_with_equal_curves_share_a_line(make_run: Make) -> None:
 
 def test_different_final_roots_are_reported(make_run: Make) -> None:
     run_dir = make_run(2)
-    assert "hold a bitwise identical model" in page_of(run_dir).text
+    assert "report a bitwise identical model" in page_of(run_dir).text
     trace = run_dir / "peers" / "peer-b" / "trace.jsonl"
     trace.write_bytes(trace.read_bytes().replace(b"%064x" % 1, b"%064x" % 999))
     assert "2 different model roots were recorded from round 1 on" in page_of(run_dir).text
@@ -135,7 +135,7 @@ def test_different_final_roots_are_reported(make_run: Make) -> None:
 
 def test_a_void_round_has_no_root_to_compare(make_run: Make) -> None:
     text = page_of(make_run(3, void=frozenset({2}))).text
-    assert "After round 1, all 7 peers that recorded it hold a bitwise identical model" in text
+    assert "After round 1, all 7 peers that recorded it report a bitwise identical model" in text
 
 
 def test_a_long_run_shows_only_the_last_rounds(

@@ -61,7 +61,7 @@ def test_void_rounds_are_progress_only_in_version_1(
 def test_an_early_stop_is_shown_with_the_rounds_that_counted(tmp_path: Path) -> None:
     view = view_of(tmp_path, 2, 40, "cccv", STOPPED)
     assert f"3/40 rounds (1 void)   finished ({STOPPED})" in status_text(view)
-    assert f"3 of 40 rounds counted, 1 void: {STOPPED}" in Page(render(view)).text
+    assert f"3 of 40 rounds counted, 1 void (unsigned): {STOPPED}" in Page(render(view)).text
     assert status_data(view, 0.0)["peers"]["a"]["root"] == "ab"
 
 

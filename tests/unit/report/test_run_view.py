@@ -17,6 +17,7 @@ from torchbft.primitives.telemetry import (
     RunStarted,
     TraceWriter,
 )
+from torchbft.report.accusations import unverified_reports
 from torchbft.report.html import render
 from torchbft.report.run_view import MatrixCell, RunFollower, RunView, load_run_view, round_cells
 
@@ -110,34 +111,20 @@ def test_one_forged_trace_changes_no_median_and_no_outcome(make_run: Make) -> No
 def test_self_accusations_are_ignored(make_run: Make) -> None:
     run_dir = make_run(2)
     append(run_dir, "peer-a", accusation("peer-a"))
-    assert "peer-a" not in {item.peer for item in load_run_view(run_dir).accusations()}
+    assert "peer-a" not in {item.peer for item in unverified_reports(load_run_view(run_dir))}
 
 
-def test_a_proven_fault_needs_f_plus_1_traces(make_run: Make) -> None:
-    run_dir = make_run(2)
-    append(run_dir, "peer-c", accusation("peer-a"))
-    append(run_dir, "peer-f", accusation("peer-a"))
-    (result,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
-    assert not result.named, "f = 2 attackers must not be able to frame an honest peer"
-    append(run_dir, "peer-b", accusation("peer-a"))
-    (result,) = [item for item in load_run_view(run_dir).accusations() if item.peer == "peer-a"]
-    assert result.named
-    assert result.accusers == ("peer-b", "peer-c", "peer-f")
-
-
-def test_a_single_trace_is_trusted_if_there_is_no_other(make_run: Make) -> None:
+def test_no_number_of_traces_proves_a_fault(make_run: Make) -> None:
     run_dir = make_run(2)
     for name in NAMES[1:]:
-        (run_dir / "peers" / name / "trace.jsonl").unlink()
-        (run_dir / "peers" / name).rmdir()
-    named = {item.peer for item in load_run_view(run_dir).accusations() if item.named}
-    assert named == {"peer-f"}
+        append(run_dir, name, accusation("peer-a"))
+    (result,) = [r for r in unverified_reports(load_run_view(run_dir)) if r.peer == "peer-a"]
+    assert (result.named, result.source, result.accusers) == (False, "unsigned", NAMES[1:])
 
 
-def test_accusations_are_grouped(make_run: Make) -> None:
-    result = {(a.peer, a.fault): a for a in load_run_view(make_run(2)).accusations()}
-    assert result["peer-f", "malformed-payload"].named
-    assert not result["peer-c", "unopened"].named
+def test_reports_are_grouped(make_run: Make) -> None:
+    result = {(a.peer, a.fault): a for a in unverified_reports(load_run_view(make_run(2)))}
+    assert result.keys() == {("peer-f", "malformed-payload"), ("peer-c", "unopened")}
     assert len(result["peer-f", "malformed-payload"].accusers) == 6
 
 

@@ -15,6 +15,7 @@ from torchbft.report.html import render
 from torchbft.report.run_view import PHASES, RoundCost, load_run_view
 from torchbft.report.summary import demo_attackers, rule_stages
 from torchbft.tensors.aggregation import describe
+from torchbft.verify.findings import LedgerFault, Verdict
 
 Make = Callable[..., Path]
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
@@ -160,15 +161,21 @@ def test_a_clean_run_shows_no_rejections_or_accusations(make_run: Make) -> None:
 def test_a_void_round_rejects_only_faulty_updates(make_run: Make) -> None:
     text = page_of(make_run(2, void=frozenset({0, 1}))).section("rejections")
     assert "Rejected updates: 2." in text
-    assert "peer-a" not in text
+    assert "peer-a" not in text.partition("Unverified reports")[0]
 
 
-def test_proven_and_suspected_peers_are_distinguished(make_run: Make) -> None:
-    rows = [row for row in page_of(make_run(4)).rows("rejections") if len(row) == 6]
-    accused = {row[0]: row[1:] for row in rows[1:]}
-    assert accused["peer-f"][:2] == ["proven faulty", "malformed-payload"]
-    assert accused["peer-c"][:2] == ["suspected", "unopened"]
-    assert accused["peer-f"][-1] == "6"
+def test_proven_suspected_and_absent_peers_are_distinguished(make_run: Make) -> None:
+    faults = (
+        LedgerFault("peer-f", "malformed-payload", 3, True, "payload"),
+        LedgerFault("peer-c", "unopened", 0, False, "no-opening"),
+        LedgerFault("peer-g", "absent", 0, False, "no-commitment"),
+    )
+    page = page_of(make_run(4), Verdict({"blocks": 12}, faults=faults))
+    assert {row[0]: row[1:3] for row in page.rows("rejections")[1:]} == {
+        "peer-f": ["proven faulty", "malformed-payload"],
+        "peer-c": ["suspected", "unopened"],
+        "peer-g": ["absent", "absent"],
+    }
 
 
 @pytest.mark.parametrize("demo", [{}, {"liars": "peer-a"}, {"liars": None}, {"liars": {"a": 1}}])

@@ -71,8 +71,9 @@ def test_the_status_shows_quorum_margin_losses_and_matrix(make_run: Make) -> Non
     row = next(line for line in text.splitlines() if line.startswith("peer-f"))
     assert row.endswith("◐◐◐M◐◐◐M")
     assert re.search(r"peer-c .*UUUUUUUU", text)
-    assert re.search(r"proven faulty peer-f: malformed-payload, .* \(round 3\)", text)
-    assert "suspected peer-c: unopened" in text
+    assert re.search(r"unverified peer-f: malformed-payload, .* \(round 3\)", text)
+    assert "unverified peer-c: unopened" in text
+    assert "proven" not in text
 
 
 def test_the_status_can_use_ascii_glyphs(make_run: Make) -> None:
@@ -146,24 +147,25 @@ def make_absent(
 def test_a_peer_that_never_connected_is_absent_not_suspected(make_run: Make) -> None:
     run_dir = make_absent(make_run(4))
     text = status_text(run_dir)
-    assert "absent peer-g: never connected (round 0–3)" in text
+    assert "unverified peer-g: never connected (round 0–3)" in text
     assert "suspected peer-g" not in text
     view, stream = plain_view(run_dir)
     with view:
         view.refresh()
-    assert "absent: peer-g, never connected" in stream.getvalue()
+    assert "unverified: peer-g, never connected" in stream.getvalue()
     assert re.search(r"round 0 .* absent peer-g$", stream.getvalue(), re.MULTILINE)
     page = page_of(run_dir)
-    assert "1 never connected" in page.text
-    assert ["peer-g", "absent", "absent", "0–3", "never connected", "6"] in page.rows("rejections")
+    assert ["peer-g", "unverified", "absent", "0–3", "never connected"] in [
+        row[:5] for row in page.rows("rejections")
+    ]
 
 
 @pytest.mark.parametrize("changed", [{"present_in": 2}, {"reason": "no-commitment"}])
-def test_a_peer_that_was_connected_is_suspected_when_absent(
+def test_a_peer_that_was_connected_is_reported_when_absent(
     make_run: Make, changed: dict[str, Any]
 ) -> None:
     text = status_text(make_absent(make_run(4), **changed))
-    assert "suspected peer-g: absent" in text
+    assert "unverified peer-g: absent" in text
     assert "never connected" not in text
 
 
@@ -272,7 +274,7 @@ def test_line_mode_prints_void_rounds_and_notices_once(make_run: Make) -> None:
         view.refresh()
     text = stream.getvalue()
     assert text.count("waiting for peer-c") == 1
-    assert text.count("proven faulty: peer-f") == 1
+    assert text.count("unverified: peer-f") == 1
     assert "void: 4 of 5 contributions" in text
 
 
