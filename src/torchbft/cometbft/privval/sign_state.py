@@ -25,6 +25,7 @@ import msgspec
 from torchbft.cometbft.home import write_private
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import DecodeError, StorageError
+from torchbft.primitives.filesync import sync_data
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
 from torchbft.storage.fsync import storage_error, write_all
 
@@ -150,7 +151,7 @@ class SignState:
             for copy in range(COPIES):
                 offset = (copy * SLOTS + last.sequence % SLOTS) * SLOT_BYTES
                 write_all(self._descriptor, _encode_slot(last), offset)
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
         except OSError as error:
             self._broken = storage_error(error, self.path, "saving the signing state")
             raise self._broken from error
