@@ -128,6 +128,7 @@ class PbftMachine:
         self._signer.record_keys()
         self._restart_timers()  # replay ran without a clock
         self._resend()
+        self._voter.tally_restored()
         return self._settle()
 
     def handle(self, event: Received | m.Transaction | Tick, now: float) -> list[Effect]:

@@ -97,6 +97,20 @@ class Voter:
         state.timeouts[self._me] = view
         self._tally_timeouts(view)
 
+    def tally_restored(self) -> None:
+        """Resume counting after a restart, in case this validator's votes are a quorum alone.
+
+        Otherwise the next vote of another validator triggers the count.
+        """
+        state = self.state
+        for kind in (VoteKind.FINALIZE, VoteKind.PREPARE):
+            for view in sorted(view for k, view in state.own_messages if k is kind):
+                own = state.votes.get((kind, view), {}).get(self._me)
+                if own is not None and self.state is state:
+                    self._tally(own)
+        if self.state is state:
+            self._tally_timeouts(state.view)
+
     def resend(self) -> None:
         """Broadcast again the messages that other validators may still need."""
         for message in self.state.messages_to_resend():

@@ -150,3 +150,8 @@ def test_a_mutant_is_reported_within_forty_seeds(
     )
     monkeypatch.setattr(fuzz._FuzzRun, "liveness_phase", lambda self: [])
     assert any(symptom in violations([(first + seed) % 40]) for seed in range(40))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_sole_validator_counts_its_restored_votes(seed: int) -> None:
+    assert run(seed, 1, 0).liveness_failures == []
