@@ -23,6 +23,11 @@ from torchbft.primitives.ids import PeerId
 
 MAX_RESTARTS = 100
 """Restarts per peer. After that the peer stays down, and the run continues without it."""
+MAX_CRASHES = 5
+"""Crashes in a row after which a peer stays down. Being killed from outside is not a crash."""
+STABLE_SECONDS = 60.0
+"""A peer that ran longer than this starts a new count of crashes."""
+LOG_TAIL_BYTES = 4096
 MAX_BACKOFF = 5.0
 """Longest delay before a restart, in seconds."""
 BACKOFF_RESET_SECONDS = 2.0
@@ -37,10 +42,15 @@ EXIT_HALTED = 3
 EXIT_RESTART = 75
 """A simulated crash: the node asks to be restarted."""
 
+_STOP_SIGNALS = (signal.SIGKILL, signal.SIGTERM)
+
 Role = Callable[[PeerId, socket.socket], int]
 """The main function of a child: takes the peer's name and its end of the IPC socket, and returns
 the exit code.
 """
+
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -51,6 +61,8 @@ class PeerProcesses:
     pids: dict[str, int] = field(default_factory=dict)
     codes: dict[str, int] = field(default_factory=dict)
     restarts: int = 0
+    crashes: int = 0
+    is_abandoned: bool = False
     started: float = 0.0
     restart_at: float | None = None
     backoff: float = 0.1
@@ -76,9 +88,9 @@ def log_error(error: BaseException) -> None:
     """Log a fatal error with its code and hint, or with its traceback if it is unexpected."""
     if isinstance(error, TorchbftError):
         hint = f"\nhint: {error.hint}" if error.hint else ""
-        logging.getLogger(__name__).error("%s [%s]%s", error, error.code, hint)
+        _log.error("%s [%s]%s", error, error.code, hint)
     else:
-        logging.getLogger(__name__).error("unexpected error: %s", error, exc_info=error)
+        _log.error("unexpected error: %s", error, exc_info=error)
 
 
 def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, log: Path) -> int:
@@ -112,8 +124,21 @@ def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, lo
         os._exit(code)
 
 
+def last_error_line(log: Path) -> str:
+    """Return a log's last line that is not a hint, or an empty string if there is none."""
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
+            lines = file.read().decode(errors="replace").strip().splitlines()
+    except OSError:
+        return ""
+    return next((line for line in reversed(lines) if not line.startswith("hint: ")), "")
+
+
 class Supervisor:
     """Keeps one node and one trainer per peer alive until the run is over.
+
+    Each crash is logged with its cause, and a peer that keeps crashing stays down.
 
     Args:
         folders: The directory of each peer, which receives ``node.log`` and ``trainer.log``.
@@ -176,11 +201,29 @@ class Supervisor:
 
     def _schedule_restart(self, peer: PeerProcesses) -> None:
         final = {EXIT_FINISHED, EXIT_REJECTED, EXIT_HALTED}
-        if peer.codes.get("node") in final or peer.restarts >= MAX_RESTARTS:
+        if peer.codes.get("node") in final or peer.is_abandoned:
             return
-        lived = time.monotonic() - peer.started
+        lived, cause = time.monotonic() - peer.started, self._crash_cause(peer)
+        peer.crashes = (peer.crashes if lived < STABLE_SECONDS else 0) + bool(cause)
+        if peer.crashes >= MAX_CRASHES or peer.restarts >= MAX_RESTARTS:
+            peer.is_abandoned = True
+            cause = cause or f"it keeps exiting; see the logs in {self._folders[peer.name]}"
+            _log.error("%s stays down after %d restarts: %s", peer.name, peer.restarts, cause)
+            return
+        if cause:
+            _log.warning("%s crashed and will be restarted: %s", peer.name, cause)
         peer.backoff = 0.1 if lived > BACKOFF_RESET_SECONDS else min(2 * peer.backoff, MAX_BACKOFF)
         peer.restart_at = time.monotonic() + peer.backoff
+
+    def _crash_cause(self, peer: PeerProcesses) -> str:
+        """Return why a peer's processes crashed, or an empty string if they did not."""
+        for role, code in peer.codes.items():
+            log = self._folders[peer.name] / f"{role}.log"
+            if code < 0 and -code not in _STOP_SIGNALS:
+                return f"its {role} died of signal {-code} ({signal.strsignal(-code)}); see {log}"
+            if (role, code) == ("node", EXIT_FAILED):
+                return f"{last_error_line(log) or 'its node failed'}; see {log}"
+        return ""
 
     def kill(self, name: PeerId, role: str = "node") -> bool:
         """SIGKILL one process of a peer, which is then restarted. Return whether it was running."""
@@ -199,7 +242,7 @@ class Supervisor:
         """Terminate and reap every process, with SIGKILL after ``STOP_GRACE`` seconds."""
         for peer in self.peers.values():
             peer.restart_at = None
-            peer.restarts = MAX_RESTARTS
+            peer.is_abandoned = True
         self._signal(signal.SIGTERM)
         until = time.monotonic() + STOP_GRACE
         while any(peer.pids for peer in self.peers.values()) and time.monotonic() < until:

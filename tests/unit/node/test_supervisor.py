@@ -20,6 +20,7 @@ from torchbft.node.supervisor import (
     EXIT_REJECTED,
     EXIT_RESTART,
     MAX_BACKOFF,
+    MAX_CRASHES,
     Role,
     Supervisor,
 )
@@ -167,6 +168,41 @@ def test_a_peer_stays_down_after_the_restart_limit(
     running = start(exiting(EXIT_FAILED), wait)
     until(running, lambda: not running.running)
     assert running.peers[A].restarts == 2
+
+
+def raising(name: PeerId, sock: socket.socket) -> int:
+    raise AttributeError("no such call")
+
+
+def aborting(name: PeerId, sock: socket.socket) -> int:
+    signal.raise_signal(signal.SIGUSR1)
+    return EXIT_FINISHED
+
+
+@pytest.mark.parametrize(
+    ("node", "cause"), [(raising, "no such call"), (aborting, f"signal {signal.SIGUSR1:d}")]
+)
+def test_a_node_that_keeps_crashing_stays_down_with_the_cause(
+    start: Start,
+    node: Role,
+    cause: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(supervisor, "MAX_BACKOFF", 0.0)
+    running = start(node, wait)
+    until(running, lambda: not running.running)
+    running.poll()
+    assert running.peers[A].restarts == MAX_CRASHES - 1
+    (error,) = (record.message for record in caplog.records if record.levelname == "ERROR")
+    assert cause in error
+
+
+def test_simulated_crashes_do_not_count(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supervisor, "MAX_BACKOFF", 0.0)
+    running = start(exiting(EXIT_RESTART), wait)
+    until(running, lambda: running.peers[A].restarts > MAX_CRASHES)
+    assert running.running == [A]
 
 
 def test_a_node_keeps_running_after_its_trainer_fails(start: Start) -> None:
