@@ -11,7 +11,7 @@ from node_swarm import LocalSwarm, free_ports
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
-from torchbft.protocols.round.changes import Admit, Change, Rotate
+from torchbft.protocols.round.changes import Admit, Change, Remove, Rotate
 from torchbft.storage import keystore
 
 
@@ -24,6 +24,11 @@ def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:
     (folder / "member.toml").write_text(tomli_w.dumps(msgspec.to_builtins(member)))
     swarm.entries[name] = member
     return _admission(swarm, member, keys.voting.public)
+
+
+def introduce(swarm: LocalSwarm, name: PeerId, to: PeerId) -> None:
+    """Give a newcomer the entry of a member that was admitted during the run."""
+    keystore.save_contact(swarm.folder / to, swarm.entries[name])
 
 
 def returning(swarm: LocalSwarm, name: PeerId) -> Admit:
@@ -64,3 +69,27 @@ def all_want(swarm: LocalSwarm, *changes: Change, who: Sequence[PeerId]) -> None
         for change in changes:
             keystore.save_proposal(swarm.folder / name, change)
         swarm.hosts[name]._on_admin_signal()
+
+
+async def replace_the_founder(swarm: LocalSwarm) -> None:
+    """Admit peer-b, remove the only founder, and then admit peer-c, who knows only of peer-b."""
+    (founder,), second, third = swarm.names, PeerId("peer-b"), PeerId("peer-c")
+
+    def accepted(name: PeerId) -> tuple[str, ...]:
+        rounds = swarm.rounds(name)
+        return rounds[max(rounds)].accepted if rounds else ()
+
+    swarm.up(founder)
+    admit = newcomer(swarm, second)
+    swarm.up(second)
+    await swarm.until(lambda: accepted(founder) == (founder,))
+    all_want(swarm, admit, who=[founder])
+    await swarm.until(lambda: second in accepted(second))
+    all_want(swarm, Remove(founder), who=[founder, second])
+    await swarm.until(lambda: accepted(second) == (second,))
+    await swarm.down(founder)
+    admit = newcomer(swarm, third)
+    introduce(swarm, second, to=third)
+    swarm.up(third)
+    all_want(swarm, admit, who=[second])
+    await swarm.until(lambda: accepted(third) == (second, third))

@@ -36,7 +36,8 @@ from torchbft.protocols.cometbft.messages import ChainRecord, address_of
 from torchbft.protocols.peer import EngineStarted, create_application
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.interface import EvidenceFound
-from torchbft.storage.keystore import member_entry, rotated_keys
+from torchbft.protocols.round.queries import unknown_members
+from torchbft.storage.keystore import load_contacts, member_entry, rotated_keys
 
 RPC_RELAY_PREFIX = b"\x04"
 """First byte of the control messages that belong to ``sync/rpc_relay.py``."""
@@ -257,8 +258,11 @@ def create_adapter(
         engine: An ABCI engine to use instead of CometBFT. No chain log is kept for it.
     """
 
+    own, contacts = member_entry(run, folder, me), load_contacts(folder)
+
     def address_book() -> AddressBook:
-        return AddressBook.from_state(application.state)
+        extra = unknown_members(application.state, contacts, own)
+        return AddressBook.from_state(application.state, extra)
 
     def on_record(record: ChainRecord) -> None:
         certified(record.header.height, record.commit.round)
@@ -278,7 +282,7 @@ def create_adapter(
     )
     if engine is not None:
         return CometBftAdapter(engine, handlers(), feed, notice)
-    votes = member_entry(run, folder, me).validator
+    votes = own.validator
     rpc = RpcClient(CometBftHome(folder / HOME_DIRNAME).sockets().rpc) if votes else NullRpcClient()
     relay = RpcRelay(
         rpc,

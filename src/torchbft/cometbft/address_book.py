@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from torchbft.net.ports import format_address
@@ -73,20 +74,24 @@ class AddressBook:
         return cls(tuple(PeerAddress.from_member(m, votes=True) for m in run.validators))
 
     @classmethod
-    def from_state(cls, state: LedgerState) -> AddressBook:
+    def from_state(cls, state: LedgerState, extra: Iterable[Member] = ()) -> AddressBook:
         """Return the ledger's current and future validators, except those that left or are banned.
 
         Validators of the last two rounds are always included, because they may still have to sign.
+        The validators in ``extra`` are added without voting power.
         """
         rounds = filter(None, (state.current, state.previous))
         recent = {member.name for round_ in rounds for member in round_.validators}
         voters = {member.name for member in state.current.validators}
+        members: list[Member | LedgerMember] = [
+            m
+            for m in state.members
+            if m.name in recent or (m.validator and not (m.left or m.convicted))
+        ]
+        members += (m for m in extra if m.validator)
         return cls(
             tuple(
-                PeerAddress.from_member(m, votes=m.name in voters)
-                for m in state.members
-                if m.ledger_id
-                and (m.name in recent or (m.validator and not (m.left or m.convicted)))
+                PeerAddress.from_member(m, votes=m.name in voters) for m in members if m.ledger_id
             )
         )
 

@@ -57,7 +57,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
 from torchbft.protocols.round import interface as rounds
 from torchbft.storage.atomic_file import load_value, save_value
-from torchbft.storage.keystore import load_keyring, member_entry
+from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
 from torchbft.storage.run_archive import archive_previous_run
@@ -161,7 +161,7 @@ class PeerHost:
         run, me, folder, machine = self._run, self._me, self._folder, self._machine
         store = PayloadStore(folder / "payloads", budget=run.payload_budget)
         model = ModelStore(run, self._pipeline, folder, store)
-        roster = contacts(machine.application.state, self._member)
+        roster = contacts(machine.application.state, self._member, load_contacts(folder))
         endpoint = Endpoint(me, self._identity, roster, run_id=run.run_id, meter=self._meter)
         stack.push_async_callback(endpoint.close)
         control = ControlChannel(endpoint, self._on_message, self._on_peer, self._on_fault)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 from torchbft.net.endpoint import Contact
@@ -13,15 +14,19 @@ from torchbft.primitives.runspec import Member
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.changes import Change, describe_change
 from torchbft.protocols.round.interface import KeyAdded, ProposalStatus, SetProposals
+from torchbft.protocols.round.queries import unknown_members
 from torchbft.protocols.round.state import LedgerState, RoundPhase
 from torchbft.storage import keystore
 
 
-def contacts(state: LedgerState, own: Member) -> dict[PeerId, Contact]:
+def contacts(
+    state: LedgerState, own: Member, extra: Sequence[Member] = ()
+) -> dict[PeerId, Contact]:
     """Return the addresses and identity keys of the peers that a node connects to.
 
     These are the current members, removed members that may still have to sign for the previous
-    round, and ``own`` itself.
+    round, ``own`` itself, and those of ``extra`` that the ledger does not know yet. A peer needs
+    the latter to download the ledger if everyone that it knows of has left.
     """
     previous = state.previous.members if state.previous is not None else ()
     leaving = {member.name for member in previous} | {own.name}
@@ -30,7 +35,8 @@ def contacts(state: LedgerState, own: Member) -> dict[PeerId, Contact]:
         for m in state.members
         if not m.left or m.name in leaving
     }
-    roster[PeerId(own.name)] = Contact(own.host, own.port, bytes.fromhex(own.identity))
+    for m in (*unknown_members(state, extra, own), own):
+        roster[PeerId(m.name)] = Contact(m.host, m.port, bytes.fromhex(m.identity))
     return roster
 
 
@@ -61,7 +67,7 @@ class MembershipService:
     """
 
     def __init__(self, node: NodeContext, own: Member) -> None:
-        self._node, self._own = node, own
+        self._node, self._own, self._extra = node, own, keystore.load_contacts(node.folder)
         self._proposals: tuple[Change, ...] = ()
         self._loaded_keys: set[bytes] = set()
 
@@ -96,7 +102,7 @@ class MembershipService:
     def update_roster(self) -> None:
         """Connect to newly admitted members and disconnect from removed ones."""
         node, endpoint = self._node, self._node.control.endpoint
-        roster, before = contacts(node.state, self._own), endpoint.roster
+        roster, before = contacts(node.state, self._own, self._extra), endpoint.roster
         if roster == before:
             return
         endpoint.update_roster(roster)

@@ -9,6 +9,7 @@ from torchbft.node.model_store import AppliedRound, ledger_fields
 from torchbft.node.payload_service import PayloadService
 from torchbft.node.state_sync.service import StateSyncService
 from torchbft.node.telemetry.events import NodeStarted
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import interface as rounds
 
@@ -37,10 +38,20 @@ class ModelService:
         """Report a state that was loaded, restored or fetched, and resume the work that needs it.
 
         If the initial model is not the one that the run file names, fetch that one instead.
+
+        Raises:
+            ConfigError: There is nobody to fetch it from.
         """
         node, state = self._node, self._model.current()
         if (start_root := self._model.missing_start_root) is not None:
-            others = tuple(PeerId(m.name) for m in node.run.members if m.name != node.me)
+            others = tuple(name for name in node.control.endpoint.roster if name != node.me)
+            if not others:
+                raise ConfigError(
+                    "the initial model differs from the run file's start_root, and there is no"
+                    " other member to fetch it from",
+                    hint="run torchbft admit run.toml --repin [--task file.py:Class]",
+                    code="stale-start-root",
+                )
             self.state_sync.request(rounds.CatchUp(rounds.GENESIS_ROUND, start_root, others))
             return
         node.data.limit(self._model.max_payload_bytes)

@@ -25,7 +25,7 @@ _INVALID = (
     " same version of torchbft"
 )
 _REASONS = {
-    **dict.fromkeys(("", "absent", "no-commitment", "late-commitment"), _LATE),
+    **dict.fromkeys(("", "absent", "no-commitment", "not-joined-yet", "late-commitment"), _LATE),
     **dict.fromkeys(("no-opening", "late-opening", "payload-not-held"), _UNDELIVERED),
     **dict.fromkeys(("two-commitments", "two-openings", "two-attestations"), _TWICE),
     **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),

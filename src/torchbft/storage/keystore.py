@@ -13,6 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
+import tomli_w
+from msgspec import to_builtins
+
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.keys import KeyRing, SigningKey, load_key, save_key
@@ -24,6 +27,8 @@ from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 PROPOSALS_DIR = "wishes"
 """Directory of the membership changes that this member's operator votes for."""
+CONTACTS_DIR = "contacts"
+"""Directory of the entries of members that are not in the run file, to reach the run through."""
 VOTING_KEY = "voting.key"
 ROTATED = "voting-*.key"
 """File names of the voting keys created by rotations."""
@@ -37,8 +42,12 @@ ERASED = b"# erased after its rotation: the voting key with the public half "
 
 def own_entry(folder: Path) -> tuple[Member, ...]:
     """Return the entry in ``member.toml`` as a 1-tuple, or an empty tuple if there is none."""
+    return _read_entry(folder / "member.toml")
+
+
+def _read_entry(path: Path) -> tuple[Member, ...]:
     with suppress(OSError, UnicodeDecodeError, DecodeError):
-        return (decode_toml((folder / "member.toml").read_text(), Member),)
+        return (decode_toml(path.read_text(encoding="utf-8"), Member),)
     return ()
 
 
@@ -52,6 +61,19 @@ def member_entry(run: RunSpec, folder: Path, name: str) -> Member:
         if member.name == name:
             return member
     return run.member(name)
+
+
+def save_contact(folder: Path, member: Member) -> None:
+    """Record a member to connect to until the ledger lists it. Raises StorageError."""
+    path, text = folder / CONTACTS_DIR / f"{member.name}.toml", tomli_w.dumps(to_builtins(member))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    replace_file(path, lambda temporary: temporary.write_text(text, encoding="utf-8"))
+
+
+def load_contacts(folder: Path) -> tuple[Member, ...]:
+    """Return the saved contacts. Unreadable and malformed files are skipped."""
+    found = (_read_entry(path) for path in sorted((folder / CONTACTS_DIR).glob("*.toml")))
+    return tuple(member for entry in found for member in entry)
 
 
 # --- keys -----------------------------------------------------------------------------------------

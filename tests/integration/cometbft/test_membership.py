@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from comet_swarm import needs_cometbft
 
-from membership import all_want, newcomer, rotation
+from membership import all_want, newcomer, replace_the_founder, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives import telemetry
@@ -123,3 +123,9 @@ def test_members_join_leave_and_rotate_keys(tmp_path: Path) -> None:
     assert verdict.problems == ()
     assert verdict.convicted == ()
     assert len(verdict.rounds) > last
+
+
+def test_a_newcomer_joins_through_a_contact_after_all_founders_have_left(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path, count=1, rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=240)
+    run_swarm(swarm, replace_the_founder)
+    assert [member.name for member in state_of(swarm, C).current.validators] == [B, C]

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from membership import all_want, newcomer, returning, rotation
+from membership import all_want, newcomer, replace_the_founder, returning, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin
 from torchbft.node.launch import PeerKeys, peer_name
@@ -21,7 +21,7 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import Member, dump_run
+from torchbft.primitives.runspec import Member, dump_run, new_member
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.changes import Remove
 from torchbft.protocols.round.state import (
@@ -247,3 +247,56 @@ def test_the_admin_signal_reloads_the_proposals(tmp_path: Path) -> None:
         assert "remove nobody: cannot be voted for now: nobody" in swarm.notices(A)
 
     run_swarm(LocalSwarm(tmp_path), story)
+
+
+@pytest.mark.slow
+def test_a_newcomer_joins_through_a_contact_after_all_founders_have_left(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path, count=1, rounds=5000)
+    run_swarm(swarm, replace_the_founder)
+    assert A not in swarm.hosts[C]._node.control.endpoint.roster
+
+
+def test_a_contact_cannot_replace_a_member_or_share_its_key(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path)
+    state, own = genesis_state(GenesisConfig.from_run(swarm.run)), swarm.run.member(A)
+    stranger = new_member("stranger", SigningKey.generate(), SigningKey.generate(), port=9)
+    for contact in (
+        stranger,
+        replace(stranger, name=B),
+        replace(stranger, name="twin"),
+        replace(swarm.run.member(B), name="alias"),
+    ):
+        keystore.save_contact(tmp_path / A, contact)
+    (tmp_path / A / keystore.CONTACTS_DIR / "broken.toml").write_bytes(b"\xff")
+    known, extended = (
+        contacts(state, own),
+        contacts(state, own, keystore.load_contacts(tmp_path / A)),
+    )
+    assert extended.pop(PeerId("stranger")).port == 9
+    assert extended == known
+
+
+@pytest.mark.slow
+def test_a_newcomer_is_accused_of_absence_only_after_it_has_joined(tmp_path: Path) -> None:
+    def absences(swarm: LocalSwarm) -> dict[int, str]:
+        rounds = swarm.rounds(A).items()
+        return {n: x.reason for n, ended in rounds for x in ended.refusals if x.peer == E}
+
+    def accused(swarm: LocalSwarm) -> set[int]:
+        return {r.round for r in swarm.records(A, telemetry.Accused) if r.peer == E}
+
+    async def story(swarm: LocalSwarm) -> None:
+        for name in swarm.names:
+            swarm.up(name)
+        await swarm.until(lambda: has_begun(swarm))
+        all_want(swarm, newcomer(swarm, E), who=swarm.names)
+        await swarm.until(lambda: bool(absences(swarm)))
+        assert set(absences(swarm).values()) == {"not-joined-yet"}
+        assert accused(swarm) == set()
+        swarm.up(E)
+        await swarm.until(lambda: any(E in ended.accepted for ended in swarm.rounds(A).values()))
+        await swarm.down(E)
+        await swarm.until(lambda: "no-commitment" in absences(swarm).values())
+        assert accused(swarm) & {n for n, why in absences(swarm).items() if why == "no-commitment"}
+
+    run_swarm(LocalSwarm(tmp_path, rounds=5000), story)

@@ -47,7 +47,8 @@ class StateSyncService:
             text = (
                 "the initial weights differ from the run file's, which another CPU type or torch"
                 f" version can cause: fetching the state {source}; if no member has it, use the"
-                " task and the torch version that the run was created with"
+                " task and the torch version that the run was created with, or have one member run"
+                " torchbft admit run.toml --repin and all sign again"
             )
         else:
             why = "is behind" if isinstance(effect, CatchUp) else "diverged"

@@ -9,6 +9,7 @@ from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.events import Convicted, RoundDecided, RoundVoid
 from torchbft.protocols.round.interface import ReportFault
 from torchbft.protocols.round.messages import EvidenceTx
+from torchbft.protocols.round.outcomes import NOT_JOINED
 from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 _FAULTS = {
@@ -22,11 +23,11 @@ _FAULTS = {
 
 
 def fault_reports(event: RoundDecided | RoundVoid) -> list[Effect]:
-    """Return a report for each member that failed to deliver in a round."""
+    """Return a report for each member that failed to deliver in a round, once it has joined."""
     reports: list[Effect] = []
     for one in event.outcomes:
         fault = Fault.BAD_OPENING if one.reason == "bad-opening" else _FAULTS.get(one.outcome)
-        if fault is not None:
+        if fault is not None and one.reason != NOT_JOINED:
             is_proven = fault in PROVABLE_FAULTS
             reports.append(
                 ReportFault(one.peer, event.round, fault, is_proven, one.reason, one.evidence)

@@ -5,13 +5,21 @@ See ``docs/protocol/round.md``, "Attestation and the accepted set".
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.events import MemberOutcome
 from torchbft.protocols.round.kinds import CONVICTABLE
 from torchbft.protocols.round.queries import abstainers, matching_reveals
-from torchbft.protocols.round.state import RoundMember, RoundState, Slot, cache_by_identity
+from torchbft.protocols.round.state import (
+    LedgerMember,
+    RoundMember,
+    RoundState,
+    Slot,
+    cache_by_identity,
+)
 from torchbft.protocols.round.validation import signed_pair
 
 TRANSFERABLE = "transferable"
@@ -19,6 +27,8 @@ TRANSFERABLE = "transferable"
 OBSERVATIONS = "f+1 signed observations"
 """``MemberOutcome.proof`` when at least one honest validator attests to the fault."""
 
+NOT_JOINED = "not-joined-yet"
+"""The reason for an absence between a member's admission by vote and its first accepted update."""
 _TWO_OF = {"commit": "two-commitments", "open": "two-openings", "attest": "two-attestations"}
 
 
@@ -62,7 +72,7 @@ def payload_holders(current: RoundState, author: str) -> tuple[PeerId, ...]:
     return tuple(PeerId(name) for name in sorted({*attesters, author}))
 
 
-def _commit_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
+def _commit_failure(current: RoundState, peer: PeerId, is_newcomer: bool) -> MemberOutcome | None:
     evidence = equivocation(current, peer)
     if evidence is not None:
         reason = _TWO_OF[m.parse(evidence.statements[0]).slot]
@@ -71,7 +81,8 @@ def _commit_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
         return MemberOutcome(peer, ContributionOutcome.ABSTAINED, "abstained")
     slot = current.slot("commit", peer)
     if slot is None:
-        return MemberOutcome(peer, ContributionOutcome.ABSENT, "no-commitment")
+        reason = NOT_JOINED if is_newcomer else "no-commitment"
+        return MemberOutcome(peer, ContributionOutcome.ABSENT, reason)
     return MemberOutcome(peer, ContributionOutcome.LATE, "late-commitment") if slot.late else None
 
 
@@ -97,7 +108,9 @@ def _payload_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
     return MemberOutcome(peer, ContributionOutcome.MALFORMED, "payload", OBSERVATIONS, evidence)
 
 
-def outcomes(current: RoundState, *, attested: bool, fixed: bool) -> tuple[MemberOutcome, ...]:
+def outcomes(
+    current: RoundState, *, attested: bool, fixed: bool, records: Iterable[LedgerMember] = ()
+) -> tuple[MemberOutcome, ...]:
     """Return the outcomes of a round that has ended.
 
     Args:
@@ -105,12 +118,14 @@ def outcomes(current: RoundState, *, attested: bool, fixed: bool) -> tuple[Membe
         attested: Whether it reached a quorum of attestations.
         fixed: Whether it was decided. Then every contributor has an outcome; in a void round only
             those that did not deliver have one.
+        records: The members' records from before the round, which identify the newcomers.
     """
+    newcomers = {record.name for record in records if record.since > 0 and record.credit == 0}
     found = []
     for member in current.contributors:
         peer = PeerId(member.name)
         failure = (
-            _commit_failure(current, peer)
+            _commit_failure(current, peer, peer in newcomers)
             or (_reveal_failure(current, peer) if current.reached_reveal else None)
             or (_payload_failure(current, peer) if attested else None)
         )

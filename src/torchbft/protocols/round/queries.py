@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from torchbft.primitives.runspec import Member
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.kinds import CONVICTABLE
-from torchbft.protocols.round.state import RoundState, cache_by_identity
+from torchbft.protocols.round.state import LedgerState, RoundState, cache_by_identity
 
 
 def equivocators(current: RoundState) -> frozenset[str]:
@@ -61,3 +64,15 @@ def valid_timeout_voters(current: RoundState, window: str) -> set[str]:
         and (listed := m.decode_bitmap(vote.authors, len(current.members))) is not None
         and all(current.members[index].name in present for index in listed)
     }
+
+
+def unknown_members(state: LedgerState, candidates: Iterable[Member], own: Member) -> list[Member]:
+    """Return the candidates whose name and identity key are not on the ledger, nor ``own``'s."""
+    taken = {own.name, own.identity}
+    taken |= {text for member in state.members for text in (member.name, member.identity.hex())}
+    unknown = []
+    for member in candidates:
+        if taken.isdisjoint((member.name, member.identity)):
+            taken |= {member.name, member.identity}
+            unknown.append(member)
+    return unknown

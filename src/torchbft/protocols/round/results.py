@@ -59,7 +59,7 @@ class RoundResults:
                 self._record(event.round, RoundResult(False, False, "run-stopped"))
         for known in state.rounds:
             if known.accepted and known.number not in self._results:
-                found = outcomes(known, attested=True, fixed=True)
+                found = outcomes(known, attested=True, fixed=True, records=known.members_before)
                 self._record_decided(known.number, known.accepted, found)
 
     def record_void(self, number: int, reason: str) -> None:

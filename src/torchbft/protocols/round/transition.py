@@ -294,7 +294,7 @@ def _decide(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
         void_streak=0,
     )
     state, changes = _apply_changes(progress.count_round(state, 1))
-    found = outcomes(current, attested=True, fixed=True)
+    found = outcomes(current, attested=True, fixed=True, records=members_before)
     current = replace(
         current,
         accepted=accepted,
@@ -308,7 +308,8 @@ def _decide(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
 
 
 def _void_for_shortage(state: LedgerState, count: int, what: str) -> Step:
-    found = outcomes(state.current, attested=state.phase == RoundPhase.ATTEST, fixed=False)
+    attested = state.phase == RoundPhase.ATTEST
+    found = outcomes(state.current, attested=attested, fixed=False, records=state.members)
     return _void(state, f"{count} {what} where {state.current.m_min} are needed", found)
 
 
