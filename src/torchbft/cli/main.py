@@ -25,7 +25,8 @@ from torchbft.cli.output import (
     print_error,
     print_status,
 )
-from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_error
+from torchbft.primitives.platforms import check_platform
 
 COMMANDS = (
     *("demo", "init", "request", "admit", "doctor", "up", "join", "status", "leave", "members"),
@@ -38,7 +39,6 @@ UsageError: type[Exception] = typer.BadParameter.__mro__[2]
 """Click's base class of usage errors. Not imported, because some typer releases vendor click."""
 
 _PATH_ERRNOS = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR}
-_DISK_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO}
 
 
 def _print_version(requested: bool) -> None:
@@ -95,6 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             stream.reconfigure(errors="replace")  # a terminal without Unicode shows "?"
     configure_logging()
     try:
+        check_platform()
         args = list(sys.argv[1:] if arguments is None else arguments)
         result = build()(args=args or ["--help"], prog_name="torchbft", standalone_mode=False)
         return int(result or 0)
@@ -123,14 +124,10 @@ def _as_expected_error(error: Exception) -> TorchbftError | None:
     if isinstance(error, UsageError):
         what = error.format_message()  # type: ignore[attr-defined]
         return ConfigError(what, code="usage", hint="see torchbft COMMAND --help")
-    if isinstance(error, OSError) and error.errno in _DISK_ERRNOS:
-        hint = "free some space or check the disk; finalized rounds are not lost"
-        where = str(error.filename or "disk")
-        return StorageError(str(error.strerror), code="disk-error", where=where, hint=hint)
     if isinstance(error, OSError) and error.errno in _PATH_ERRNOS and error.filename:
         where, hint = str(error.filename), "check the path and its permissions"
         return ConfigError(str(error.strerror), code="bad-path", where=where, hint=hint)
-    return None
+    return as_storage_error(error)
 
 
 if __name__ == "__main__":

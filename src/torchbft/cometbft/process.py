@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
+import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,7 +21,8 @@ from typing import Any
 
 import msgspec
 
-from torchbft.primitives.errors import HaltError
+from torchbft.primitives.errors import HaltError, TorchbftError
+from torchbft.storage.fsync import storage_error
 
 MIN_BACKOFF, MAX_BACKOFF = 0.1, 10.0
 """Seconds before a restart, doubled after each consecutive early failure."""
@@ -31,6 +34,8 @@ MAX_EARLY_FAILURES = 10
 """Consecutive early failures after which restarting is given up."""
 STOP_GRACE = 5.0
 """Seconds between SIGTERM and SIGKILL."""
+MIN_FREE_BYTES = 1 << 20
+"""With less free space, repeated failures are attributed to the disk."""
 MAX_LINE_BYTES = 1 << 16
 """Longer log lines are discarded. Goroutine stack dumps consist of short lines."""
 MAX_TEXT = 400
@@ -57,7 +62,7 @@ class EngineProcess:
         height: Returns the chain's height, to tell whether the process made progress.
 
     Attributes:
-        failed: Gets a HaltError when restarting does not help.
+        failed: Gets a HaltError when restarting does not help, or a StorageError on a full disk.
         restarts: The number of restarts so far.
     """
 
@@ -121,9 +126,7 @@ class EngineProcess:
             was_stable = uptime > STABLE_SECONDS or self._height() > before
             early_failures = 0 if was_stable else early_failures + 1
             if early_failures > MAX_EARLY_FAILURES:
-                what = f"CometBFT failed {early_failures} times in a row: {reason}"
-                hint = "see its last lines in this peer's log, or run `torchbft doctor`"
-                self.fail(HaltError(what, where="ledger", code="cometbft-crash-loop", hint=hint))
+                self.fail(self._crash_loop_error(early_failures, reason))
                 return
             backoff = MIN_BACKOFF if early_failures <= 1 else min(2 * backoff, MAX_BACKOFF)
             self._notice(f"CometBFT failed: {reason}; restarting in {backoff:g} s")
@@ -134,7 +137,16 @@ class EngineProcess:
             except Exception as error:  # such as a full disk or a deleted binary
                 self._failure.set_result(f"cannot start it ({error})")
 
-    def fail(self, error: HaltError) -> None:
+    def _crash_loop_error(self, failures: int, reason: str) -> TorchbftError:
+        with contextlib.suppress(OSError):
+            if shutil.disk_usage(self._cwd).free < MIN_FREE_BYTES:
+                full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                return storage_error(full, self._cwd, "running CometBFT")
+        what = f"CometBFT failed {failures} times in a row: {reason}"
+        hint = "see its last lines in this peer's log, or run `torchbft doctor`"
+        return HaltError(what, where="ledger", code="cometbft-crash-loop", hint=hint)
+
+    def fail(self, error: TorchbftError) -> None:
         """Report a permanent failure to the owner through ``failed``."""
         if not self.failed.done():
             self.failed.set_exception(error)

@@ -162,6 +162,12 @@ def startup_failure(error: BaseException) -> EndRun:
     return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS])
 
 
+def stopped_while_starting() -> HaltError:
+    """Return the error for a trainer whose node was stopped before it answered ``TrainerHello``."""
+    what, hint = "the node was stopped while it was starting", "join again to take part"
+    return HaltError(what, hint=hint, code="node-stopped")
+
+
 class Blob:
     """A copy-on-write mapping of shared memory or a file, unmapped by ``close`` or when collected.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -14,8 +15,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure
-from torchbft.primitives.errors import ConfigError, HaltError, StorageError, TorchbftError
+from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure, stopped_while_starting
+from torchbft.node.supervisor import EXIT_FINISHED
+from torchbft.primitives.errors import (
+    ConfigError,
+    HaltError,
+    StorageError,
+    TorchbftError,
+    as_storage_error,
+)
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, load_key, save_key
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -26,7 +34,7 @@ from torchbft.storage.keystore import (
     oldest_voting_key,
     own_entry,
 )
-from torchbft.storage.lock import LEAVE_SECONDS
+from torchbft.storage.lock import LEAVE_SECONDS, StartMarker
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
@@ -212,11 +220,26 @@ def _forward_startup_errors(sock: socket.socket | None) -> Iterator[None]:
     """Send an error that prevents the node from starting to its trainer, and raise it again."""
     try:
         yield
-    except TorchbftError as error:
-        with suppress(HaltError):
-            if sock is not None:
-                IpcEndpoint(sock).send(startup_failure(error))
+    except (TorchbftError, OSError) as error:
+        if isinstance(known := as_storage_error(error) or error, TorchbftError):
+            _send_startup_failure(sock, known)
         raise
+
+
+def _send_startup_failure(sock: socket.socket | None, error: TorchbftError) -> None:
+    with suppress(HaltError):
+        if sock is not None:
+            IpcEndpoint(sock).send(startup_failure(error))
+
+
+def _exit_on_sigterm(sock: socket.socket | None) -> None:
+    """Handle SIGTERM until the node's event loop does. Nothing has been signed by then."""
+
+    def stop(*_: object) -> None:
+        _send_startup_failure(sock, stopped_while_starting())
+        os._exit(EXIT_FINISHED)  # an exception could be caught by the import that it interrupts
+
+    signal.signal(signal.SIGTERM, stop)
 
 
 def spawn(
@@ -234,15 +257,16 @@ def spawn(
     descriptor = theirs.socket.fileno()
     command = [sys.executable, "-m", "torchbft.node", str(run_path), str(folder), str(descriptor)]
     try:
-        with (folder / "node.log").open("ab") as log:
+        with (folder / "node.log").open("ab") as log, StartMarker(folder) as marker:
             process = subprocess.Popen(
                 [*command, listen or "-", head or "-", str(metrics_port)],
-                pass_fds=[descriptor],
+                pass_fds=[descriptor, *marker.descriptors],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,  # Ctrl-C goes to the trainer, which stops its node
             )
+            marker.record(process.pid)
     except OSError as error:
         ours.close()
         raise StorageError(
@@ -279,6 +303,7 @@ def main(arguments: list[str]) -> int:
     run = load_run(run_path)
     descriptor, address, head, port = (*arguments[2:6], *("-", "-", "-", "0")[len(arguments) - 2 :])
     sock = None if descriptor == "-" else socket.socket(fileno=os.dup(int(descriptor)))
+    _exit_on_sigterm(sock)
     with _forward_startup_errors(sock):
         listen = parse_address(address) if address != "-" else None
         me = peer_name(run, folder)

@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Sequence
 
 from torchbft.node.context import NodeContext
-from torchbft.node.ipc import IpcEndpoint
+from torchbft.node.ipc import IpcEndpoint, stopped_while_starting
 from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
-from torchbft.primitives.errors import HaltError
+from torchbft.primitives.errors import HaltError, StorageError, as_storage_error
 from torchbft.protocols.round import interface as rounds
 
 _log = logging.getLogger(__name__)
@@ -70,16 +70,20 @@ class NodeLifecycle:
     def stop(self, reason: str) -> None:
         """Exit now, at the request of the trainer or the operator."""
         if not self.is_over:
+            self.trainer.reject(stopped_while_starting())
             self._end_run("stopped", reason, EXIT_FINISHED)
         self._exit()
 
     def fail(self, error: BaseException) -> None:
         """Exit now because of a local error, after passing it on to the trainer and the log."""
+        error = as_storage_error(error) or error
         hint = getattr(error, "hint", "")
+        cause = StorageError.code if isinstance(error, StorageError) else ""
         self._code = EXIT_HALTED if isinstance(error, HaltError) else EXIT_FAILED
         try:
             self.trainer.reject(error)
-            self._end_run("halted", f"{error}; {hint}" if hint else str(error), self._code)
+            reason = f"{error}; {hint}" if hint else str(error)
+            self._end_run("halted", reason, self._code, cause=cause)
             log_error(error)
         finally:  # reporting can fail too, for example on a full disk
             self._exit()
@@ -94,7 +98,9 @@ class NodeLifecycle:
         elif self.is_over and not self._node.model.ready:
             self._exit()
 
-    def _end_run(self, status: str, reason: str, code: int, used: int | None = None) -> None:
+    def _end_run(
+        self, status: str, reason: str, code: int, used: int | None = None, cause: str = ""
+    ) -> None:
         node, self._code, self.is_over = self._node, code, True
         root = node.model.current().root().hex() if node.model.ready else ""
         used = node.state.current.number if used is None else used
@@ -102,7 +108,7 @@ class NodeLifecycle:
             telemetry.RunEnded(at=time.time(), status=status, reason=reason, rounds=used, root=root)
         )
         if node.model.ready:
-            self.trainer.finish(status, reason)
+            self.trainer.finish(status, reason, cause)
         self.exit_when_idle()
 
     def _exit(self) -> None:

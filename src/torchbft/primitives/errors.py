@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 
 class TorchbftError(Exception):
     """Base class of all torchbft errors. ``str(error)`` is the single line ``where: what``.
@@ -84,6 +86,18 @@ class HaltError(TorchbftError):
     """The run cannot continue safely, for example without a quorum. Finalized data is intact."""
 
     code = "halted"
+
+
+_DISK_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO}
+
+
+def as_storage_error(error: BaseException) -> StorageError | None:
+    """Return ``error`` as a StorageError if it is one or reports a disk failure, else None."""
+    if isinstance(error, OSError) and error.errno in _DISK_ERRNOS:
+        hint = "free some space or check the disk; finalized rounds are not lost"
+        where = str(error.filename or "disk")
+        return StorageError(str(error.strerror), code="disk-error", where=where, hint=hint)
+    return error if isinstance(error, StorageError) else None
 
 
 INPUT_ERRORS = (

@@ -6,6 +6,9 @@ process has the file open.
 
 A node whose trainer has exited appends the word ``alone``. A new process may stop such a node and
 take the lock over.
+
+A member takes seconds to load PyTorch before its node locks the directory. Meanwhile a second lock
+file, the start marker, names the process that ``torchbft leave`` has to stop.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from pathlib import Path
 from torchbft.primitives.errors import StorageError
 from torchbft.storage.fsync import storage_error
 
-LOCK_NAME = "lock"
+LOCK_NAME, MARKER_NAME = "lock", "starting"
 
 POLL_ATTEMPTS, POLL_SECONDS = 100, 0.01
 """Retries that cover two brief states: ``lock_holder`` probing with a shared lock, and a new holder
@@ -32,7 +35,7 @@ LEAVE_SECONDS = 15.0
 """Time that a node gets to close its logs and connections after SIGTERM."""
 
 
-def lock_holder(folder: Path) -> int | None:
+def lock_holder(folder: Path, name: str = LOCK_NAME) -> int | None:
     """Return the PID of the process that holds a directory's lock, or None if it is free.
 
     Raises:
@@ -40,7 +43,7 @@ def lock_holder(folder: Path) -> int | None:
             another container.
     """
     try:
-        descriptor = os.open(folder / LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(folder / name, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
     try:
@@ -61,12 +64,12 @@ def lock_holder(folder: Path) -> int | None:
     )
 
 
-def stop_lock_holder(folder: Path, pid: int) -> bool:
+def stop_lock_holder(folder: Path, pid: int, name: str = LOCK_NAME) -> bool:
     """Send SIGTERM to the lock holder, and return whether it released the lock in time."""
     with contextlib.suppress(ProcessLookupError):  # it has already exited
         os.kill(pid, signal.SIGTERM)
     until = time.monotonic() + LEAVE_SECONDS
-    while lock_holder(folder) == pid:
+    while lock_holder(folder, name) == pid:
         if time.monotonic() > until:
             return False
         time.sleep(POLL_SECONDS)
@@ -168,6 +171,41 @@ class DirectoryLock:
 
     def __exit__(self, *_: object) -> None:
         self.release()
+
+
+class StartMarker:
+    """Marks a member as starting, for as long as any process has the marker's descriptor open.
+
+    A new marker replaces the previous one. If the file cannot be written there is no marker, and
+    the node reports the cause.
+
+    Attributes:
+        descriptors: For a child process to inherit.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / MARKER_NAME
+        self.descriptors: list[int] = []
+        with contextlib.suppress(OSError):
+            self._path.unlink(missing_ok=True)
+            self.descriptors.append(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+            fcntl.flock(self.descriptors[0], fcntl.LOCK_EX)
+
+    def record(self, pid: int) -> None:
+        """Name the process to stop. It must have the descriptor open."""
+        try:
+            for descriptor in self.descriptors:
+                os.pwrite(descriptor, b"%d\n" % pid, 0)
+        except OSError:
+            with contextlib.suppress(OSError):
+                self._path.unlink()
+
+    def __enter__(self) -> StartMarker:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        while self.descriptors:
+            os.close(self.descriptors.pop())
 
 
 def _describe_holder(folder: Path) -> str:

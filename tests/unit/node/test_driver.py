@@ -629,9 +629,10 @@ def test_a_full_disk_stops_only_its_peer(
     assert len({swarm.root(name) for name in (A, B, D)}) == 1
     over = swarm.trainees[C].over
     assert over is not None
-    assert (over.status, over.reason) == (
+    assert (over.status, over.reason, over.code) == (
         "halted",
         "here: writing failed: the disk is full; free space",
+        StorageError.code,
     )
 
 
