@@ -47,12 +47,14 @@ def export(
     Example: torchbft export runs/demo --out adapter
     """
     with report_if_slow("checking the ledger and the checkpoint"):
-        from torchbft.verify.signed_checkpoint import member_directories, signed_checkpoint
+        from torchbft.verify.run_directory import member_directories, member_name
+        from torchbft.verify.signed_checkpoint import signed_checkpoint
 
         checkpoint = signed_checkpoint(run_dir, name)
     for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
-    config = _common_config([checkpoint.folder] if name else member_directories(run_dir))
+    folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
+    config = _common_config(folders)
     kind = config.library if config else "state_dict"
     weights, texts = _targets(out or run_dir / "export", config)
     if not force and (existing := [path for path in (weights, *texts) if path.exists()]):
@@ -81,7 +83,7 @@ def export(
         "round": checkpoint.state.round,
         "root": root,
         "final": checkpoint.is_final,
-        "member": checkpoint.folder.name,
+        "member": member_name(checkpoint.folder),
     }
     text = f"wrote {weights}: the model after round {checkpoint.state.round}, signed root {root}"
     if texts or config is None:

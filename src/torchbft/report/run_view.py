@@ -37,7 +37,7 @@ from torchbft.primitives.telemetry import (
     VoteCount,
 )
 from torchbft.verify.findings import Verdict, VerifiedRound
-from torchbft.verify.run_directory import check_files, check_holds_run
+from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
 
 PHASES = ("train", "wait", "encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The phases of a round, in order. ``wait`` is the time until the slowest member has trained."""
@@ -509,26 +509,39 @@ def _plurality(records: list[_T], key: Callable[[_T], object]) -> _T:
 
 
 class RunFollower:
-    """Keeps ``view`` up to date with a run directory, reading only newly appended records."""
+    """Keeps ``view`` up to date with a run directory, reading only newly appended records.
 
-    def __init__(self, run_dir: Path) -> None:
-        self.view = RunView(run_dir, {})
-        self._offsets: dict[Path, int] = {}
+    Args:
+        run_dir: The run directory.
+        run: Show only this run, and skip peer directories that still hold another one. By default
+            the run is that of ``run.toml``.
+    """
+
+    def __init__(self, run_dir: Path, run: RunSpec | None = None) -> None:
+        self.view, self._is_fixed = RunView(run_dir, {}, run), run is not None
+        self._offsets: dict[str, int] = {}
 
     def refresh(self) -> RunView:
         """Read what has changed and return the updated view."""
+        view = self.view
         self._read_demo()
-        for directory in sorted((self.view.run_dir / "peers").glob("*/")):
-            peer = self.view.peers.setdefault(directory.name, PeerView(directory.name))
-            for record in self._new_records(directory / "trace.jsonl"):
-                peer.add(record)
-            peer.status = read_status(directory / "status.json") or peer.status
         self._read_spec()
-        return self.view
+        run_id = view.spec.run_id if view.spec else None
+        for directory in sorted((view.run_dir / "peers").glob("*/")):
+            folder = run_folder(directory, run_id) if run_id else None
+            if folder is None and self._is_fixed:
+                continue
+            name, folder = directory.name, folder or directory
+            peer = view.peers.setdefault(name, PeerView(name))
+            for record in self._new_records(name, folder / "trace.jsonl"):
+                peer.add(record)
+            peer.status = read_status(folder / "status.json") or peer.status
+        self._compare_run_ids()
+        return view
 
     def _read_spec(self) -> None:
         view = self.view
-        if view.spec is not None and not view.spec_problem:
+        if self._is_fixed or (view.spec is not None and not view.spec_problem):
             return
         view.spec_problem = ""
         try:
@@ -536,6 +549,10 @@ class RunFollower:
             view.spec.check_signed()
         except TorchbftError as error:
             view.spec_problem = f"{error}; {error.hint}" if error.hint else str(error)
+
+    def _compare_run_ids(self) -> None:
+        view = self.view
+        if view.spec is None or view.spec_problem:
             return
         if view.started and view.started.run_id != view.spec.run_id.hex():
             view.spec_problem = (
@@ -550,15 +567,15 @@ class RunFollower:
             return
         self.view.demo = content if isinstance(content, dict) else {}
 
-    def _new_records(self, path: Path) -> Iterable[TraceRecord]:
+    def _new_records(self, name: str, path: Path) -> Iterable[TraceRecord]:
         try:
             with path.open("rb") as file:
-                file.seek(self._offsets.get(path, 0))
+                file.seek(self._offsets.get(name, 0))
                 data = file.read(MAX_READ_BYTES)
         except OSError:
             return
         complete = data[: data.rfind(b"\n") + 1]  # a partial last line is read once it is complete
-        self._offsets[path] = self._offsets.get(path, 0) + len(complete)
+        self._offsets[name] = self._offsets.get(name, 0) + len(complete)
         for line in complete.splitlines():
             try:
                 yield _DECODER.decode(line)

@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
@@ -58,6 +59,7 @@ class LiveView:
         total_rounds: The planned number of rounds; 0 takes it from the run file.
         console: Where to print. Defaults to stderr.
         history: In line mode, also print what happened before this view was created.
+        run: Show only this run, and skip peer directories that still hold another one.
     """
 
     def __init__(
@@ -67,9 +69,10 @@ class LiveView:
         *,
         console: Console | None = None,
         history: bool = True,
+        run: RunSpec | None = None,
     ) -> None:
         self._console = console or Console(stderr=True)
-        self._follower = RunFollower(run_dir)
+        self._follower = RunFollower(run_dir, run)
         self._total = total_rounds
         self._log = _LineLog(total_rounds)
         if not history:
@@ -199,8 +202,8 @@ def _quorum_line(view: RunView, now: float) -> Text:
     if ended and faults:
         margin = len(ended.accepted) - faults.quorum
         line.append("   last round: ")
-        outcome = "void" if ended.void else f"{len(ended.accepted)} accepted, margin {margin:+d}"
-        line.append(outcome, "bold red" if margin < 0 else "")
+        accepted = f"{len(ended.accepted)} accepted, margin {margin:+d} over the quorum"
+        line.append("void" if ended.void else accepted, "bold red" if margin < 0 else "")
     if now and not view.end:
         line.append(f"   active {view.active_peers(now)}/{len(view.members_of(ended))}")
     if cost := view.cost(view.last_round):
@@ -244,13 +247,15 @@ def _matrix_table(view: RunView, matrix: Matrix, width: int, ascii_only: bool) -
     columns = max(10, width - max(map(len, names), default=4) - TREND_ROUNDS - 24)
     rounds = range(max(0, view.last_round + 1 - columns), view.last_round + 1)
     table = Table(box=None, pad_edge=False, padding=(0, 1))
-    for title in ("peer", "loss", "acc.", "trend", _ruler(rounds)):
+    losses = {name: _loss_columns(view.peers.get(name), ascii_only) for name in names}
+    shown = [index for index in range(3) if any(row[index] for row in losses.values())]
+    for title in ("peer", *(("loss", "acc.", "trend")[index] for index in shown), _ruler(rounds)):
         is_number = title in ("loss", "acc.")
         table.add_column(title, justify="right" if is_number else "left", no_wrap=True)
     for name in names:
         styles = groupby(cell_style(matrix.get(name, {}).get(number)) for number in rounds)
         row = Text.assemble(*(_glyphs(style, ascii_only, len(list(run))) for style, run in styles))
-        table.add_row(Text(printable(name)), *_loss_columns(view.peers.get(name), ascii_only), row)
+        table.add_row(Text(printable(name)), *(losses[name][index] for index in shown), row)
     return table
 
 

@@ -68,6 +68,7 @@ from torchbft.verify.findings import (
 )
 from torchbft.verify.logs import LogRecord, transaction_error
 from torchbft.verify.pruning import PayloadListing
+from torchbft.verify.run_directory import member_name
 from torchbft.verify.validator_sets import ValidatorSets
 
 
@@ -235,7 +236,7 @@ class ModelReplay:
 
     Attributes:
         payloads: The intact payload files, by root.
-        folders: The available peer directories, each named after its member.
+        folders: The available members' directories of this run.
         state: The state after the last replayed round. None after a round that could not be
             replayed, until a checkpoint with a signed root is found.
         unchecked: The checkpoints that have not been compared with the ledger yet.
@@ -289,7 +290,7 @@ class ModelReplay:
         """
         for item in accepted:
             owing = set(payload_holders(ended, item.author)) - equivocators(ended)
-            available = [folder for folder in self.folders if folder.name in owing]
+            available = [folder for folder in self.folders if member_name(folder) in owing]
             lacking = [f for f in available if item.payload_root not in self._listings[f].roots]
             lost = bool(available) and item.payload_root not in self.payloads
             if lacking or lost:
@@ -321,7 +322,7 @@ class ModelReplay:
                     self.findings.problem(
                         str(folder / "payloads"),
                         f"lacks the payload of {author} in round {number}, which"
-                        f" {folder.name} attested to hold{why}",
+                        f" {member_name(folder)} attested to hold{why}",
                     )
             if missing.lost and any(number < required[folder] for folder in missing.holders):
                 pruned.add(number)
@@ -405,7 +406,7 @@ class ModelReplay:
                 continue
             self.findings.count("saved states")
             if self.model is None or self.model.round < number:
-                member = path.parents[1].name
+                member = member_name(path.parents[1])
                 self.model = CheckedModel(member, str(path), number, root.hex(), signed, replayed)
 
     def _checkpoints_after(self, number: int) -> list[Path]:

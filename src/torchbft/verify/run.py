@@ -80,7 +80,8 @@ def verify(run_dir: Path) -> Verdict:
 
     Args:
         run_dir: The directory with ``run.toml`` and ``peers/``. It is only read, may come from an
-            untrusted source, and may belong to a run in progress.
+            untrusted source, and may belong to a run in progress. If a member has since joined
+            another run, its archive of this one is read.
 
     Returns:
         A ``Verdict``, whose ``ok`` is true if at least one block was verified and nothing was
@@ -110,17 +111,22 @@ def verify_ledger(run_dir: Path) -> Verdict:
 
 def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     findings = Findings()
+
+    def report(error: ConfigError | PreconditionError) -> None:
+        what = f"{error.what}; {error.hint}" if error.code == "run-mismatch" else error.what
+        findings.problem(error.where or str(run_dir / "run.toml"), what)
+
     try:
         check_files(run_dir)
         run = load_run(run_dir / "run.toml")
         run.check_signed()
         pipeline = UpdatePipeline.from_run(run)
         create_application(run)  # raises if no run can start from this file
+        folders = member_directories(run_dir, run.run_id, report)
     except (ConfigError, PreconditionError) as error:
-        findings.problem(error.where or str(run_dir / "run.toml"), error.what)
+        report(error)
         return Verdict({}, tuple(findings.problems))
     findings.count("run file signatures", len(run.countersigned_by()))
-    folders = member_directories(run_dir)
     holders = folders if with_models else []
     # List the checkpoints before reading the logs, because a running node adds to both.
     saved = {path for folder in holders for path in folder.glob("checkpoints/*.safetensors")}

@@ -1,8 +1,10 @@
-"""Check that a directory holds a run and is safe to read."""
+"""Check that a directory holds a run and is safe to read, and find its members' files."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.storage.run_archive import ARCHIVE_DIR, RUN_ID_FILE
 
 
 def check_files(run_dir: Path) -> None:
@@ -11,7 +13,8 @@ def check_files(run_dir: Path) -> None:
     Raises:
         ConfigError: A path that would be read is a pipe or a device.
     """
-    for pattern in ("*", "peers/*/*", "peers/*/checkpoints/*"):
+    folders = ("peers/*", f"peers/*/{ARCHIVE_DIR}/*")
+    for pattern in ("*", *(f"{f}/{files}" for f in folders for files in ("*", "checkpoints/*"))):
         for path in run_dir.glob(pattern):
             if path.is_fifo() or path.is_char_device() or path.is_block_device():
                 raise ConfigError(
@@ -36,6 +39,52 @@ def check_holds_run(run_dir: Path) -> None:
         )
 
 
-def member_directories(run_dir: Path) -> list[Path]:
-    """Return the peer directories under a run directory, sorted by name."""
-    return sorted(path for path in run_dir.glob("peers/*") if path.is_dir())
+def _stored_run_id(peer_dir: Path) -> str:
+    """Return the id of the run whose files a peer directory holds, or ``""`` if it is unknown."""
+    try:
+        with (peer_dir / RUN_ID_FILE).open("rb") as file:
+            return bytes.fromhex(file.read(64).decode()).hex()
+    except (OSError, ValueError):
+        return ""
+
+
+def run_folder(peer_dir: Path, run_id: bytes) -> Path | None:
+    """Return where a peer keeps a run's files: its directory, its archive, or nowhere."""
+    if _stored_run_id(peer_dir) in ("", run_id.hex()):
+        return peer_dir
+    archive = peer_dir / ARCHIVE_DIR / run_id.hex()
+    return archive if archive.is_dir() else None
+
+
+def member_name(folder: Path) -> str:
+    """Return the member that a result of ``run_folder`` belongs to."""
+    return folder.parents[1].name if folder.parent.name == ARCHIVE_DIR else folder.name
+
+
+def member_directories(
+    run_dir: Path, run_id: bytes, on_foreign: Callable[[ConfigError], None] = lambda error: None
+) -> list[Path]:
+    """Return each member's ``run_folder``, sorted by name.
+
+    Args:
+        run_dir: The directory with ``peers/``.
+        run_id: The id of the run file.
+        on_foreign: Called for each peer directory that has only other runs.
+
+    Raises:
+        ConfigError: All of them have only other runs.
+    """
+    found = {p: run_folder(p, run_id) for p in sorted(run_dir.glob("peers/*")) if p.is_dir()}
+    foreign = [path for path, folder in found.items() if folder is None]
+    is_all = len(foreign) == len(found)
+    for path in foreign:
+        error = ConfigError(
+            f"holds run {_stored_run_id(path)[:16]}…, but run.toml is run {run_id.hex()[:16]}…",
+            where=str(path.parent if is_all else path),
+            hint="restore the run.toml that those files were made with, or join the new run first",
+            code="run-mismatch",
+        )
+        if is_all:
+            raise error
+        on_foreign(error)
+    return [folder for folder in found.values() if folder is not None]

@@ -20,9 +20,14 @@ from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings
 from torchbft.verify.run import load_chain
-from torchbft.verify.run_directory import check_files, check_holds_run, member_directories
+from torchbft.verify.run_directory import (
+    check_files,
+    check_holds_run,
+    member_directories,
+    member_name,
+)
 
-__all__ = ["SignedCheckpoint", "member_directories", "signed_checkpoint"]
+__all__ = ["SignedCheckpoint", "signed_checkpoint"]
 
 
 @dataclass(frozen=True)
@@ -59,13 +64,13 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
     check_files(run_dir)
     run = load_run(run_dir / "run.toml")
     run.check_signed()
-    folders = member_directories(run_dir)
-    holders = [folder for folder in folders if name in ("", folder.name)]
+    folders = member_directories(run_dir, run.run_id)
+    holders = [folder for folder in folders if name in ("", member_name(folder))]
     if name and not holders:
         raise ConfigError(
             f"has no member named {name!r}",
             where=str(run_dir / "peers"),
-            hint=f"--name is one of: {', '.join(folder.name for folder in folders)}",
+            hint=f"--name is one of: {', '.join(map(member_name, folders))}",
             code="unknown-member",
         )
     roots, is_finished = _signed_roots(run, run_dir, folders)

@@ -9,7 +9,9 @@ import pytest
 
 from torchbft.node.model_store import START
 from torchbft.primitives.runspec import load_run
-from torchbft.primitives.telemetry import RunStarted, TraceWriter
+from torchbft.primitives.telemetry import RoundEnded, RunStarted, TraceWriter
+from torchbft.report.run_view import RunFollower
+from torchbft.storage.run_archive import archive_previous_run
 from torchbft.tensors.state import AgreedState
 
 Torchbft = Callable[..., Any]
@@ -195,3 +197,48 @@ def test_verify_says_so_if_the_newest_model_is_missing(
     assert data["model"]["round"] < data["signed_round"]
     assert data["model"]["replayed"] is False, "this member copied that state"
     assert data["signed_root"] in torchbft("verify", run_dir).out.partition("outdated")[2]
+
+
+def test_the_files_of_another_run_give_one_error(torchbft: Torchbft, copied: Path) -> None:
+    def problems() -> list[str]:
+        return [each["where"] for each in torchbft("verify", copied, "--json").data["problems"]]
+
+    first, *others = sorted(copied.glob("peers/*"))
+    archive_previous_run(first, bytes(32))
+    assert problems() == [str(first)]
+    for folder in others:
+        archive_previous_run(folder, bytes(32))
+    assert problems() == [str(copied / "peers")]
+    torchbft("export", copied).assert_error("run-mismatch", "0" * 16)
+
+
+def test_an_archived_run_is_verified_exported_and_shown(torchbft: Torchbft, copied: Path) -> None:
+    run_id, before = load_run(copied / "run.toml").run_id, torchbft("verify", copied, "--json").data
+    for folder in copied.glob("peers/*"):
+        archive_previous_run(folder, run_id)
+        write_round(folder, 2)
+        archive_previous_run(folder, bytes(32))
+        write_round(folder, 7)
+    after = torchbft("verify", copied, "--json").data
+    assert (after["ledger_verified"], after["checked"]) == (True, before["checked"])
+    assert after["model"]["member"] == "peer-a"
+    assert run_id.hex() in after["model"]["file"]
+    assert torchbft("export", copied, "--name", "peer-b", "--json").data["member"] == "peer-b"
+    assert torchbft("status", copied, "--json").data["last_round"]["round"] == 2
+
+
+def test_a_follower_of_a_new_run_ignores_the_previous_trace(copied: Path) -> None:
+    run, folder = load_run(copied / "run.toml"), copied / "peers" / "peer-a"
+    archive_previous_run(folder, bytes(32))
+    write_round(folder, 7)
+    follower = RunFollower(copied, run)
+    assert follower.refresh().last_round == -1
+    archive_previous_run(folder, run.run_id)
+    write_round(folder, 0)
+    assert follower.refresh().last_round == 0
+
+
+def write_round(folder: Path, number: int) -> None:
+    writer = TraceWriter(folder / "trace.jsonl")
+    writer.write(RoundEnded(at=1.0, round=number, void=False))
+    writer.close()

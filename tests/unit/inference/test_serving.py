@@ -44,7 +44,7 @@ def answering(server: InferenceServer) -> None:
         if "halt" in job.texts:
             job.answer.set_exception(HaltError("more than 1 of 4 peers failed"))
             continue
-        lengths = torch.tensor([[float(len(text))] for text in job.texts])
+        lengths = torch.tensor([[float(len(text + (job.prompt_name or "")))] for text in job.texts])
         job.answer.set_result(InferenceResult(letters or lengths, 7, {2: "returned a wrong part"}))
 
 
@@ -94,6 +94,7 @@ def test_embeddings_have_the_openai_format(post: Post) -> None:
         "risk": 0.0,
     }
     assert post(b'{"input": "four"}')[1]["data"][0]["embedding"] == [4.0]
+    assert post(b'{"input": "four", "prompt_name": "query"}')[1]["data"][0]["embedding"] == [9.0]
 
 
 @pytest.mark.parametrize("server", [COMPLETIONS], indirect=True)
