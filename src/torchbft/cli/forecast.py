@@ -27,6 +27,8 @@ START_FILE_T = 1.0
 """The start file holds M and this many T."""
 CHECKPOINT_T = 2.0
 """A checkpoint holds the parameters and the outer momentum."""
+RESIDUAL_FILES_T = {"assigned": 2.0, "private": 4.0}
+"""With a lossy codec: two residual files, which with private data also hold an update each."""
 
 FLOAT32_BYTES = 4
 CGROUP_LIMITS = (
@@ -82,6 +84,8 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     states = size.model_bytes + int(
         (START_FILE_T + min(CHECKPOINTS_KEPT, rounds) * CHECKPOINT_T) * trainable
     )
+    if not is_lossless:
+        states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
     traffic = (len(run.members) - 1) * payload
     return Forecast(
         source=size.source,

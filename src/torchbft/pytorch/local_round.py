@@ -18,7 +18,7 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -36,6 +36,7 @@ from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.model_sync import ModelSync
+from torchbft.pytorch.residual_store import ResidualStore, RoundResidual
 from torchbft.pytorch.transcript import (
     LEAF_STEPS,
     TrainingTranscript,
@@ -111,6 +112,7 @@ class LocalRound:
         hook: Alters each update, to simulate an attacker.
         traced: Commit to a transcript of each round.
         cadence_path: See ``InnerState``.
+        residual_folder: Where to keep the residual for ``restore``. None keeps it only in memory.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -129,6 +131,7 @@ class LocalRound:
         hook: TrainerHook | None = None,
         traced: bool = True,
         cadence_path: Path | None = None,
+        residual_folder: Path | None = None,
     ) -> None:
         training = run.training
         if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
@@ -171,10 +174,12 @@ class LocalRound:
         self._origin = start
         """What the model held when it was last loaded: the agreed state, or a shifted copy."""
         self._sent = start.layout
-        """The tensors of the latest update. The next three fields are aligned with them."""
+        """The tensors of the latest update. The next two fields are aligned with them."""
         self._residual: Residual | None = None
         self._momentum_D: Tensor | None = None
-        self._pending: PendingResidual | None = None
+        self._submitted: RoundResidual | None = None
+        """The round whose outcome is not known yet."""
+        self.residual_store = ResidualStore(residual_folder, run.run_id)
         self._transcript: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
         self._warned: set[str] = set()
@@ -194,6 +199,21 @@ class LocalRound:
                 "this member's gradient average is not saved, so it restarts at zero and its next"
                 " updates are smaller than the others'"
             )
+
+    @standard_tensor_defaults()
+    def restore(self, share: Callable[[memoryview], memoryview] | None = None) -> None:
+        """Read the residual that an earlier process saved. Call it before the first ``begin``.
+
+        Args:
+            share: Passes a file's contents from the rank of a DDP job that has them to all ranks.
+        """
+        store, layout = self.residual_store, self._state.layout
+        contents = map(share, store.read()) if share else store.read()
+        settled, submitted = (store.decode(data, layout) for data in contents)
+        if settled is not None and settled.residual_D is not None:
+            self._residual, self._sent = Residual(settled.residual_D), settled.layout
+        if submitted is not None and (settled is None or settled.round < submitted.round):
+            self._submitted = submitted
 
     @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
@@ -243,7 +263,9 @@ class LocalRound:
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state, and prepare the optimizers and schedulers for the round."""
-        self._round, self.batches, self._pending = start.round, 0, None
+        if (earlier := self._submitted) is not None and earlier.round < start.round:
+            self._settle_residual(earlier.round, accepted=start.last_accepted == earlier.round)
+        self._round, self.batches, self._submitted = start.round, 0, None
         self._load(start.state, self._shifted(start.state))
         self._inner.begin(start.state)
         if self._gradients is not None:
@@ -284,17 +306,19 @@ class LocalRound:
         if self._hook is None and (fault := _sent_error(pending, update, layout)):
             self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
             return Contribution(b"", fault=fault)
-        self._pending = pending
+        unsent_D = None if codec.lossless else pending.settled(True).values_D
+        carried_D = None if self._drops_rejected else update.parameters_D
+        self._submitted = RoundResidual(self._round, layout, unsent_D, carried_D)
+        if unsent_D is not None or self._residual is not None:
+            self.residual_store.submit(self._submitted)
         return Contribution(
-            payload, self._trace_root(payload, pending), is_empty=not layout.parameter_count
+            payload, self._trace_root(payload, unsent_D), is_empty=not layout.parameter_count
         )
 
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
-        if self._pending is not None:
-            self._residual = self._residual_after(self._pending, outcome.accepted)
-            self._pending = None
+        self._settle_residual(outcome.round, accepted=outcome.accepted)
         self._inner.end(void=outcome.void)
         self.load(outcome.state)
         if outcome.accepted:
@@ -319,12 +343,15 @@ class LocalRound:
                 live = layout.tensors_of(self.model)
                 names |= {name for name in before.slices if live[name].requires_grad}
             layout = layout.select(names)
-        self._sent = layout
+        self._realign(layout)
+        return layout
+
+    def _realign(self, layout: StateLayout) -> None:
+        before, self._sent = self._sent, layout
         if self._residual is not None:
             self._residual = Residual(layout.realign(self._residual.values_D, before))
         if self._momentum_D is not None:
             self._momentum_D = layout.realign(self._momentum_D, before)
-        return layout
 
     def _size_error(self, layout: StateLayout) -> str:
         size = self.codec.payload_bytes(layout)
@@ -361,12 +388,20 @@ class LocalRound:
         self._momentum_D = before_D * beta + gradient_D * (1 - beta)
         return self._momentum_D
 
-    def _residual_after(self, pending: PendingResidual, accepted: bool) -> Residual | None:
-        if accepted and self.codec.lossless:
-            return None
-        return (
-            self._residual if self._drops_rejected and not accepted else pending.settled(accepted)
-        )
+    def _settle_residual(self, round: int, *, accepted: bool) -> None:
+        submitted, self._submitted = self._submitted, None
+        if submitted is None:
+            round -= 1  # this round may be trained again, and its file must then count as newer
+        else:
+            self._realign(submitted.layout)
+            if accepted:
+                unsent_D = submitted.residual_D
+                self._residual = None if unsent_D is None else Residual(unsent_D)
+            elif submitted.update_D is not None:
+                before = self._residual or Residual.zero(self._sent)
+                self._residual = before.rejected(submitted.update_D)
+        residual_D = self._residual.values_D if self._residual else None
+        self.residual_store.settle(RoundResidual(round, self._sent, residual_D), accepted=accepted)
 
     def _model_root(self) -> bytes:
         layout = self._state.layout
@@ -374,11 +409,11 @@ class LocalRound:
         names = (name for name in layout.specs if name in layout.slices or live[name].requires_grad)
         return model_root({name: live[name] for name in names})
 
-    def _trace_root(self, payload: bytes | memoryview, pending: PendingResidual) -> bytes:
+    def _trace_root(self, payload: bytes | memoryview, unsent_D: Tensor | None) -> bytes:
         if self._transcript is None:
             return bytes(32)
-        residuals = (self._residual, self._residual_after(pending, True))
-        before, after = (residual_root(each.values_D if each else None) for each in residuals)
+        before = residual_root(self._residual.values_D if self._residual else None)
+        after = residual_root(unsent_D)
         end = self._model_root()
         return self._transcript.finish(self.batches, end, before, after, payload_root(payload))
 

@@ -260,6 +260,8 @@ class RoundCycle:
         self.start, self.over, self.state = None, over, over.state
         self._work.load(over.state)
         self._trained = False
+        if over.status == "finished":
+            self._work.residual_store.clear()
         if over.status == "finished" and over.state.inner_step:
             if self._run.version > 1:
                 self.ledger_round = over.state.round - 1

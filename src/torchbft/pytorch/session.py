@@ -83,6 +83,7 @@ class Swarm:
         metrics: As for ``join``.
         replayable: The loop runs a ``Task``. Commit to a transcript of each round, and leave
             seeding to the task.
+        residual_folder: Where the error-feedback residual is saved. Defaults to ``folder``.
 
     Attributes:
         run: The run's settings.
@@ -135,6 +136,7 @@ class Swarm:
         progress: bool | None = False,
         metrics: Metrics | None = None,
         replayable: bool = False,
+        residual_folder: Path | None = None,
     ) -> None:
         self.run, self.peer, self.private = run, peer, private
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -167,6 +169,7 @@ class Swarm:
                 cadence_path=folder / SCHEDULER_CADENCE_FILE
                 if folder and share == (0, 1)
                 else None,
+                residual_folder=residual_folder or folder,
             )
             sink = MetricsSink(metrics if is_first else None)
             on_failure.callback(sink.close)
@@ -176,6 +179,7 @@ class Swarm:
             with self._notices.waiting():
                 state = link.start(initial)
             del initial
+            self._work.restore(link.broadcast if isinstance(link, ddp.DdpLink) else None)
             bar = ProgressBar(run.training.rounds, progress if is_first else False)
             reporters = Reporters(self._notices, bar, sink)
             self._cycle = self._opener.cycle = RoundCycle(

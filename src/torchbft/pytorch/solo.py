@@ -145,6 +145,7 @@ class LocalSwarm:
         self.stop_votes: set[PeerId] = set()
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
+        self._last_accepted: dict[PeerId, int] = {}
         self._pipeline = UpdatePipeline.from_run(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
@@ -241,7 +242,14 @@ class LocalSwarm:
         if self.run.data.mode == "assigned":
             positions = [*self._slices.take(len(self.peers))]
         self._starts = {
-            peer: RoundStart(self._round, indices, self._agreed(), self.peers, self._seed(peer))
+            peer: RoundStart(
+                self._round,
+                indices,
+                self._agreed(),
+                self.peers,
+                self._seed(peer),
+                self._last_accepted.get(peer, -1),
+            )
             for peer, indices in zip(self.peers, positions, strict=True)
         }
 
@@ -273,6 +281,7 @@ class LocalSwarm:
         self._void_streak = self._void_streak + 1 if void else 0
         if not void:
             self._state = self._aggregate(before, decoded)
+            self._last_accepted |= dict.fromkeys(decoded, number)
         self._outcomes[number] = {
             peer: RoundOutcome(
                 number,

@@ -31,6 +31,8 @@ class RoundStart:
         peers: The round's contributors.
         seed: 32 bytes derived from the member's persisted secret and the round. Empty if the link
             has no secret.
+        last_accepted: The latest round that aggregated this member's update, or -1 if none is
+            known. A restarted trainer settles its saved residual by it.
     """
 
     round: int
@@ -38,6 +40,7 @@ class RoundStart:
     state: AgreedState
     peers: tuple[PeerId, ...] = ()
     seed: bytes = field(default=b"", repr=False)
+    last_accepted: int = -1
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,11 +73,13 @@ class RunOver:
             cannot continue safely, or ``"stopped"`` if this member left or its node exited.
         reason: An explanation; empty if the run completed all its rounds.
         state: The last agreed state.
+        code: ``"storage"`` if this member halted because its disk failed or is full, else empty.
     """
 
     status: Literal["finished", "halted", "stopped"]
     reason: str
     state: AgreedState = field(repr=False)
+    code: str = ""
 
 
 class NodeLink(Protocol):

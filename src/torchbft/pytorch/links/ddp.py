@@ -100,7 +100,7 @@ class DdpLink:
         if not timeout:
             return None
         over = self._control.poll(timeout) if self._control else None
-        return self._broadcast_reply(over) if self._broadcast(b"over" if over else b"") else None
+        return self._broadcast_reply(over) if self.broadcast(b"over" if over else b"") else None
 
     def leave(self) -> None:
         """See ``NodeLink.leave``."""
@@ -111,7 +111,7 @@ class DdpLink:
         """Return rank 0's reply on every rank."""
         fields = vars(reply) | {"state": None} if reply else {}
         header = msgspec.msgpack.encode((type(reply).__name__, fields), enc_hook=list)
-        kind, fields = msgspec.msgpack.decode(self._broadcast(header))
+        kind, fields = msgspec.msgpack.decode(self.broadcast(header))
         fields = {k: tuple(v) if isinstance(v, list) else v for k, v in fields.items()}
         fields["state"] = self._broadcast_state(reply.state if reply else None)
         return _REPLY_TYPES[kind](**fields)
@@ -120,17 +120,17 @@ class DdpLink:
         """Return rank 0's state on every rank. It is sent in pieces, ending with an empty one."""
         if state is not None:
             for piece in state.encode_chunks(frozen=False):
-                self._broadcast(piece)
-            self._broadcast(b"")
+                self.broadcast(piece)
+            self.broadcast(b"")
             return state
         body = bytearray()
-        while piece := self._broadcast(b""):
+        while piece := self.broadcast(b""):
             body += piece
         return AgreedState.decode(
             memoryview(body), self._layout, initial_values=self._initial_values, trusted=True
         )
 
-    def _broadcast(self, piece: bytes | memoryview) -> memoryview:
+    def broadcast(self, piece: bytes | memoryview) -> memoryview:
         """Return rank 0's ``piece`` on every rank."""
         length = torch.tensor([len(piece)], device=self._device)
         dist.broadcast(length, self._source, self._group)

@@ -66,7 +66,9 @@ class ProcessLink:
         self._state = _read_state(delivery, self._last_state())
         positions = np.frombuffer(delivery.take(1), "<i8").tolist() if opened.assigned else None
         peers = tuple(map(PeerId, opened.peers))
-        return RoundStart(opened.round, positions, self._state, peers, opened.seed)
+        return RoundStart(
+            opened.round, positions, self._state, peers, opened.seed, opened.last_accepted
+        )
 
     def submit(
         self,
@@ -168,7 +170,7 @@ class ProcessLink:
         if delivery.blobs:
             self._state = _read_state(delivery, self._last_state())
         status = cast(Literal["finished", "halted", "stopped"], message.status)
-        self._ended = RunOver(status, message.reason, self._last_state())
+        self._ended = RunOver(status, message.reason, self._last_state(), message.code)
         return self._ended
 
 

@@ -33,6 +33,11 @@ class Residual:
         """Return the initial residual for the parameters that ``layout`` stores."""
         return Residual(lazy_zeros(layout.parameter_count))
 
+    def rejected(self, update_D: Tensor) -> Residual:
+        """Return the residual after a rejected update. See ``PendingResidual.settled``."""
+        limit = max(_norm(self.values_D), _norm(update_D))
+        return _finite(_clipped(self.values_D + update_D, limit))
+
 
 @dataclass(frozen=True, eq=False)
 class PendingResidual:
@@ -62,15 +67,8 @@ class PendingResidual:
                 the work does not count twice.
         """
         if accepted:
-            kept_D = self._unsent()
-        elif again:
-            kept_D = self.before_D
-        else:
-            total_D = self.before_D + self.update_D
-            kept_D = _clipped(total_D, max(_norm(self.before_D), _norm(self.update_D)))
-        if not all_finite(kept_D):
-            return Residual(torch.zeros_like(kept_D))
-        return Residual(kept_D)
+            return _finite(self._unsent())
+        return _finite(self.before_D) if again else Residual(self.before_D).rejected(self.update_D)
 
     def _unsent(self) -> Tensor:
         return (self.before_D + self.update_D).sub_(self.sent_D)
@@ -88,6 +86,10 @@ class PendingRemainder(PendingResidual):
 
     def _unsent(self) -> Tensor:
         return self.unsent_D
+
+
+def _finite(values_D: Tensor) -> Residual:
+    return Residual(values_D if all_finite(values_D) else torch.zeros_like(values_D))
 
 
 def _norm(values_D: Tensor) -> float:
