@@ -29,7 +29,13 @@ from torchbft.cli.options import (
     TaskName,
     installed_engine,
 )
-from torchbft.cli.outcome import PERCENT, References, assess_run, outcome_exit_code
+from torchbft.cli.outcome import (
+    PERCENT,
+    References,
+    assess_run,
+    describe_compression,
+    outcome_exit_code,
+)
 from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
@@ -411,6 +417,8 @@ def format_summary(result: Mapping[str, Any]) -> str:
     if "loss_before" in result:
         rows += compare("held-out loss:", "loss", finetuning.format_loss)
         rows += finetuning.finetuning_summary(result)
+    if result.get("codec", DEFAULT_CODEC) != DEFAULT_CODEC:
+        rows += [("compression:", describe_compression(result))]
     if result["finalized_wrong"]:
         rows += [("SAFETY FAILURE:", "honest peers finalized different blocks or models")]
     rows += [

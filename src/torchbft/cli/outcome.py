@@ -12,6 +12,8 @@ from torchbft.cli.output import ExitCode
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.report.accusations import unverified_reports
+from torchbft.report.compression import compression_stats
+from torchbft.report.formatting import format_bytes
 from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
 from torchbft.verify.findings import Verdict
 
@@ -77,11 +79,25 @@ def assess_run(
         **(asdict(references) if references else {}),
         "gap": gap,
         "payload_bytes": max(sizes, default=0),
+        **asdict(compression_stats(view)),
         **flagged_peers(view, verdict, honest),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),
     }
+
+
+def describe_compression(result: Mapping[str, Any]) -> str:
+    """Return the compression ratio and the traffic in a result of ``assess_run`` as one line."""
+    if result["compression_ratio"] is None:
+        return "no update was sent"
+    payload, sent = map(
+        format_bytes, (result["median_payload_bytes"], result["sent_bytes_per_member"])
+    )
+    text = (
+        f"{result['compression_ratio']:.1f}× ({payload} per update, {sent} sent per peer in total)"
+    )
+    return text + ("; bounded influence, not robust" if result["bounded_influence"] else "")
 
 
 def outcome_exit_code(result: Mapping[str, Any]) -> ExitCode:

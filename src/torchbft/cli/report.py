@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure, print_problems
 from torchbft.report.accusations import ledger_accusations, unverified_reports
+from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
 
@@ -48,17 +50,19 @@ def report(
     page.write_text(render(view, verdict), encoding="utf-8")
     print_status(f"wrote {page}")
     view = view.with_verdict(verdict)
+    compression = asdict(compression_stats(view))
     data = {
         "page": str(page),
         "ledger_verified": verdict.ok if verdict else None,
         "ordering": consensus_stats(view, verdict),
+        **compression,
         "rounds": view.costs(),
         "matrix": view.matrix(),
         "accusations": ledger_accusations(verdict),
         "unverified_reports": unverified_reports(view, verdict),
         "model": verdict.model if verdict else None,
         "sources": {
-            **dict.fromkeys(("ordering", "rounds", "unverified_reports"), UNSIGNED),
+            **dict.fromkeys(("ordering", "rounds", "unverified_reports", *compression), UNSIGNED),
             **dict.fromkeys(("accusations", "model"), LEDGER),
             "matrix": view.source,
         },

@@ -22,7 +22,7 @@ from torchbft.cli.options import (
     TaskName,
     installed_engine,
 )
-from torchbft.cli.outcome import assess_run, outcome_exit_code
+from torchbft.cli.outcome import assess_run, describe_compression, outcome_exit_code
 from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.errors import ConfigError
 
@@ -81,6 +81,8 @@ def up(
         text += f", same model on all peers: {'yes' if result['honest_roots_equal'] else 'NO'}"
     if result["accuracy"] is not None:
         text += f", accuracy {result['accuracy']:.1f} %"
+    if codec != DEFAULT_CODEC:
+        text += f"\ncompression: {describe_compression(result)}"
     print_result(result, as_json=as_json, text=f"{text}\nnext: torchbft report {plan.out}")
     if status == "halted":
         _print_trainer_log_tail(plan.out)

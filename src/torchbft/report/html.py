@@ -20,6 +20,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.report import formatting, summary
 from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.chart import Series, line_chart, stacked_bars
+from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
 from torchbft.verify.findings import Verdict
@@ -67,6 +68,7 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         signatures_needed=FaultModel(len(view.spec.members)).quorum if view.spec else 0,
         overhead=summary.consensus_overhead(view),
         stats=consensus_stats(view, verdict),
+        compression=compression_stats(view),
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,
