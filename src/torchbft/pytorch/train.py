@@ -116,7 +116,8 @@ def train_with(
         train_set: As for ``train``.
         threads: As for ``train``.
         evaluate_every: As for ``train``.
-        folder: The member's directory, where the model's config is stored for ``torchbft export``.
+        folder: The member's directory, which keeps the error-feedback residual, and the model's
+            config for ``torchbft export``.
 
     Returns:
         How the run ended.
@@ -129,7 +130,15 @@ def train_with(
         failed.pop_all()
     private = run.data.mode == "private"
     with Swarm(
-        run, link, model, [optimizer], private=private, peer=peer, hook=adversary, replayable=True
+        run,
+        link,
+        model,
+        [optimizer],
+        private=private,
+        peer=peer,
+        hook=adversary,
+        replayable=True,
+        residual_folder=folder,
     ) as swarm:
         if folder is not None:
             save_model_config(model, folder)

@@ -15,9 +15,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.links.ddp import DdpLink
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
 
 TRAINING = {"rounds": 2, "inner_steps": 3, "batch_size": 8}
 PATIENCE_S = 60
@@ -147,3 +150,39 @@ def test_two_ranks_step_and_stop_as_one_peer(
         trained(torchbft.join(run, alone, optimizer, link=SoloNode(run)), alone, points)
         whole = nn.utils.parameters_to_vector(alone.parameters())
         torch.testing.assert_close(torch.tensor(first[1]), whole, atol=1e-5, rtol=1e-4)
+
+
+def restarting_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -> None:
+    """Trains four rounds at once, then two and two with only rank 0 keeping the residual."""
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+
+    def session(until: int, resume: AgreedState | None = None) -> AgreedState:
+        model = DistributedDataParallel(build(seed=5))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        node = SoloNode(run, resume=resume) if rank == 0 else None
+        link = DdpLink(node, dist.group.WORLD, StateLayout.from_module(model.module))
+        options = {"share": (rank, 2), "residual_folder": folder if rank == 0 else None}
+        with Swarm(run, link, model, [optimizer], private=True, **options) as swarm:
+            while swarm.begin() and swarm.round < until:
+                x, y = points[rank::2]
+                optimizer.zero_grad()
+                functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                swarm.step()
+        return swarm.state
+
+    assert session(4).root() == session(4, session(2)).root()
+    dist.destroy_process_group()
+
+
+def test_every_rank_resumes_from_the_saved_residual(points: TensorDataset, tmp_path: Path) -> None:
+    tables = {"training": {**TRAINING, "rounds": 4}, "data": {"mode": "private"}}
+    run = local_run(1, aggregation={"codec": "mask:parts=3,keep=1,dense=4"}, **tables)
+    fork = multiprocessing.get_context("fork").Process
+    ranks = [fork(target=restarting_rank, args=(rank, tmp_path, points, run)) for rank in range(2)]
+    for process in ranks:
+        process.start()
+    for process in ranks:
+        process.join(PATIENCE_S)
+    assert [process.exitcode for process in ranks] == [0, 0]

@@ -1,0 +1,91 @@
+"""Runs with lossy codecs in real processes: agreement, offline replay, and crashes."""
+
+import os
+import signal
+
+import pytest
+from msgspec.structs import replace
+
+from torchbft.cli import local as local_runs
+from torchbft.cli.demo import run_demo
+from torchbft.cli.local import SwarmPlan, create_local_run, run_swarm
+from torchbft.primitives.runspec import Timing
+from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.residual_store import ResidualStore
+from torchbft.tensors.compression import get_codec
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+
+ROUNDS = 6
+CRASHES = [(1, "before submitting"), (2, "before settling"), (4, "before training")]
+
+
+@pytest.fixture(autouse=True)
+def patient_members(monkeypatch):
+    """No round may time out while a member restarts, or the machine is busy."""
+    plain, timing = local_runs._run_spec, Timing(commit_floor=120.0, root_floor=120.0)
+    monkeypatch.setattr(local_runs, "_run_spec", lambda *args: replace(plain(*args), timing=timing))
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+@pytest.mark.parametrize("codec", ["mask", "sparseloco"])
+def test_members_agree_under_attack_and_every_round_replays(tmp_path, codec):
+    plan = SwarmPlan(tmp_path / "run", peers=4, rounds=13, inner_steps=2, codec=codec)
+    result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
+    assert result["honest_roots_equal"]
+    assert result["ledger_verified"]
+    assert result["rounds_counted"] == 13
+    assert result["codec"] == get_codec(codec).name
+    assert result["bounded_influence"] == (codec == "sparseloco")
+    stored = [path.stat().st_size for path in plan.out.glob("peers/peer-1/payloads/*/*")]
+    assert min(stored) <= result["dense_bytes"] / result["compression_ratio"] <= max(stored) + 1
+    assert result["compression_ratio"] > 30
+
+
+def payloads(directory, codec, monkeypatch, crashes=()):
+    """Run one member, which is killed once at each of ``crashes``, and return what it sent."""
+    submit, outcome, next_round = ProcessLink.submit, ProcessLink.outcome, ProcessLink.next_round
+
+    def crash_at(round, point):
+        if (round, point) in crashes and not (marker := directory / f"crash-{round}").exists():
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)  # the supervisor then kills the node too
+
+    def recorded_submit(link, round, payload, *more):
+        crash_at(round, "before submitting")
+        (directory / f"sent-{round}").write_bytes(payload)
+        submit(link, round, payload, *more)
+
+    def unsettled_outcome(link, round):
+        result = outcome(link, round)
+        crash_at(round, "before settling")
+        return result
+
+    def untrained_round(link):
+        start = next_round(link)
+        crash_at(getattr(start, "round", -1), "before training")
+        return start
+
+    plan = SwarmPlan(directory, peers=1, rounds=ROUNDS, inner_steps=2, codec=codec, alpha=100.0)
+    local = create_local_run(plan)
+    with monkeypatch.context() as patch:
+        patch.setattr(ProcessLink, "submit", recorded_submit)
+        patch.setattr(ProcessLink, "outcome", unsettled_outcome)
+        patch.setattr(ProcessLink, "next_round", untrained_round)
+        assert run_swarm(local, local.names, seconds=240, quiet=True)[0] == "finished"
+    assert len([*directory.glob("crash-*")]) == len(crashes)
+    assert not [*directory.glob("peers/*/residual*")]
+    return [(directory / f"sent-{round}").read_bytes() for round in range(ROUNDS)]
+
+
+@pytest.mark.parametrize("codec", ["mask", "sparseloco", "int8", "bfloat16", "topk:256:8"])
+def test_a_killed_member_sends_the_same_bytes_as_an_uninterrupted_one(tmp_path, monkeypatch, codec):
+    expected = payloads(tmp_path / "steady", codec, monkeypatch)
+    assert payloads(tmp_path / "killed", codec, monkeypatch, CRASHES) == expected
+    if codec == "mask":
+        monkeypatch.setattr(ResidualStore, "decode", lambda *_: None)
+        forgetful = payloads(tmp_path / "forgetful", codec, monkeypatch, CRASHES[:1])
+        assert forgetful[0] == expected[0]
+        assert forgetful[1] != expected[1]
