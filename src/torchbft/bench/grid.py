@@ -27,9 +27,10 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import os
 import sys
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import AbstractContextManager, closing, nullcontext, redirect_stdout
 from dataclasses import dataclass, field
@@ -38,20 +39,39 @@ from importlib.resources.abc import Traversable
 from multiprocessing import get_context
 from pathlib import Path
 from time import process_time
-from typing import Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from torchbft.bench.setting import Setting, parse_setting, varying_fields
+from torchbft.bench.setting import NO_ATTACK, Setting, parse_setting, varying_fields
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
-from torchbft.primitives.toml import decode_toml
+from torchbft.primitives.spelling import choices_hint, did_you_mean
+from torchbft.primitives.toml import convert, decode_toml, read_text
 
 MAX_RUNS = 100_000
 """A larger grid is assumed to be a typo."""
+MAX_GRID_BYTES = 2**20
 EXAMPLES = files("torchbft.bench") / "grids"
 """The directory of the bundled accuracy grids."""
 Guard = Callable[[str], AbstractContextManager[object]]
 """Maps a rule's name to a context manager that wraps the rule's code, also in worker processes."""
+_T = TypeVar("_T")
+_Fraction = Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]
+
+
+class _Target(msgspec.Struct, forbid_unknown_fields=True):
+    gamma: float
+    group: str
+    accuracy: _Fraction
+    rule: str | None = None
+    without_attack: _Fraction = 0.0
+
+
+class _GridFile(msgspec.Struct, forbid_unknown_fields=True):
+    setting: dict[str, Any] = {}
+    axes: dict[str, Any] = {}
+    groups: dict[str, Any] = {}
+    targets: tuple[_Target, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -90,49 +110,91 @@ def read_toml(name: str | Path, directory: Traversable = EXAMPLES) -> dict[str, 
         ConfigError: If the file cannot be read or is not TOML.
     """
     bundled = examples(directory)
-    path = directory / f"{name}.toml" if str(name) in bundled else Path(name)
     try:
-        return decode_toml(path.read_text(encoding="utf-8"), dict[str, Any])
-    except OSError as error:
-        raise ConfigError(
-            f"cannot read the grid ({error.strerror})",
-            code="grid-not-found",
-            where=str(name),
-            hint=f"pass a TOML file or a bundled grid: {', '.join(bundled)}",
-        ) from None
-    except (UnicodeDecodeError, DecodeError) as error:
-        raise ConfigError(
-            f"not valid TOML: {error}", code="invalid-grid", where=str(name)
-        ) from None
+        if str(name) in bundled:
+            text = (directory / f"{name}.toml").read_text(encoding="utf-8")
+        else:
+            text = read_text(Path(name), MAX_GRID_BYTES)
+        return decode_toml(text, dict[str, Any])
+    except DecodeError as error:
+        where = str(name)
+        if os.path.isfile(name):
+            raise ConfigError(
+                error.what, code="invalid-grid", where=where, hint=error.hint
+            ) from None
+        hint = f"{did_you_mean(where, bundled)}pass a TOML file or one of: {', '.join(bundled)}"
+        raise ConfigError(error.what, code="grid-not-found", where=where, hint=hint) from None
 
 
 def parse(document: dict[str, Any]) -> Grid:
     """Build a grid from a decoded TOML document.
 
     Raises:
-        ConfigError: If a table, axis, group or setting is invalid.
+        ConfigError: If a table, axis, group or setting is invalid, or a target matches no result.
     """
-    axes: dict[str, list[Any]] = document.get("axes", {})
-    if unknown := sorted(set(document) - {"setting", "axes", "groups", "targets"}):
-        raise _invalid(f"unknown tables {unknown}; expected setting, axes, groups and targets")
+    file = convert_grid(document, _GridFile)
+    settings = tuple(map(parse_setting, expand_axes(file.setting, file.axes)))
+    attacks = {setting.label: setting.attack for setting in settings}
+    for setting in settings:
+        if setting.attack != attacks[setting.label]:
+            raise _invalid(f"two attacks have the label {setting.label!r}", "rename one of them")
+    for name, labels in file.groups.items():
+        if not (isinstance(labels, list | tuple) and labels):
+            raise _invalid(f"groups.{name}: must be a non-empty list of attack labels")
+        for label in labels:
+            _check_is_run(f"groups.{name}", str(label), attacks)
+    groups = {name: tuple(map(str, labels)) for name, labels in file.groups.items()}
+    grid = Grid(settings, groups or {"all": tuple(attacks)}, tuple(document.get("targets", ())))
+    _check_targets(grid, file.targets)
+    return grid
+
+
+def convert_grid(document: object, type_: type[_T]) -> _T:
+    """Convert part of a grid to ``type_``. Raises ConfigError if it does not fit."""
+    try:
+        return convert(document, type_)
+    except DecodeError as error:
+        raise _invalid(error.what, error.hint) from None
+
+
+def expand_axes(fixed: dict[str, Any], axes: object) -> list[dict[str, Any]]:
+    """Return ``fixed`` with each combination of the axes' values.
+
+    Raises:
+        ConfigError: If an axis is not a list of values, or there are too many combinations.
+    """
+    if not isinstance(axes, dict):
+        raise _invalid("axes must be a table", "write the axes under [axes]")
     if empty := [name for name, axis in axes.items() if not (isinstance(axis, list) and axis)]:
         raise _invalid(f"axes {empty} must be non-empty lists of values")
-    combinations = list(itertools.islice(itertools.product(*axes.values()), MAX_RUNS + 1))
-    if len(combinations) > MAX_RUNS:
+    if math.prod(map(len, axes.values())) > MAX_RUNS:
         raise _invalid(f"the axes have more than {MAX_RUNS} combinations")
-    fixed = document.get("setting", {})
-    settings = tuple(
-        parse_setting({**fixed, **dict(zip(axes, values, strict=True))}) for values in combinations
-    )
-    groups = {name: tuple(labels) for name, labels in document.get("groups", {}).items()}
-    labels = tuple(dict.fromkeys(setting.label for setting in settings))
-    if missing := sorted({label for group in groups.values() for label in group} - {*labels}):
-        raise _invalid(f"groups refer to attacks that the grid does not run: {missing}")
-    return Grid(settings, groups or {"all": labels}, tuple(document.get("targets", ())))
+    return [fixed | dict(zip(axes, row, strict=True)) for row in itertools.product(*axes.values())]
 
 
-def _invalid(message: str) -> ConfigError:
-    return ConfigError(message, code="invalid-grid", where="grid")
+def _check_targets(grid: Grid, targets: Sequence[_Target]) -> None:
+    """Reject a target that applies to no cell of the table, since it could never be missed."""
+    fields = varying_fields(grid.settings)
+    rows = dict.fromkeys(setting.row(fields) for setting in grid.settings)
+    gammas = dict.fromkeys(str(setting.gamma) for setting in grid.settings)
+    labels = dict.fromkeys(setting.label for setting in grid.settings)
+    for index, target in enumerate(targets):
+        _check_is_run(f"targets[{index}].gamma", str(target.gamma), gammas)
+        _check_is_run(f"targets[{index}].group", target.group, grid.groups)
+        if target.rule is not None:
+            _check_is_run(f"targets[{index}].rule", target.rule, rows)
+        if target.without_attack and NO_ATTACK not in labels:
+            what = f"targets[{index}].without_attack: needs the attack {NO_ATTACK!r}"
+            raise _invalid(what, "add it to the attack axis")
+
+
+def _check_is_run(key: str, value: str, choices: Collection[str]) -> None:
+    if value not in choices:
+        raise _invalid(f"{key}: the grid has no {value[:80]!r}", choices_hint(value, choices))
+
+
+def _invalid(message: str, hint: str = "") -> ConfigError:
+    return ConfigError(message, code="invalid-grid", where="grid", hint=hint)
 
 
 @dataclass(frozen=True)

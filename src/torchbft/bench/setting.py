@@ -9,7 +9,8 @@ from typing import Any, Literal
 import msgspec
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.toml import convert
 
 Contribution = Literal["gradient", "momentum", "pseudo_gradient"]
 NO_ATTACK = "none"
@@ -68,6 +69,8 @@ class Setting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
             raise ValueError(f"gamma must be in [0, 1], got {self.gamma}")
         if not 0.0 <= self.momentum < 1.0:
             raise ValueError(f"momentum must be in [0, 1), got {self.momentum}")
+        if not 0 <= self.seed < 2**63:
+            raise ValueError(f"seed must be in [0, 2**63), got {self.seed}")
         if self.steps % self.local_steps:
             raise ValueError(f"steps must be a multiple of {self.local_steps}, got {self.steps}")
         if "name" not in self.attack:
@@ -137,7 +140,6 @@ def parse_setting(values: dict[str, Any]) -> Setting:
     attack = values.get("attack", NO_ATTACK)
     values = {**values, "attack": {"name": attack} if isinstance(attack, str) else attack}
     try:
-        return msgspec.convert(values, Setting)
-    except msgspec.ValidationError as error:
-        hint = f"valid keys are {', '.join(Setting.__struct_fields__)}"
-        raise ConfigError(str(error), code="invalid-grid", where="grid", hint=hint) from None
+        return convert(values, Setting)
+    except DecodeError as error:
+        raise ConfigError(error.what, code="invalid-grid", where="grid", hint=error.hint) from None

@@ -22,7 +22,6 @@ rule.
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import platform
@@ -41,7 +40,7 @@ import msgspec
 import torch
 
 from torchbft import robust
-from torchbft.bench.grid import Results, read_toml
+from torchbft.bench.grid import Results, convert_grid, expand_axes, read_toml
 from torchbft.bench.libraries import ITERATIONS, Call, benchmark_f, libraries
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, PreconditionError
 from torchbft.primitives.timers import warn_if_slow
@@ -111,13 +110,7 @@ def load(name: str | Path) -> list[Point]:
     """
     document = read_toml(name, EXAMPLES)
     axes = document.pop("axes", {})
-    try:
-        combinations = itertools.product(*axes.values())
-        rows = [{**document, **dict(zip(axes, values, strict=True))} for values in combinations]
-        points = msgspec.convert(rows, list[Point])
-    except (TypeError, AttributeError, msgspec.ValidationError) as error:
-        message = f"expected a grid with the axes rule, n and d: {error}"
-        raise ConfigError(message, code="invalid-grid", where=str(name)) from None
+    points = [convert_grid(row, Point) for row in expand_axes(document, axes)]
     supported = [point for point in points if point.subject().withstands(n=point.n, f=point.f)]
     for point in points:
         if all(other.rule != point.rule for other in supported):

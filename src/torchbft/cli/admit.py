@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 import typer
 
-from torchbft.cli.init import check_rule_and_codec
 from torchbft.cli.member_files import find_member, read_untrusted, write_atomic
-from torchbft.cli.options import DEFAULT_RULE, DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
+from torchbft.cli.pinning import draft_error, refresh_pin
 from torchbft.cli.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
+from torchbft.cli.run_summary import (
+    changed_settings,
+    format_run,
+    last_signed,
+    record_signed,
+    signed_settings,
+)
 from torchbft.node.launch import PeerKeys
-from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import (
     MAX_RUN_FILE_BYTES,
     Member,
     RunSpec,
-    dump_run,
-    load_run,
+    connection_id,
     parse_run,
+    read_run_text,
 )
 from torchbft.primitives.toml import decode_toml
+from torchbft.pytorch.runnable import run_warnings
 from torchbft.storage.run_archive import belongs_to_run
 
 
@@ -38,6 +48,16 @@ def admit(
     ] = None,
     name: MemberName = "",
     as_json: Json = False,
+    task: Annotated[
+        str,
+        typer.Option(help="Your copy of the task, as file.py:Class, to check it or to pin it."),
+    ] = "",
+    repin: Annotated[
+        bool,
+        typer.Option(
+            "--repin", help="Compute the digests of the task's source, data and model again."
+        ),
+    ] = False,
 ) -> None:
     """Add members to a run file and sign it.
 
@@ -46,9 +66,15 @@ def admit(
     another member's signed copy of the run file, its signatures are merged in, so members can sign
     in parallel. To add a member after the run has started, use torchbft members.
 
+    Prints the settings that you sign and what changed since you last signed. A file that cannot be
+    run is not signed. After a change of seed, the root of the initial model is computed again,
+    which needs --task unless the task is built in. Comments and layout are kept.
+
     Example: torchbft admit run.toml clinic-c.request.toml
     """
-    run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    text = read_run_text(run_file)
+    run = original = parse_run(text, where=str(run_file))
+    me, directory = find_member(run_file, name)
     keys = PeerKeys.load(directory)
     requests, copies = _read_files(files or [])
     has_checkpoints = any((directory / "checkpoints").glob("round-*"))
@@ -62,14 +88,52 @@ def admit(
     for where, request in requests:
         request.check(run, where)
         run = with_member(run, request.member, where)
+    _check_own_entry(run, me, keys)
+    previous = last_signed(directory, me, original)
+    is_vouched = bool(original.countersigned_by())
+    run = refresh_pin(run, task, previous, force=repin, is_vouched=is_vouched)
+    if (unfinished := draft_error(run)) and run.members == original.members:
+        raise unfinished
+    run = _merge_signatures(run, copies)
+    print_status(format_run(run, previous))
+    if unfinished is None:
+        run = run.signed(me, keys.identity)
+    write_atomic(run_file, _edited_text(text, run, str(run_file)))
+    if unfinished is None:
+        record_signed(directory, run)
+    _print_outcome(run, previous, unfinished, as_json=as_json)
+
+
+def _check_own_entry(run: RunSpec, me: str, keys: PeerKeys) -> None:
     keys.check(run, me)
-    run.check()
-    check_rule_and_codec(run.aggregation.rule, run.aggregation.codec)
-    for where, copy in copies:
-        run = _merge_signatures(run, copy, where)
-    run = run.signed(me, keys.identity)
-    write_atomic(run_file, dump_run(run))
-    _print_outcome(run, as_json=as_json)
+    expected, member = connection_id(keys.identity), run.member(me)
+    if run.ledger.kind == "cometbft" and member.validator and member.ledger_id != expected:
+        raise ConfigError(
+            f"the ledger_id of {me!r} is {member.ledger_id!r}, which is not derived from its key",
+            code="ledger-id",
+            where="run file",
+            hint=f'set ledger_id = "{expected}"',
+        )
+
+
+def _edited_text(text: str, run: RunSpec, where: str) -> str:
+    """Return the run file's text with the values of ``run``, after reading it back."""
+    from torchbft.primitives.toml_edit import update_toml
+
+    old = msgspec.to_builtins(decode_toml(text, RunSpec))
+    edited = update_toml(text, old, msgspec.to_builtins(run))
+    if len(edited.encode()) > MAX_RUN_FILE_BYTES:
+        what = f"the signed file would be larger than the limit of {MAX_RUN_FILE_BYTES:,} bytes"
+        raise ConfigError(what, code="oversized", where=where, hint="shorten its comments")
+    with suppress(ConfigError):
+        if parse_run(edited) == run:
+            return edited
+    raise ConfigError(
+        "cannot update the file without changing its layout",
+        code="unsupported-layout",
+        where=where,
+        hint="write each table under a [header] of its own, as torchbft init does",
+    )
 
 
 def _read_files(
@@ -87,10 +151,8 @@ def _read_files(
 
 
 def _is_run_file(text: str) -> bool:
-    try:
-        return "members" in decode_toml(text, dict)
-    except DecodeError:
-        return False
+    """Judge by any key that a request lacks, so that a damaged file gets the right error."""
+    return re.search(r"(?m)^[ \t\[\"']*(members|signatures)\b", text) is not None
 
 
 def with_member(run: RunSpec, member: Member, where: str) -> RunSpec:
@@ -118,26 +180,41 @@ def with_member(run: RunSpec, member: Member, where: str) -> RunSpec:
     return msgspec.structs.replace(run, members=roster, signatures=())
 
 
-def _merge_signatures(run: RunSpec, copy: RunSpec, where: str) -> RunSpec:
-    if copy.run_id != run.run_id:
-        raise ConfigError(
-            f"this copy has run id {copy.run_id.hex()[:16]}…, expected {run.run_id.hex()[:16]}…",
-            code="wrong-run",
-            where=where,
-            hint="only signatures of identical run files can be merged; admit all requests into"
-            " one file, then have every member sign that file",
-        )
-    valid = set(copy.countersigned_by())
-    merged = {item.member: item for item in run.signatures}
-    merged |= {item.member: item for item in copy.signatures if item.member in valid}
-    return msgspec.structs.replace(run, signatures=tuple(merged[name] for name in sorted(merged)))
+def _merge_signatures(run: RunSpec, copies: list[tuple[str, RunSpec]]) -> RunSpec:
+    """Return ``run`` with the valid signatures of itself and its copies, and no others."""
+    for where, copy in copies:
+        if copy.run_id != run.run_id:
+            keys = ", ".join(change.key for change in changed_settings(run, copy)[:8])
+            raise ConfigError(
+                f"this copy has run id {copy.run_id.hex()[:16]}…, expected"
+                f" {run.run_id.hex()[:16]}…; it differs in {keys}",
+                code="wrong-run",
+                where=where,
+                hint="only signatures of identical run files can be merged; admit all requests into"
+                " one file, then have every member sign that file",
+            )
+    offered = {*run.signatures, *(item for _, copy in copies for item in copy.signatures)}
+    valid = {
+        item.member: item
+        for item in offered
+        if msgspec.structs.replace(run, signatures=(item,)).countersigned_by()
+    }
+    return msgspec.structs.replace(run, signatures=tuple(valid[name] for name in sorted(valid)))
 
 
-def _print_outcome(run: RunSpec, *, as_json: bool) -> None:
+def _print_outcome(
+    run: RunSpec, previous: RunSpec | None, unfinished: ConfigError | None, *, as_json: bool
+) -> None:
     names = [member.name for member in run.members]
     needed, signers = FaultModel(len(names)).quorum, run.countersigned_by()
     progress = f"signed by {len(signers)} of {len(names)} members ({needed} needed)"
-    if ready := len(signers) >= needed:
+    ready = unfinished is None and len(signers) >= needed
+    if unfinished is not None:
+        print_status(
+            f"note: saved but not signed, because the run cannot start with these members:"
+            f" {unfinished}\nhint: {unfinished.hint}"
+        )
+    elif ready:
         print_status(f"{progress}: ready to run; send the file to all members")
     else:
         print_status(
@@ -145,7 +222,8 @@ def _print_outcome(run: RunSpec, *, as_json: bool) -> None:
             "hint: each member signs a copy with torchbft admit run.toml, in turn or in parallel;"
             " merge signed copies with torchbft admit run.toml COPY..."
         )
-    _warn_if_rule_unusable(run)
+    for warning in run_warnings(run):
+        print_status(f"warning: {warning}")
     if run.ledger.kind == "embedded" and len({member.host for member in run.members}) > 1:
         print_status(
             "note: members are on different hosts but use the embedded engine. Between"
@@ -153,17 +231,15 @@ def _print_outcome(run: RunSpec, *, as_json: bool) -> None:
             " docs/guides/cometbft.md"
         )
     run_id = run.run_id.hex()
-    data = {"run_id": run_id, "members": names, "signed_by": signers, "needed": needed}
-    print_result(data | {"ready": ready}, as_json=as_json, text=run_id)
-
-
-def _warn_if_rule_unusable(run: RunSpec) -> None:
-    """Warn if the rule needs more members. This is not an error, as more may be admitted."""
-    if run.aggregation.rule == DEFAULT_RULE:
-        return  # works for any number of members, so there is no need to load torch
-    from torchbft.tensors.pipeline import UpdatePipeline
-
-    try:
-        UpdatePipeline.from_run(run)
-    except ConfigError as error:
-        print_status(f"note: the run cannot start with these members: {error}; {error.hint}")
+    data = {
+        "run_id": run_id,
+        "members": names,
+        "signed_by": signers,
+        "needed": needed,
+        "ready": ready,
+        "signed": unfinished is None,
+        "settings": signed_settings(run),
+        "previous_run_id": previous and previous.run_id.hex(),
+        "changes": previous and changed_settings(previous, run),
+    }
+    print_result(data, as_json=as_json, text=run_id)

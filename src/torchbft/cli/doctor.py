@@ -21,11 +21,13 @@ from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
+from torchbft.cli.pinning import OTHER_START_ROOT, check_pinned_task
+from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
-from torchbft.pytorch.tasks import names
+from torchbft.pytorch.runnable import builtin_task, check_runnable, repin_command, run_warnings
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.keystore import member_entry
@@ -98,13 +100,13 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
     """Run all checks except the forecast, in the order in which a starting node would fail."""
     try:
         run = load_run(run_file)
-    except ConfigError as error:
+    except TorchbftError as error:
         yield _failure("run file", error)
         yield from _check_machine(run_file.parent)
         return
     yield CheckResult("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
     yield _attempt("signatures", lambda: _check_signatures(run))
-    yield _attempt("rule", lambda: _check_rule(run))
+    yield from (settings := _check_settings(run))
     others = run.members
     try:
         own_name, directory = find_member(run_file, name)
@@ -114,8 +116,8 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
     else:
         others = tuple(member for member in run.members if member.name != me.name)
         yield from _check_member(run, me, directory)
-    if task:
-        yield _attempt("task", lambda: _check_task(run, task))
+    if (task := task or builtin_task(run)) and all(each.state != FAIL for each in settings):
+        yield _check_task(run, task)
     yield from check_reachability(others, run.ledger.kind)
     yield from _check_machine(run_file.parent)
 
@@ -149,9 +151,10 @@ def _forecast(
         run = load_run(run_file)
         if model is None and directory is not None:
             model = forecasts.size_from_directory(directory)
-        task = task or (run.task.name if run.task.name.replace("-", "_") in names() else "")
+        task = task or builtin_task(run)
         if model is None and task:
-            model = forecasts.size_from_task(run, task)
+            with user_code_errors(task):
+                model = forecasts.size_from_task(run, task)
         if model is None:
             return None, [CheckResult("forecast", OK, "skipped: the model size is unknown", hint)]
         forecast = forecasts.forecast(run, model)
@@ -200,19 +203,24 @@ def _check_signatures(run: RunSpec) -> str:
     return f"signed by {len(run.countersigned_by())} of {len(run.members)} members"
 
 
-def _check_rule(run: RunSpec) -> str:
-    from torchbft.tensors.pipeline import UpdatePipeline
+def _check_settings(run: RunSpec) -> list[CheckResult]:
+    try:
+        check_runnable(run)
+    except TorchbftError as error:
+        return [_failure("rule" if "aggregation" in error.where else "settings", error)]
+    rule = f"{run.aggregation.rule} supports {run.m_min} updates with f={run.contributor_faults.f}"
+    warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
+    return [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
 
-    UpdatePipeline.from_run(run)
-    return f"{run.aggregation.rule} supports {run.m_min} updates with f={run.contributor_faults.f}"
 
-
-def _check_task(run: RunSpec, task: str) -> str:
-    from torchbft.pytorch.task import load_task, start_state
-
-    if start_state(load_task(task, run.task.digest), run).root().hex() != run.task.start_root:
-        return "source matches; the initial model differs here and will be fetched from a peer"
-    return "source and initial model match the run file"
+def _check_task(run: RunSpec, task: str) -> CheckResult:
+    try:
+        if check_pinned_task(run, task):
+            return CheckResult("task", OK, "source and initial model match the run file")
+    except TorchbftError as error:
+        return _failure("task", error)
+    state = WARN if len(run.members) > 1 else FAIL
+    return CheckResult("task", state, OTHER_START_ROOT, f"if none has it, run {repin_command(run)}")
 
 
 def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from typing import TYPE_CHECKING, Annotated, Any
+import unicodedata
+from typing import Annotated, Any
 
-import msgspec
 import typer
+from msgspec.structs import replace
 
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
@@ -23,8 +24,9 @@ from torchbft.cli.options import (
     parse_engine,
 )
 from torchbft.cli.output import print_result, print_status, report_if_slow
+from torchbft.cli.pinning import draft_error, pin_task
 from torchbft.cli.quantities import parse_bytes
-from torchbft.cli.user_code import user_code_errors
+from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
@@ -35,18 +37,16 @@ from torchbft.primitives.runspec import (
     Aggregation,
     Data,
     Ledger,
+    Member,
     RunSpec,
     Storage,
-    Task,
     Training,
     Transport,
     dump_run,
     load_run,
     new_member,
 )
-
-if TYPE_CHECKING:
-    from torchbft.pytorch.task import Task as TrainingTask
+from torchbft.pytorch.runnable import check_readable
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
@@ -112,25 +112,24 @@ def init(
     Keys are stored in peers/NAME/ next to the run file, readable only by you. Existing keys are
     reused. A new run file has this member as its only member; you can edit its other settings
     (learning rates, timeouts, f) and then sign it again with torchbft admit. If the run file
-    already exists, continue with torchbft request to join it.
+    already exists, continue with torchbft request to join it. A run that cannot start yet, because
+    it lacks --samples or its rule needs more members, is written unsigned.
 
     Example: torchbft init --name clinic-c --host clinic-c.example.org --task task.py:Digits
     """
     parse_peer_id(name)
-    check_rule_and_codec(rule, codec)
     engine = parse_engine(ledger or ("embedded" if is_loopback(host) else "cometbft"))
     storage = _storage_settings(disk_budget, archive)
     existing = load_run(run_file) if run_file.exists() else None
-    if existing is not None:
-        _reject_run_options(context, existing, str(run_file))
-    directory = run_file.parent / "peers" / name
-    keys = PeerKeys.create(directory)
-    address: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
-    member = new_member(name, keys.identity, keys.voting, validator=vote, **address)
-    write_atomic(directory / "member.toml", to_toml(member))
-    if (run := existing) is None:
+    fields: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
+    trial = PeerKeys.generate()  # so that nothing is written before all options are checked
+    member = new_member(name, trial.identity, trial.voting, validator=vote, **fields)
+    if (run := existing) is not None:
+        _reject_run_options(context, run, str(run_file))
+        _check_entry(run, member)
+    else:
         draft = RunSpec(
-            name=title,
+            name=unicodedata.normalize("NFC", title),
             seed=secrets.token_hex(32),
             members=(member,),
             version=LATEST_VERSION,
@@ -141,8 +140,21 @@ def init(
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
         )
-        run = _complete_run(draft, task).signed(name, keys.identity)
+        if codec != DEFAULT_CODEC:  # the default need not load torch
+            from torchbft.tensors.compression.presets import with_codec_preset
+
+            draft = with_codec_preset(draft)
+        run, is_runnable = _complete_run(draft, task)
+    directory = run_file.parent / "peers" / name
+    keys = PeerKeys.create(directory)
+    member = new_member(name, keys.identity, keys.voting, validator=vote, **fields)
+    write_atomic(directory / "member.toml", to_toml(member))
+    if existing is None:
+        run = replace(run, members=(member,))
+        run = run.signed(name, keys.identity) if is_runnable else run
         write_atomic(run_file, dump_run(run))
+        if is_runnable:
+            record_signed(directory, run)
         print_status(
             f"wrote {run_file}, a new run with {name} as its first member; send it to the others\n"
             "hint: to join an existing run instead, copy its run file here and run torchbft request"
@@ -178,14 +190,9 @@ def _storage_settings(disk_budget: str, archive: bool) -> Storage:
     return Storage(payload_budget_bytes=parse_bytes(disk_budget, "--disk-budget"))
 
 
-def check_rule_and_codec(rule: str, codec: str) -> None:
-    """Raise PreconditionError for an unknown rule or codec now, not when the run starts."""
-    if (rule, codec) != (DEFAULT_RULE, DEFAULT_CODEC):  # the defaults need not load torch
-        from torchbft.tensors import aggregation
-        from torchbft.tensors.compression import get_codec
-
-        aggregation.get(rule)
-        get_codec(codec)
+def _check_entry(run: RunSpec, member: Member) -> None:
+    """Raise ConfigError for an address that ``torchbft admit`` would reject in any roster."""
+    check_readable(replace(run, members=(replace(member, validator=True),), f=-1))
 
 
 def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> None:
@@ -204,39 +211,20 @@ def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> Non
         )
 
 
-def _complete_run(run: RunSpec, task: str) -> RunSpec:
-    """Validate a new run, and pin its task if it has one."""
-    run.check()
+def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
+    """Validate a new run and pin its task. Also return whether it can be run, and so be signed."""
     if task:
         with report_if_slow("loading PyTorch and the task"):
-            return pin_task(run, task)
-    print_status("note: without --task, code and data are not pinned and cannot be replayed")
-    if run.data.mode == "assigned" and not run.data.samples:
-        print_status("note: a run on shared data cannot start without --samples or --task")
-    return run
-
-
-def pin_task(run: RunSpec, spec: str, task: TrainingTask | None = None) -> RunSpec:
-    """Return ``run`` with the digests of a task's source, initial model and dataset filled in.
-
-    Args:
-        run: The run to complete.
-        spec: The name of a built-in task, or ``file.py:Class``.
-        task: The task, if it is already loaded.
-    """
-    from torchbft.pytorch.data import dataset_digest
-    from torchbft.pytorch.task import dry_run, load_task, source_digest, start_state
-
-    with user_code_errors(spec):
-        task = task or load_task(spec)
-        if ".py:" in spec:
-            dry_run(task, run)
-    pinned = Task(
-        name=spec.rpartition(":")[2],
-        digest=source_digest(task),
-        start_root=start_state(task, run).root().hex(),
-    )
-    data = Data(mode=run.data.mode)
-    if data.mode == "assigned":
-        data = Data(samples=len(task.train_set), digest=dataset_digest(task.train_set))
-    return msgspec.structs.replace(run, task=pinned, data=data)
+            run = pin_task(run, task, is_draft=True)
+    else:
+        print_status("note: without --task, code and data are not pinned and cannot be replayed")
+        if run.data.mode == "assigned" and not run.data.samples:
+            draft_error(replace(run, data=Data(mode="private")))
+            print_status(
+                "note: not signed, because a run on shared data needs --samples or --task; set"
+                " samples under [data], then run torchbft admit"
+            )
+            return run, False
+    if error := draft_error(run):
+        print_status(f"note: not signed until more members are admitted: {error}")
+    return run, error is None

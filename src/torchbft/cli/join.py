@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -19,9 +20,15 @@ from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.tasks import names
+from torchbft.pytorch.runnable import builtin_task, check_runnable
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
+
+if TYPE_CHECKING:
+    from torchbft.report.run_view import RunView
+
+QUIET_SECONDS, MAX_QUIET_SECONDS = 10.0, 300.0
+"""A round that takes longer is reported. The interval then doubles, up to the limit."""
 
 
 def join(
@@ -85,10 +92,11 @@ def join(
         with user_code_errors(spec):
             loaded = load_task(spec, run.task.digest)
         check_task(loaded, run)
-    shard = _load_shard(data) if data is not None else None
+    with report_if_slow("loading the data"):
+        shard = _load_shard(data) if data is not None else None
     log, run_dir = directory / "node.log", run_file.parent
     print_status(f"joining {run.name} as {me}; node log: {log}")
-    with _live_progress(run_dir, run.training.rounds):
+    with _live_progress(run_dir, run, me):
         link = connect(run_file, directory, listen, head, metrics)
         over = train_with(
             loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
@@ -113,9 +121,12 @@ def _check_node_can_start(
 ) -> None:
     """Raise the node's startup errors here, before slow imports and not only in its log."""
     run.check_signed()
+    with report_if_slow("checking the run file"):
+        check_runnable(run)
     member = member_entry(run, directory, me)
     PeerKeys.load(directory).check(run, me, directory)
-    DirectoryLock(directory).release()
+    with report_if_slow("waiting for the previous node to stop"):
+        DirectoryLock(directory).release()
     host, port = parse_address(listen) if listen else (bind_host(member.host), member.port)
     check_port(host, port)
     if metrics:
@@ -125,14 +136,10 @@ def _check_node_can_start(
 
 
 def _builtin_task(run: RunSpec) -> str:
-    """Return the run's task if it is built in.
-
-    Any other task must be named with ``--task``. A run file comes from other people, so it must
-    not be able to choose which local file is executed.
-    """
+    """Return the run's task if it is built in. Any other must be named with ``--task``."""
+    if builtin := builtin_task(run):
+        return builtin
     name = run.task.name
-    if name.replace("-", "_") in names():
-        return name
     if not name:
         what = "the run file does not specify a task"
         hint = "run the script that calls torchbft.join, or pass --task file.py:Class"
@@ -144,17 +151,19 @@ def _builtin_task(run: RunSpec) -> str:
 
 
 @contextmanager
-def _live_progress(run_dir: Path, rounds: int) -> Iterator[None]:
+def _live_progress(run_dir: Path, run: RunSpec, me: str) -> Iterator[None]:
     """Show the live view from a background thread while the block runs."""
     from torchbft.report.terminal import REFRESH_SECONDS, LiveView
 
     done = threading.Event()
-    live = LiveView(run_dir, rounds, history=False)
+    live = LiveView(run_dir, run.training.rounds, history=False, run=run)
+    waits = _WaitReporter(me, time.monotonic())
 
     def follow() -> None:
         with live:
             while not done.wait(REFRESH_SECONDS):
-                live.refresh()
+                if line := waits.new_line(live.refresh(), time.monotonic()):
+                    print_status(line)
 
     thread = threading.Thread(target=follow, daemon=True, name="live-view")
     thread.start()
@@ -163,6 +172,36 @@ def _live_progress(run_dir: Path, rounds: int) -> Iterator[None]:
     finally:
         done.set()
         thread.join()
+
+
+class _WaitReporter:
+    """Says what the node is doing whenever no round has ended for a while."""
+
+    def __init__(self, me: str, now: float) -> None:
+        self._me, self._round = me, -1
+        self._since, self._due, self._interval = now, now + QUIET_SECONDS, QUIET_SECONDS
+
+    def new_line(self, view: RunView, now: float) -> str:
+        """Return the line to print at time ``now``, or ``""`` if none is due."""
+        if view.last_round != self._round:
+            self._round, self._since, self._due = view.last_round, now, now + self._interval
+        if now < self._due:
+            return ""
+        self._interval = min(2 * self._interval, MAX_QUIET_SECONDS)
+        self._due = now + self._interval
+        phase, waiting_for, _ = view.current_phase()
+        line = f"no round has ended for {now - self._since:.0f} s; phase: {phase}"
+        if waiting_for:
+            line += f"; waiting for {', '.join(waiting_for)}"
+        if (peer := view.peers.get(self._me)) is None:
+            return line
+        if peer.status is not None and len(view.members) > 1:
+            line += f"; connected to {', '.join(peer.status.connected) or 'no other member'}"
+        ended_at = max((ended.at for ended in peer.rounds.values()), default=0.0)
+        notices = [notice.text for notice in peer.notices if notice.at > ended_at]
+        # The terminal view shows no notices, and the one about a missing state comes only once.
+        cause = next((text for text in reversed(notices) if "fetching" in text), "")
+        return f"{line}; {cause or notices[-1]}" if notices else line
 
 
 def _load_shard(path: Path) -> Any:

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from torchbft.cli.init import pin_task
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import print_status, report_if_slow
+from torchbft.cli.pinning import pin_task
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys

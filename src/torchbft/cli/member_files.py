@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from pathlib import Path
 
 import msgspec
 import tomli_w
 
 from torchbft.node.launch import KEY_FILES
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.ids import PeerId, parse_peer_id
+from torchbft.primitives.toml import read_text
 from torchbft.storage.lock import lock_holder
 
 
@@ -54,18 +57,12 @@ def read_untrusted(path: Path, max_bytes: int) -> str:
     """Read a text file that came from another member.
 
     Raises:
-        ConfigError: The file is unreadable, not UTF-8, or larger than ``max_bytes``.
+        ConfigError: The file is unreadable, not text, or larger than ``max_bytes``.
     """
     try:
-        with path.open("rb") as file:
-            data = file.read(max_bytes + 1)
-        if len(data) > max_bytes:
-            what = f"file is larger than the limit of {max_bytes:,} bytes"
-            raise ConfigError(what, code="file-too-large", where=str(path))
-        return data.decode()
-    except (OSError, UnicodeDecodeError) as error:
-        what = f"cannot read the file: {getattr(error, 'strerror', None) or 'not UTF-8 text'}"
-        raise ConfigError(what, code="unreadable-file", where=str(path)) from None
+        return read_text(path, max_bytes)
+    except DecodeError as error:
+        raise ConfigError(error.what, code=error.code, where=str(path), hint=error.hint) from None
 
 
 def to_toml(struct: msgspec.Struct) -> str:
@@ -74,11 +71,17 @@ def to_toml(struct: msgspec.Struct) -> str:
 
 
 def write_atomic(path: Path, text: str) -> None:
-    """Write a file atomically, creating its directory if needed."""
+    """Write a UTF-8 file atomically. Creates its directory, and keeps its mode and any symlink."""
+    path = Path(os.path.realpath(path))
     path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(path.name + ".part")
-    with partial.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        sync_file(file.fileno())
-    partial.replace(path)
+    partial = path.with_name(f"{path.name}.{os.getpid()}.part")
+    try:
+        with partial.open("wb") as file:
+            file.write(text.encode())
+            file.flush()
+            sync_file(file.fileno())
+        if path.exists():
+            shutil.copymode(path, partial)
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)

@@ -195,7 +195,7 @@ def _rotation(run: RunSpec, path: str) -> Rotate:
             f"not a valid key file: {error}",
             code="invalid-rotation-file",
             where=path,
-            hint="the member creates one with: torchbft members run.toml rotate NAME",
+            hint=error.hint or "the member creates one with: torchbft members run.toml rotate NAME",
         ) from None
     if key.run_id != run.run_id.hex():
         what = f"the key file is for a different run ({key.run!r})"

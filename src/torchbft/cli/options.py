@@ -9,6 +9,7 @@ import typer
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import MAX_MEMBERS, EngineName
+from torchbft.primitives.spelling import choices_hint
 from torchbft.pytorch.tasks import names
 
 # These three lists repeat the registries in ``tensors`` so that ``--help`` need not load torch.
@@ -69,7 +70,7 @@ def check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
             f"invalid value {value[:40]!r}",
             code="invalid-choice",
             where=option,
-            hint=f"choose one of: {', '.join(choices)}",
+            hint=choices_hint(value, choices),
         )
 
 

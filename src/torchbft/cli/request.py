@@ -25,7 +25,7 @@ from torchbft.primitives.runspec import (
     load_run,
     voted_body,
 )
-from torchbft.primitives.toml import decode_toml
+from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 from torchbft.storage.keystore import create_rotated_key
 
 REQUEST_DOMAIN = "run/request"
@@ -68,8 +68,9 @@ class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
                 hint="ask the member to replace their run file with yours and rerun torchbft"
                 " request",
             )
-        identity = bytes.fromhex(self.member.identity)
-        if not verify(identity, REQUEST_DOMAIN, self.body, bytes.fromhex(self.signature)):
+        identity, signature = bytes.fromhex(self.member.identity), bytes.fromhex(self.signature)
+        forms = (msgspec.structs.replace(self, run=title) for title in unicode_forms(self.run))
+        if not any(verify(identity, REQUEST_DOMAIN, form.body, signature) for form in forms):
             raise ConfigError(
                 f"invalid signature from {self.member.name!r}",
                 code="bad-request-signature",
@@ -126,10 +127,10 @@ def _sign_request(run: RunSpec, directory: Path, *, new_key: bool) -> JoinReques
     voting = create_rotated_key(directory).public.hex() if new_key else ""
     identity, path = PeerKeys.load(directory).identity, directory / "member.toml"
     try:
-        member = decode_toml(path.read_text(), Member)
-    except (OSError, UnicodeDecodeError, DecodeError) as error:
+        member = decode_toml(read_text(path, MAX_REQUEST_BYTES), Member)
+    except DecodeError as error:
         raise ConfigError(
-            f"cannot read the file: {error}",
+            error.what,
             code="unreadable-file",
             where=str(path),
             hint=f"recreate it: torchbft init --name {directory.name} --host HOST --port PORT",
@@ -149,5 +150,6 @@ def parse_request(text: str, where: str) -> JoinRequest:
     try:
         return decode_toml(text, JoinRequest)
     except DecodeError as error:
-        what, hint = f"not a valid request: {error}", "create one with torchbft request run.toml"
+        what = f"not a valid request: {error}"
+        hint = error.hint or "create one with torchbft request run.toml"
         raise ConfigError(what, code="invalid-request", where=where, hint=hint) from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import unicodedata
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -21,7 +22,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
-from torchbft.primitives.toml import decode_toml
+from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
 RUN_FILE_VERSION = 1
 """The version of a run file that names none. It is part of the run id, so it never changes."""
@@ -51,6 +52,8 @@ HOST = (
     r"|[0-9A-Fa-f]{0,4}(:[0-9A-Fa-f]{0,4})+(\.[0-9]{1,3}){0,3}(%[A-Za-z0-9._-]+)?)?\Z"
 )
 """An RFC 1035 host name, an IP address or the empty string, all of which are safe to print."""
+_SPACES_AND_JOINERS = re.compile("[\u00a0\u202f\u3000\u200c\u200d]")
+"""Not printable to Python, but part of ordinary French, Japanese and Persian text, and of emoji."""
 MAX_PORT = 65_535
 CONNECTION_PURPOSE = "ledger/connection"
 
@@ -110,7 +113,7 @@ class Aggregation(_Table, frozen=True):
     codec: RecipeName = "float32"
     """The encoding of updates. ``torchbft init --help`` lists the codecs."""
     m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_MEMBERS)] = 0
-    """The fewest accepted updates with which a round counts. 0 means n − f."""
+    """The fewest accepted updates with which a round counts, at most n − f. 0 means n − f."""
 
 
 class Data(_Table, frozen=True):
@@ -135,6 +138,8 @@ class Task(_Table, frozen=True):
     """The SHA-256 of the task's source file."""
     start_root: str = ""
     """The root of the initial model state, which depends on ``seed``."""
+    start_checksum: str | msgspec.UnsetType = msgspec.UNSET
+    """A digest of ``start_root`` and the settings that it depends on, to detect a stale root."""
 
 
 class Ledger(_Table, frozen=True):
@@ -228,7 +233,7 @@ class RunSpec(_Table, frozen=True):
     """The contents of a run file. Read one with ``load_run``; ``run_id`` identifies the run."""
 
     name: str
-    """The run's title."""
+    """The run's title. Its accents may be saved composed or decomposed."""
     seed: Hex32
     """32 random bytes that seed the initial model and the first sample assignment."""
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
@@ -310,8 +315,15 @@ class RunSpec(_Table, frozen=True):
             PreconditionError: If ``f`` is too large for the number of contributors.
         """
         names = [member.name for member in self.members]
-        if not self.name.isprintable():
+        if not _SPACES_AND_JOINERS.sub("", self.name).isprintable():
             raise _invalid(f"name {self.name[:40]!r} has unprintable characters", code="run-name")
+        if len(names) > MAX_MEMBERS:
+            raise ConfigError(
+                f"a run may have at most {MAX_MEMBERS} members, got {len(names)}",
+                where="run file",
+                code="too-many-members",
+                hint="admit fewer; several machines of one site can act as one member through DDP",
+            )
         if names != sorted(set(names)):
             raise _invalid("member names must be distinct and sorted", code="member-order")
         identities = {member.identity for member in self.members}
@@ -393,16 +405,19 @@ class RunSpec(_Table, frozen=True):
     def countersigned_by(self) -> tuple[PeerId, ...]:
         """Return the sorted names of the members that validly signed this content."""
         keys = {member.name: bytes.fromhex(member.identity) for member in self.members}
+        run_id = self.run_id
         return tuple(
             sorted(
-                PeerId(item.member)
-                for item in self.signatures
-                if verify(
-                    keys.get(item.member, b""),
-                    SIGN_DOMAIN,
-                    self.run_id,
-                    bytes.fromhex(item.signature),
-                )
+                {
+                    PeerId(item.member)
+                    for item in self.signatures
+                    if verify(
+                        keys.get(item.member, b""),
+                        SIGN_DOMAIN,
+                        run_id,
+                        bytes.fromhex(item.signature),
+                    )
+                }
             )
         )
 
@@ -414,14 +429,15 @@ class RunSpec(_Table, frozen=True):
         """
         need = FaultModel(len(self.members)).quorum
         signed = self.countersigned_by()
-        if len(set(signed)) < need:
+        if len(signed) < need:
             raise ConfigError(
-                f"has {len(set(signed))} of the {need} required signatures"
+                f"has {len(signed)} of the {need} required signatures"
                 f" (signed by {', '.join(signed) or 'no one'})",
                 code="not-signed",
                 where=f"run file {self.name!r}",
-                hint="it was edited after signing, or not all have signed it (torchbft admit"
-                " run.toml), or another copy has their signatures (torchbft admit run.toml COPY)",
+                hint="if it was edited after signing, undo the edit to keep this run, as signing"
+                " again starts a new one; otherwise each member signs (torchbft admit run.toml),"
+                " and signed copies are merged (torchbft admit run.toml COPY)",
             )
 
     def signed(self, name: str, key: SigningKey) -> RunSpec:
@@ -490,10 +506,19 @@ def parse_run(text: str, *, where: str = "run file") -> RunSpec:
     try:
         run = decode_toml(text, RunSpec)
     except DecodeError as error:
-        hint = "compare it with a new file: torchbft init other.toml --name NAME"
+        hint = error.hint or "compare it with a new file: torchbft init other.toml --name NAME"
         raise ConfigError(str(error), where=where, hint=hint, code="run-file-invalid") from None
     run.check()
-    return run
+    return _with_signed_title(run)
+
+
+def _with_signed_title(run: RunSpec) -> RunSpec:
+    """Spell the title's accents as the members signed them, or composed if nobody has signed."""
+    forms = [msgspec.structs.replace(run, name=name) for name in unicode_forms(run.name)]
+    if len(forms) == 1:
+        return run
+    forms.sort(key=lambda form: not unicodedata.is_normalized("NFC", form.name))
+    return max(forms, key=lambda form: len(form.countersigned_by()))
 
 
 def load_run(path: Path) -> RunSpec:
@@ -502,18 +527,19 @@ def load_run(path: Path) -> RunSpec:
     Raises:
         ConfigError: If the file is unreadable, too large or invalid.
     """
+    return parse_run(read_run_text(path), where=str(path))
+
+
+def read_run_text(path: Path) -> str:
+    """Return the text of a run file. Raises ConfigError if it is unreadable or too large."""
     try:
-        with path.open("rb") as file:
-            data = file.read(MAX_RUN_FILE_BYTES + 1)
-        text = data.decode()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
-        what, hint = f"cannot read the run file: {reason}", "create one with: torchbft init"
-        raise ConfigError(what, where=str(path), hint=hint, code="run-file-unreadable") from None
-    if len(data) > MAX_RUN_FILE_BYTES:
-        what = f"a run file may have at most {MAX_RUN_FILE_BYTES} bytes"
-        raise ConfigError(what, where=str(path), code="oversized")
-    return parse_run(text, where=str(path))
+        return read_text(path, MAX_RUN_FILE_BYTES)
+    except DecodeError as error:
+        if error.code == "file-too-large":
+            raise ConfigError(error.what, where=str(path), code="oversized") from None
+        hint = error.hint or "create a run file with: torchbft init"
+        where = str(path)
+        raise ConfigError(error.what, where=where, hint=hint, code="run-file-unreadable") from None
 
 
 def dump_run(run: RunSpec) -> str:

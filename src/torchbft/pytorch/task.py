@@ -24,8 +24,8 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, MapStyle
-from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.tasks import get_task
+from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState
 
 
@@ -140,7 +140,8 @@ def build_model(task: Task, run: RunSpec) -> nn.Module:
 
 def start_state(task: Task, run: RunSpec) -> AgreedState:
     """Return the state before round 0, whose root the run file pins as ``task.start_root``."""
-    return initial_state(build_model(task, run), run)
+    rule = aggregation.get(run.aggregation.rule)  # not the pipeline: a draft may lack members
+    return AgreedState.initial(build_model(task, run), rule=rule, version=run.version)
 
 
 class TaskStep:

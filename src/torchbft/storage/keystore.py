@@ -19,8 +19,8 @@ from msgspec import to_builtins
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.keys import KeyRing, SigningKey, load_key, save_key
-from torchbft.primitives.runspec import Member, RunSpec
-from torchbft.primitives.toml import decode_toml
+from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, Member, RunSpec
+from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.primitives.wire import MAX_ITEM_BYTES, decode, encode
 from torchbft.protocols.round.changes import Change
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory
@@ -46,8 +46,8 @@ def own_entry(folder: Path) -> tuple[Member, ...]:
 
 
 def _read_entry(path: Path) -> tuple[Member, ...]:
-    with suppress(OSError, UnicodeDecodeError, DecodeError):
-        return (decode_toml(path.read_text(encoding="utf-8"), Member),)
+    with suppress(DecodeError):
+        return (decode_toml(read_text(path, MAX_RUN_FILE_BYTES), Member),)
     return ()
 
 

@@ -113,9 +113,10 @@ def test_a_missing_or_malformed_grid_file_is_rejected(tmp_path: Path) -> None:
     with raises(ConfigError, "grid-not-found") as caught:
         grids.load(tmp_path / "none.toml")
     assert "digits" in caught.value.hint
-    (tmp_path / "bad.toml").write_text("axes = [")
-    with raises(ConfigError, "invalid-grid"):
-        grids.load(tmp_path / "bad.toml")
+    for text in ("axes = [", ""):
+        (tmp_path / "bad.toml").write_text(text)
+        with raises(ConfigError, "invalid-grid"):
+            grids.load(tmp_path / "bad.toml")
 
 
 def test_an_interrupted_grid_resumes_and_redoes_a_torn_line(
@@ -225,7 +226,7 @@ def test_a_target_needs_the_worst_case_and_the_accuracy_without_attack(
     accuracy: float, without: float, reached: bool
 ) -> None:
     wanted = {"gamma": 1.0, "group": "both", "accuracy": accuracy, "without_attack": without}
-    grid = grids.parse(SMALL | {"targets": [wanted, wanted | {"rule": "mean"}]})
+    grid = grids.parse(SMALL | {"targets": [wanted | {"rule": "median"}]})
     found = tables.check_targets(
         grid, tables.build_cells(grid, {s.key: fake_result(s) for s in grid.settings})
     )
@@ -249,3 +250,39 @@ def test_heat_maps_show_every_group_that_is_complete(tmp_path: Path) -> None:
     assert b"<svg" in written[0].read_bytes()
     again = heat_maps(grid, tables.build_cells(grid, lines), tmp_path / "again")[0]
     assert written[0].stat().st_size == pytest.approx(again.stat().st_size, rel=0.05)
+
+
+TARGET = SMALL["targets"][0]
+
+
+@pytest.mark.parametrize(
+    ("change", "value", "hint"),
+    [
+        ({"target": [TARGET]}, "'target'", "'targets'?"),
+        ({"targets": [TARGET | {"group": "boht"}]}, "'boht'", "'both'?"),
+        ({"targets": [TARGET | {"rule": "medain"}]}, "'medain'", "'median'?"),
+        ({"targets": [TARGET | {"gamma": 0.1}]}, "0.1", "0.0, 1.0"),
+        ({"targets": [TARGET | {"without_atack": 0.9}]}, "without_atack", "'without_attack'?"),
+        ({"targets": [TARGET | {"accuracy": 73.4}]}, "73.4", ""),
+        ({"targets": [{"gamma": 1.0, "group": "both"}]}, "accuracy", ""),
+        ({"targets": TARGET}, "targets", ""),
+        ({"groups": {"both": []}}, "both", ""),
+        ({"groups": {"both": ["signflip"]}}, "signflip", "'sign_flip'?"),
+        ({"setting": {"step": 2}}, "'step'", "'steps'?"),
+        ({"setting": {"contribution": "gradients"}}, "'gradients'", "'gradient'?"),
+        ({"axes": {"attack": ["alie", {"name": "ipm", "label": "alie"}]}}, "'alie'", "rename"),
+        ({"axes": {"attack": ["sign_flip"]}, "groups": {"both": ["sign_flip"]}}, "'none'", "add"),
+        ({"axes": 3}, "axes", ""),
+    ],
+)
+def test_a_typo_cannot_drop_a_target(change: dict[str, Any], value: str, hint: str) -> None:
+    with raises(ConfigError, "invalid-grid") as caught:
+        grids.parse(SMALL | change)
+    assert value in str(caught.value)
+    assert hint in caught.value.hint
+
+
+def test_a_grid_saved_on_windows_loads(tmp_path: Path) -> None:
+    text = (grids.EXAMPLES / "digits.toml").read_text(encoding="utf-8")
+    (tmp_path / "grid.toml").write_text(text, encoding="utf-16", newline="\r\n")
+    assert grids.load(tmp_path / "grid.toml") == grids.load("digits")

@@ -59,7 +59,9 @@ def create_members(torchbft: Torchbft, root: Path, count: int) -> None:
         file.parent.mkdir()
         if file != first:
             shutil.copy(first, file)
-        assert torchbft("init", file, "--name", file.parent.name, "--port", port).code == 0
+        options = ("--samples", 64) if file == first else ()
+        created = torchbft("init", file, "--name", file.parent.name, "--port", port, *options)
+        assert created.code == 0
         if file != first:
             request = torchbft("request", file, "--json").data["request"]
             assert torchbft("admit", first, request).code == 0

@@ -47,7 +47,7 @@ def free_port() -> int:
 def run_file(torchbft: Torchbft, tmp_path: Path, free_port: int) -> Path:
     """A run with one member, whose port is free."""
     file = tmp_path / "run.toml"
-    assert torchbft("init", file, "--name", "a", "--port", free_port).code == 0
+    assert torchbft("init", file, "--name", "a", "--port", free_port, "--samples", 64).code == 0
     return file
 
 

@@ -35,7 +35,9 @@ def run_of(members: int = 4, **fields: Any) -> RunSpec:
 @pytest.fixture
 def run_file(torchbft: Torchbft, tmp_path: Path) -> Path:
     file = tmp_path / "run.toml"
-    assert torchbft("init", file, "--name", "a", "--port", free_ports(1)[0]).code == 0
+    assert (
+        torchbft("init", file, "--name", "a", "--port", free_ports(1)[0], "--samples", 9).code == 0
+    )
     return file
 
 

@@ -22,7 +22,8 @@ def test_init_creates_keys_and_a_signed_run_with_one_member(
 ) -> None:
     file = tmp_path / "run.toml"
     ran = torchbft("init", file, "--name", "clinic-c", "--host", "c.example.org", "--port", 7711,
-                   "--title", "scans", "--rounds", 9, "--inner-steps", 3, "--json")  # fmt: skip
+                   "--title", "scans", "--rounds", 9, "--inner-steps", 3, "--private",
+                   "--json")  # fmt: skip
     assert ran.code == 0
     run = load_run(file)
     run.check_signed()
@@ -123,7 +124,7 @@ def test_a_run_needs_a_validator_but_other_members_need_not_vote(
     first, second = tmp_path / "a" / "run.toml", tmp_path / "b" / "run.toml"
     alone = torchbft("init", first, "--name", "a", "--no-vote")
     alone.assert_error("no-members")
-    assert torchbft("init", first, "--name", "a").code == 0
+    assert torchbft("init", first, "--name", "a", "--private").code == 0
     second.parent.mkdir()
     second.write_bytes(first.read_bytes())
     assert torchbft("init", second, "--name", "b", "--port", 7709, "--no-vote").code == 0
@@ -140,7 +141,7 @@ def test_admit_warns_about_the_embedded_engine_across_hosts(
     file, other = tmp_path / "a" / "run.toml", tmp_path / "b" / "run.toml"
     for path in (file, other):
         path.parent.mkdir()
-    torchbft("init", file, "--name", "a", "--host", "h", "--ledger", "embedded")
+    torchbft("init", file, "--name", "a", "--host", "h", "--ledger", "embedded", "--private")
     other.write_bytes(file.read_bytes())
     torchbft("init", other, "--name", "b", "--host", "i")
     request = torchbft("request", other, "--name", "b", "--out", tmp_path / "b.toml")
@@ -208,7 +209,7 @@ def test_init_rejects_an_unknown_rule_or_codec(torchbft: Torchbft, tmp_path: Pat
 
 def test_two_members_with_the_same_address_are_rejected(torchbft: Torchbft, tmp_path: Path) -> None:
     first, second = tmp_path / "a.toml", tmp_path / "b" / "run.toml"
-    torchbft("init", first, "--name", "lab-a", "--host", "Lab.example.org", "--port", 7700)
+    torchbft("init", first, "--name", "lab-a", "--host", "Lab.example.org", "--private")
     second.parent.mkdir()
     second.write_bytes(first.read_bytes())
     for port, code in ((7700, 2), (7701, 0)):
@@ -294,6 +295,7 @@ def test_adding_a_member_requires_new_signatures_but_no_new_keys(
 ) -> None:
     files = members(4)
     before = {p: p.read_bytes() for f in files for p in f.parent.glob("peers/*/*")}
+    before = {path: content for path, content in before.items() if path.name != "signed.toml"}
     old = load_run(files[0])
     request = newcomer_request(torchbft, files[0], "lab-4")
     assert torchbft("admit", files[0], request).code == 0
@@ -528,10 +530,7 @@ def test_admit_checks_an_edited_rule_before_signing(torchbft: Torchbft, members:
     ran.assert_error("unknown-rule", "'medain'")
     assert load_run(file).countersigned_by() == ()
     file.write_text(signed.replace(f'"{default}"', '"krum"'))
-    ran = torchbft("admit", file)
-    assert ran.code == 0, "the rule works once more members are admitted"
-    assert "note: " in ran.err
-    assert "krum" in ran.err
+    torchbft("admit", file).assert_error("rule-precondition", "krum", "median")
     file.write_text(signed.replace(f'"{default}"', '"median"'))
     assert "note: " not in torchbft("admit", file).err
 
@@ -560,7 +559,7 @@ def test_a_rotated_voting_key_can_be_used_in_the_next_run(
     torchbft: Torchbft, tmp_path: Path
 ) -> None:
     file, directory = tmp_path / "run.toml", tmp_path / "peers" / "a"
-    assert torchbft("init", file, "--name", "a").code == 0
+    assert torchbft("init", file, "--name", "a", "--private").code == 0
     first, second = keystore.oldest_voting_key(directory), keystore.create_rotated_key(directory)
     assert keystore.erase_key(directory, first.public)
     ran = torchbft("admit", file)

@@ -67,12 +67,13 @@ def plan(tmp_path: Path) -> SwarmPlan:
 
 def test_the_run_file_is_the_plan_signed_by_all(plan: SwarmPlan) -> None:
     plan = replace(plan, batch_size=5, contribution="gradient", codec="int8", encrypt=False)
+    plan = replace(plan, inner_steps=1)
     local = create_local_run(plan)
     run = load_run(plan.out / "run.toml")
     run.check_signed()
     assert run == local.run
     assert run.countersigned_by() == local.names == ("peer-1", "peer-2", "peer-3", "peer-4")
-    assert (run.training.rounds, run.training.inner_steps, run.training.batch_size) == (3, 2, 5)
+    assert (run.training.rounds, run.training.inner_steps, run.training.batch_size) == (3, 1, 5)
     assert (run.training.contribution, run.aggregation.codec) == ("gradient", "int8")
     assert run.aggregation.rule == plan.rule
     assert not run.transport.encrypt_payloads

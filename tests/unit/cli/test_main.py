@@ -61,7 +61,7 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
 
 HELP = [["--help"], *([name, "--help"] for name in COMMANDS)]
 LIGHT = [
-    ["init", "--name", "a"],
+    ["init", "--name", "a", "--samples", "64"],
     ["request"],
     ["admit"],
     ["status"],

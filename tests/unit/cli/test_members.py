@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,7 +37,9 @@ def newcomer_request(
     home.mkdir()
     mine = home / "run.toml"
     mine.write_text(run_file.read_text())
-    assert torchbft("init", mine, "--name", "clinic-e", "--port", 7799, "--host", host).code == 0
+    assert torchbft("init", mine, "--name", "clinic-e", "--port", 7799).code == 0
+    entry = home / "peers" / "clinic-e" / "member.toml"  # init would reject an invalid host
+    entry.write_text(entry.read_text().replace('"127.0.0.1"', json.dumps(host)))
     assert torchbft("request", mine, "--name", "clinic-e").code == 0
     return home / "clinic-e.request.toml"
 

@@ -26,10 +26,10 @@ from torchbft.net.ports import free_ports
 from torchbft.node.admin import pop_void_request
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import dump_run, load_run
+from torchbft.primitives.runspec import Task, dump_run, load_run
 from torchbft.primitives.telemetry import Evaluated, Notice, RoundEnded, TraceWriter
 from torchbft.pytorch.links.base import RunOver
-from torchbft.pytorch.solo import SoloNode
+from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.storage import lock as locks
 from torchbft.storage.lock import DirectoryLock
 
@@ -178,8 +178,7 @@ def test_a_modified_task_is_rejected_before_it_is_executed(
 def set_task(file: Path, name: str, digest: str) -> None:
     """Set the task in a run file and sign it again."""
     run = load_run(file)
-    run = msgspec.structs.replace(run, task=msgspec.structs.replace(run.task, name=name,
-                                                                    digest=digest))  # fmt: skip
+    run = msgspec.structs.replace(run, task=Task(name=name, digest=digest))
     keys = PeerKeys.load(file.parent / "peers" / "lab-0")
     file.write_text(dump_run(run.signed("lab-0", keys.identity)))
 
@@ -204,7 +203,7 @@ def test_a_run_file_does_not_choose_which_local_file_is_run(
     assert_rejected(torchbft("join", file), "task-required", "torchbft.join")
     assert node == []
     set_task(file, "", digest)
-    assert torchbft("join", file, "--task", f"{found}:Tiny").code in (0, 2), "start roots differ"
+    assert torchbft("join", file, "--task", f"{found}:Tiny").code == 0
     assert marker.exists(), "a file that the user names is executed"
 
 
@@ -320,7 +319,7 @@ def test_join_shows_only_progress_since_it_started(
 
     for record in (before, ended(0)):
         writer.write(record)
-    with join_command._live_progress(tmp_path, 9):
+    with join_command._live_progress(tmp_path, local_run(training={"rounds": 9}), "lab-0"):
         for record in (waits, ended(1), Evaluated(at=3.0, round=1, loss=0.5), waits):
             writer.write(record)
     printed = capsys.readouterr().err.splitlines()

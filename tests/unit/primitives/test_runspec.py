@@ -102,7 +102,7 @@ def test_too_few_signatures_and_signatures_of_outsiders_do_not_count() -> None:
         ("version = 1", f"version = 0x{'f' * 5000}", "version"),
         ("version = 1", f"version = {'9' * 5000}", "too many digits"),
         ("f = -1", "f = 2", "fault-bound"),
-        ("f = -1", f"f = 0x{'f' * 5000}", "$.f"),
+        ("f = -1", f"f = 0x{'f' * 5000}", "f: expected int"),
         ('name = "peer-1"', 'name = "Peer 1"', "members"),
         ('name = "peer-1"', 'name = "peer-0"', "member-order"),
         ('name = "peer-1"', 'name = "peer-9"', "member-order"),
@@ -186,7 +186,7 @@ def test_files_that_cannot_be_read(tmp_path) -> None:
     with raises(ConfigError, "run-file-unreadable"):
         load_run(tmp_path / "none.toml")
     path = tmp_path / "run.toml"
-    path.write_bytes(b"\xff\xfe")
+    path.write_bytes(b"name = 'caf\xe9'")
     with raises(ConfigError, "run-file-unreadable"):
         load_run(path)
     path.write_bytes(b"#" * 300_000)

@@ -6,6 +6,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.spelling import did_you_mean
 
 if TYPE_CHECKING:
     from torchbft.pytorch.task import Task
@@ -39,7 +40,8 @@ def get_task(name: str) -> Task:
         raise ConfigError(
             f"unknown task {name[:40]!r}",
             where="task",
-            hint=f"use one of {', '.join(_TASKS)}, or file.py:Class for your own",
+            hint=f"{did_you_mean(name, _TASKS)}use one of {', '.join(_TASKS)}, or file.py:Class for"
+            " your own",
             code="unknown-task",
         )
     loaded = importlib.import_module(f"torchbft.pytorch.tasks.{module}")

@@ -1,0 +1,210 @@
+"""Check that a run file can be run. Everything that signs or starts a run calls this.
+
+``load_run`` checks only that a file is well-formed, so that a draft can be completed and a stored
+run always opens. With the default rule and codec, nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+
+import msgspec
+
+from torchbft.net.ports import is_loopback
+from torchbft.primitives import wire
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
+from torchbft.pytorch.tasks import names
+
+NEEDS_MORE_MEMBERS = ("m-min-too-large", "rule-precondition")
+"""Codes of the errors that admitting more members can fix."""
+FLOAT32_MAX = 3.4e38
+SMALL_PAYLOAD_BYTES = 4096
+"""A payload limit below this may not even fit the header."""
+
+
+def check_runnable(run: RunSpec) -> None:
+    """Check every setting that would keep the run from starting. Signatures are not checked.
+
+    Raises:
+        ConfigError: A setting is invalid, or does not fit the others or the members.
+        PreconditionError: ``f`` is too large for the number of contributors.
+    """
+    check_readable(run)
+    _check_settings(run)
+    _check_pins(run)
+    _check_addresses(run)
+    _check_pipeline(run)
+    faults = run.contributor_faults
+    if run.m_min > faults.quorum:
+        raise ConfigError(
+            f"must be at most n - f = {faults.quorum} with {faults.n} contributors and"
+            f" f = {faults.f}, got {run.m_min}",
+            code="m-min-too-large",
+            where="aggregation.m_min",
+            hint="lower it, set it to 0 for n - f, or admit more members",
+        )
+
+
+def check_readable(run: RunSpec) -> None:
+    """Check that ``load_run`` would read the run back, as constructors do not check ranges."""
+    run.check()
+    parse_run(dump_run(run))
+
+
+def _check_settings(run: RunSpec) -> None:
+    training, ledger = run.training, run.ledger
+    if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
+        raise ConfigError(
+            f"must be 1 with contribution {training.contribution!r}, got {training.inner_steps}",
+            code="contribution-needs-one-step",
+            where="training.inner_steps",
+            hint='set it to 1, or use contribution = "pseudo_gradient"',
+        )
+    if ledger.kind == "embedded" and ledger.proposal_wait >= ledger.view_timeout:
+        raise ConfigError(
+            f"must be less than view_timeout ({ledger.view_timeout}), got {ledger.proposal_wait}",
+            code="proposal-wait-too-long",
+            where="ledger.proposal_wait",
+            hint="lower it or raise view_timeout, so that a leader proposes before it is replaced",
+        )
+    for key, value, limit in (
+        ("outer.learning_rate", run.outer.learning_rate, FLOAT32_MAX),
+        ("timing.factor", run.timing.factor, math.inf),
+    ):
+        if value >= limit:
+            what, hint = f"must be finite, got {value}", "choose a smaller value"
+            raise ConfigError(what, code="setting-not-finite", where=key, hint=hint)
+
+
+def _check_pins(run: RunSpec) -> None:
+    digests = {"task.digest": run.task.digest, "task.start_root": run.task.start_root}
+    if run.data.mode == "assigned":
+        digests["data.digest"] = run.data.digest
+    for key, digest in digests.items():
+        if not re.fullmatch(r"([0-9a-f]{64})?", digest):
+            raise ConfigError(
+                f"must be empty or 64 lowercase hex digits, got {digest[:80]!r}",
+                code="invalid-digest",
+                where=key,
+                hint=f"restore it, or compute it again: {repin_command(run)}",
+            )
+    if has_stale_start_root(run):
+        raise stale_start_root_error(run)
+    if run.data.mode == "assigned" and not run.data.samples:
+        raise ConfigError(
+            'must be at least 1 with mode = "assigned", got 0',
+            code="no-samples",
+            where="data.samples",
+            hint='set it to the size of the shared dataset, or set mode = "private", and run'
+            " torchbft admit; or let torchbft admit --task file.py:Class fill it in",
+        )
+
+
+def _check_addresses(run: RunSpec) -> None:
+    """Both ends of a link dial, so a link fails only if neither has an address."""
+    hidden = [member for member in run.validators if not (member.host and member.port)]
+    powers = sorted(member.power for member in hidden)
+    if sum(powers[:-1]) > run.validator_faults.f:
+        raise ConfigError(
+            f"{', '.join(member.name for member in hidden)} have no host or port 0, so no quorum"
+            " can connect",
+            code="no-address",
+            where="members",
+            hint="give each member the host and port at which the others reach it",
+        )
+
+
+def _check_pipeline(run: RunSpec) -> None:
+    limit = run.transport.max_payload_bytes
+    if run.aggregation == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
+        return  # works with any members
+    from torchbft.tensors.pipeline import UpdatePipeline
+
+    codec = UpdatePipeline.from_run(run).codec
+    if limit < SMALL_PAYLOAD_BYTES:
+        from torchbft.tensors.layout import StateLayout, TensorSpec
+
+        smallest = StateLayout((TensorSpec("weight", (1,), "float32", "parameter"),))
+        check_payload_size(run, codec.payload_bytes(smallest))
+
+
+def check_payload_size(run: RunSpec, size: int) -> None:
+    """Raise ConfigError if the run does not allow updates of ``size`` bytes."""
+    if size > run.transport.max_payload_bytes:
+        raise ConfigError(
+            f"must be at least {size:,} for the codec {run.aggregation.codec}, got"
+            f" {run.transport.max_payload_bytes:,}",
+            code="update-too-large",
+            where="transport.max_payload_bytes",
+            hint="raise it, or choose a smaller codec",
+        )
+
+
+def start_checksum(run: RunSpec) -> str:
+    """Return a digest of ``task.start_root`` and of all the settings that it depends on.
+
+    Building the model again cannot tell a stale root from one of another CPU type. This digest
+    can, and needs no task file.
+
+    Raises:
+        ConfigError: The rule is unknown.
+    """
+    rule_state: tuple[str, ...] = ()
+    if run.aggregation.rule != Aggregation().rule:  # the default has no state
+        from torchbft.tensors import aggregation
+
+        try:
+            rule_state = tuple(sorted(aggregation.get(run.aggregation.rule).init(0)))
+        except PreconditionError as error:
+            where = "aggregation.rule"
+            raise ConfigError(error.what, code=error.code, where=where, hint=error.hint) from None
+    inputs = (run.seed, run.version, rule_state, run.task.digest, run.task.start_root)
+    return sha256("run/start", wire.encode(inputs)).hex()
+
+
+def has_stale_start_root(run: RunSpec) -> bool:
+    """Return whether ``task.start_checksum`` proves that the start root is out of date."""
+    pinned = run.task.start_checksum
+    return bool(run.task.start_root) and pinned not in (msgspec.UNSET, start_checksum(run))
+
+
+def stale_start_root_error(run: RunSpec) -> ConfigError:
+    """Return the error for a start root that no member's initial model can have."""
+    return ConfigError(
+        "is out of date: the seed, version, rule or task changed after it was computed",
+        code="stale-start-root",
+        where="task.start_root",
+        hint=f"one member runs {repin_command(run)}, and the others sign the result",
+    )
+
+
+def builtin_task(run: RunSpec) -> str:
+    """Return the name of the run's task if it is built in, or else ``""``.
+
+    The user must name any other task. A run file comes from other people, so it must not be able
+    to choose which local file is executed.
+    """
+    return run.task.name if run.task.name.replace("-", "_") in names() else ""
+
+
+def repin_command(run: RunSpec) -> str:
+    """Return the command that computes the run's task digests again."""
+    option = "" if builtin_task(run) else f" --task file.py:{run.task.name[:40] or 'Class'}"
+    return f"torchbft admit run.toml --repin{option}"
+
+
+def run_warnings(run: RunSpec) -> list[str]:
+    """Return the settings that allow the run to start, but are probably mistakes."""
+    local = [m.name for m in run.members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
+    if len(local) == len(run.members):
+        local = []
+    hidden = [m.name for m in run.members if m.name in local or not (m.host and m.port)]
+    if not hidden or len(run.members) == 1:
+        return []
+    return [
+        f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the port"
+        " is 0; request again after torchbft init --name NAME --host HOST --port PORT"
+    ]
