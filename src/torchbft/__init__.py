@@ -20,6 +20,7 @@ __all__ = [
     "join",
     "parallelize",
     "robust",
+    "robust_hook",
     "train",
     "vote",
     "vote_among_ranks",
@@ -27,6 +28,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from torchbft import robust
+    from torchbft.distributed.comm_hook import robust_hook
     from torchbft.distributed.process_group import all_reduce
     from torchbft.inference.redundant import vote, vote_among_ranks
     from torchbft.inference.tensor_parallel.module import parallelize
@@ -39,6 +41,7 @@ _LAZY = {
     "all_reduce": "distributed.process_group",
     "join": "pytorch.session",
     "parallelize": "inference.tensor_parallel.module",
+    "robust_hook": "distributed.comm_hook",
     "RunOver": "pytorch.links.base",
     "Swarm": "pytorch.session",
     "Task": "pytorch.task",
@@ -76,4 +79,5 @@ def register_backend() -> None:
     def create(*given: Any) -> Any:
         return import_module("torchbft.distributed.process_group").create(*given)
 
-    distributed.Backend.register_backend("torchbft", create, extended_api=True, devices=["cpu"])
+    devices = ["cpu", "cuda"]
+    distributed.Backend.register_backend("torchbft", create, extended_api=True, devices=devices)

@@ -8,7 +8,7 @@ import pytest
 
 
 @pytest.mark.slow
-def test_rules_attacks_and_training_run_on_an_accelerator() -> None:
-    command = [sys.executable, "-m", "pytest", str(Path(__file__).with_name("on_device.py"))]
+def test_rules_attacks_training_and_collectives_run_on_an_accelerator() -> None:
+    command = [sys.executable, "-m", "pytest", *sorted(Path(__file__).parent.glob("*on_device.py"))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

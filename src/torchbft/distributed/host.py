@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from torchbft.distributed.mailbox import MAIL, Mailbox
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Endpoint
@@ -93,6 +94,7 @@ class CollectiveHost:
     Attributes:
         accused: The faults that were proven.
         suspected: The latest unproven fault of each member.
+        mailbox: Point-to-point messages, outside any call.
     """
 
     def __init__(
@@ -117,7 +119,8 @@ class CollectiveHost:
         self.accused: list[CallAccusation] = []
         self.suspected: dict[PeerId, str] = {}
         self._parts = TensorPlane(endpoint, encrypt)
-        self._control = ControlChannel(endpoint, self._effects.receive)
+        self._control = ControlChannel(endpoint, self._receive)
+        self.mailbox = Mailbox(me, self._parts, self._control.send)
         self._control.connect_all()
         handlers: dict[type, Callable[[Any], None]] = {
             FetchPart: self._fetch,
@@ -205,6 +208,10 @@ class CollectiveHost:
         await self._control.close()
         await self._parts.close()
         self._effects.close(wait=False)
+
+    def _receive(self, sender: PeerId, message: bytes) -> None:
+        handle = self.mailbox.on_message if message[:1] == MAIL else self._effects.receive
+        handle(sender, message)
 
     def _in_thread(self, call: int, work: Callable[[], _T], then: Callable[[_T], None]) -> None:
         """Run ``work`` on the worker thread, then ``then`` on the event loop. An error fails the

@@ -1,10 +1,10 @@
 """A ``torch.distributed`` backend that tolerates f < n/3 Byzantine ranks.
 
-After ``dist.init_process_group("torchbft")``, all_reduce, reduce_scatter, all_gather, broadcast and
-barrier work on CPU tensors, and so does ``DistributedDataParallel``. By default, sums and means of
-floats are robust aggregates: close to the honest mean, but not exact. For all other operations the
-ranks only agree on the inputs. A rank that is excluded from a call gets the same result as the
-others, and counts again in the next call unless it was banned.
+After ``dist.init_process_group("torchbft")``, the operations of ``torch.distributed`` give gloo's
+results, and all honest ranks agree on them. The exception is ``DistributedDataParallel``, whose
+gradients get a robust aggregate: close to the honest mean, but not exact (``reductions.py``). A
+rank that is excluded from a call gets the same result as the others, and counts again in the next
+call unless it was banned.
 
 Each rank generates a session key, and publishes it with its address in the group's store. Any rank
 can write to the store, and so impersonate others, unless ``GroupOptions.publics`` is set.
@@ -17,6 +17,8 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import dataclasses
+import math
 import os
 import secrets
 import socket
@@ -28,7 +30,7 @@ from concurrent.futures import Future as ThreadFuture
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
 import torch
 import torch.distributed as dist
@@ -36,9 +38,17 @@ from msgspec.structs import replace
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 from torch.distributed.constants import default_pg_timeout
-from torch.futures import Future
 
+from torchbft.distributed import objects
 from torchbft.distributed.host import CallResult, CollectiveHost
+from torchbft.distributed.operations import BARRIER, Operations
+from torchbft.distributed.reductions import (
+    DroppedGradientWarning as DroppedGradientWarning,
+)
+from torchbft.distributed.reductions import Reductions, op_name
+from torchbft.distributed.reductions import UnprotectedSumWarning as UnprotectedSumWarning
+from torchbft.distributed.transfers import Transfers
+from torchbft.distributed.work import as_output, write_tensor
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter, Plane
 from torchbft.primitives.digests import sha256
@@ -48,7 +58,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.wire import Bytes32, Bytes64, Wire, decode, encode
 from torchbft.protocols.allreduce import arithmetic
-from torchbft.protocols.allreduce.availability import ABSENT, OTHER_OPERATION, WITHHELD
+from torchbft.protocols.allreduce.availability import ABSENT, NOT_FINITE, OTHER_OPERATION, WITHHELD
 from torchbft.protocols.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.protocols.allreduce.messages import SLICED, CallSpec
 from torchbft.protocols.allreduce.state import Group
@@ -78,13 +88,6 @@ The ledger accepts items for twice as many calls ahead, and forgets a call after
 ANNOUNCEMENT_BYTES = 1024
 Mode = Literal["commitment", "robust", "strict"]
 _T = TypeVar("_T")
-_BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())
-_OPS = {
-    dist.ReduceOp.SUM: "sum",
-    dist.ReduceOp.AVG: "mean",
-    dist.ReduceOp.MIN: "min",
-    dist.ReduceOp.MAX: "max",
-}
 
 
 @dataclass(frozen=True)
@@ -94,10 +97,12 @@ class GroupOptions:
     All ranks must use the same ``mode``, ``rule``, ``checks``, ``encrypt`` and ``publics``.
 
     Attributes:
-        mode: How floats are summed and averaged. ``"strict"`` computes a robust aggregate, with f+1
-            ranks reducing each slice. ``"robust"`` has one rank reduce each slice, which sends
-            less, but detects an incorrect slice only with probability ``checks``. ``"commitment"``
-            computes the exact sum, including incorrect values.
+        mode: How floats are summed and averaged. By default, DDP's gradients use ``"strict"`` and
+            all other sums are exact, as on gloo. A mode that is set applies to both. ``"strict"``
+            computes a robust aggregate, with f+1 ranks reducing each slice. ``"robust"`` has one
+            rank reduce each slice, which sends less, but detects an incorrect slice only with
+            probability ``checks``. ``"commitment"`` computes the exact sum of the finite tensors,
+            including incorrect values.
         rule: The aggregation rule of the strict and robust modes.
         checks: In the robust mode, the probability that an incorrect slice is detected.
         encrypt: Encrypt tensors in transit. If False, only their sender is authenticated.
@@ -107,6 +112,8 @@ class GroupOptions:
         publics: Every rank's 32-byte public key, in rank order. Without them, any rank could
             impersonate others while the group forms. With them, ``init_process_group`` raises
             ``HaltError`` if one tries.
+        trusted_globals: Classes and functions that the object collectives may call, in addition to
+            those of plain data and tensors. A Byzantine rank chooses their arguments and state.
 
     Example:
         A group of one rank. Under ``torchrun``, omit ``store``, ``rank`` and ``world_size``.
@@ -120,13 +127,19 @@ class GroupOptions:
         >>> dist.destroy_process_group()
     """
 
-    mode: Mode = "strict"
+    mode: Mode | None = None
     rule: str = RULE
     checks: float = CHECKS
     encrypt: bool = True
     host: str = ""
     key: SigningKey | None = None
     publics: Sequence[bytes] = ()
+    trusted_globals: Sequence[Callable[..., Any]] = ()
+
+    def __post_init__(self) -> None:
+        if self.mode not in (None, *get_args(Mode)):
+            what = f"must be None or one of {', '.join(get_args(Mode))}, got {self.mode!r}"
+            raise PreconditionError(what, where="GroupOptions.mode", code="invalid-argument")
 
 
 @dataclass(frozen=True)
@@ -171,28 +184,7 @@ class _LoopThread:
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
 
-class _Work(dist.Work):
-    """A call in flight. torch's own future-backed ``Work`` reports a failed call as a success."""
-
-    def __init__(self, pending: ThreadFuture[CallResult], future: Future[Any]) -> None:
-        super().__init__()
-        self._pending, self._future = pending, future
-
-    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        """Wait for the call. Raises the call's error, or TimeoutError."""
-        self._pending.result(timeout.total_seconds() or None)
-        self._future.wait()
-        return True
-
-    def is_completed(self) -> bool:
-        """Return whether ``wait`` would return immediately."""
-        return self._future.done()
-
-    def get_future(self) -> Future[Any]:
-        return self._future
-
-
-class ProcessGroupBFT(dist.ProcessGroup):
+class ProcessGroupBFT(Operations):
     """A process group whose ranks do not trust each other.
 
     ``init_process_group("torchbft")`` creates it. The constructor blocks until every rank has
@@ -208,7 +200,11 @@ class ProcessGroupBFT(dist.ProcessGroup):
     Attributes:
         options: The backend's options.
         outliers: The ranks that were outvoted in ``vote_among_ranks``; equal at all honest ranks.
+        reductions: Starts reductions in the mode that their purpose calls for.
+        transfers: Starts point-to-point transfers.
     """
+
+    supports_coalescing = supports_splitting = supports_shrinking = False
 
     def __init__(
         self, store: Store, rank: int, size: int, pace: CollectiveTimeouts, options: GroupOptions
@@ -224,7 +220,10 @@ class ProcessGroupBFT(dist.ProcessGroup):
         self._warned: set[str] = set()
         self.outliers: set[PeerId] = set()
         self._node = self._thread.run(self._join(store, pace)).result()
-        self._open = True
+        self._open, self._group_name, self._group_desc = True, "", ""
+        self.reductions = Reductions(self, FaultModel(size).f)
+        self.transfers = Transfers(self, self._node.mailbox, self._thread.loop, pace.timeout)
+        objects.install(_trusted_globals)
         atexit.register(self.shutdown)
 
     async def _join(self, store: Store, pace: CollectiveTimeouts) -> CollectiveHost:
@@ -270,6 +269,7 @@ class ProcessGroupBFT(dist.ProcessGroup):
         into: Tensor | None = None,
         *,
         warn: bool = True,
+        may_overflow: bool = False,
     ) -> ThreadFuture[CallResult]:
         """Start the group's next collective call.
 
@@ -280,6 +280,8 @@ class ProcessGroupBFT(dist.ProcessGroup):
             logical_part: In the replicated mode, the term that ``tensor`` is.
             into: A contiguous tensor to receive a reduction's result. May be ``tensor``.
             warn: Warn of each excluded rank, once per reason.
+            may_overflow: If NaN or Inf exclude too many ranks, return NaN instead of failing, so
+                that ``GradScaler`` skips the step.
 
         Returns:
             A future of the outcome. It fails with ``HaltError`` if the call has no result.
@@ -293,14 +295,22 @@ class ProcessGroupBFT(dist.ProcessGroup):
         if vector is not None and spec.mode not in SLICED:
             vector = pooled_cat([vector])
         with self._lock:
-            if not self._open:
-                raise MisuseError(
-                    "the process group was destroyed", where=NAME, code="group-destroyed"
-                )
+            self.check_open()
             self._calls += 1
             output = None if into is None else arithmetic.flatten_to_cpu(into)
             start = partial(self._node.call, self._calls, spec, vector, logical_part, output)
-            return self._thread.run(self._call(self._calls, spec, start, warn))
+            return self._thread.run(self._call(self._calls, spec, start, warn, may_overflow))
+
+    def check_open(self) -> None:
+        """Raise MisuseError if the group was destroyed."""
+        if not self._open:
+            raise MisuseError("the process group was destroyed", where=NAME, code="group-destroyed")
+
+    def warn_once(self, warning: Warning, stacklevel: int = 1) -> None:
+        """Issue a warning, unless this group has issued the same text before."""
+        if str(warning) not in self._warned:
+            self._warned.add(str(warning))
+            warnings.warn(warning, stacklevel=stacklevel + 1)
 
     async def _call(
         self,
@@ -308,6 +318,7 @@ class ProcessGroupBFT(dist.ProcessGroup):
         spec: CallSpec,
         start: Callable[[], asyncio.Future[CallResult]],
         warn: bool,
+        may_overflow: bool,
     ) -> CallResult:
         """Start a call once it is within ``CALLS_AT_ONCE`` of the oldest, and wait for it."""
         self._in_flight.add(number)
@@ -321,13 +332,15 @@ class ProcessGroupBFT(dist.ProcessGroup):
             self._in_flight.remove(number)
             async with self._call_finished:
                 self._call_finished.notify_all()
+        if may_overflow and _is_overflow(outcome, FaultModel(self._size).f):
+            dtype = arithmetic.DTYPES[spec.dtype]
+            nans = torch.full((math.prod(spec.shape),), math.nan, dtype=dtype, device="cpu")
+            outcome = dataclasses.replace(outcome, failure="", result=nans)
         own_reason = outcome.excluded.get(self._names[self._rank], "")
         if outcome.failure or own_reason.startswith(OTHER_OPERATION):
             raise _call_error(spec, outcome.failure or f"this rank {own_reason}")
         for rank, reason in self.result(outcome).excluded.items() if warn else ():
-            if (warning := _exclusion_note(rank, reason)) not in self._warned:
-                self._warned.add(warning)
-                warnings.warn(warning, stacklevel=1)
+            self.warn_once(UserWarning(_exclusion_note(rank, reason)))
         return outcome
 
     async def _await_outcome(self, pending: asyncio.Future[CallResult]) -> CallResult:
@@ -352,10 +365,11 @@ class ProcessGroupBFT(dist.ProcessGroup):
             collective: The collective's name, such as ``"all_reduce"``.
             op: The reduction, or ``"gather"``.
             tensor: Gives the dtype and shape.
-            mode: By default the group's mode for sums and means of floats, else ``"commitment"``.
+            mode: By default ``"commitment"``, but for sums and means of floats the group's mode,
+                or ``"strict"`` if it has none.
         """
         sums = op in ("sum", "mean") and tensor.is_floating_point()
-        mode = mode or (self.options.mode if sums else "commitment")
+        mode = mode or ((self.options.mode or "strict") if sums else "commitment")
         dtype = arithmetic.dtype_name(tensor.dtype)
         spec = CallSpec(collective, mode, op, dtype, tuple(tensor.shape))  # type: ignore[arg-type]
         if mode not in SLICED:
@@ -369,26 +383,7 @@ class ProcessGroupBFT(dist.ProcessGroup):
         excluded = {ranks[name]: reason for name, reason in outcome.excluded.items()}
         return Result(tuple(ranks[name] for name in outcome.accepted), excluded, outcome.risk)
 
-    def _work(
-        self, pending: ThreadFuture[CallResult], outputs: Any, write: Callable[[CallResult], None]
-    ) -> dist.Work:
-        """Return a ``Work`` that yields ``outputs`` once ``write`` has stored the outcome in them.
-
-        A failure is raised inside ``then``, because torch's C++ code does not see an exception that
-        is set on a future from Python.
-        """
-        ready: Future[None] = Future()
-
-        def written(_: Future[None]) -> Any:
-            write(pending.result())
-            return outputs
-
-        future = ready.then(written)
-        # Attached to the Python future, since cycles through a torch future are never collected.
-        pending.add_done_callback(lambda _: ready.set_result(None))
-        return _Work(pending, future)
-
-    # Point-to-point transfers outside the collectives
+    # Tensors on offer to all ranks, outside the collectives
 
     def show(self, digest: bytes, tensor: Tensor) -> None:
         """Offer a flat tensor to ranks that know ``digest``. Takes effect before later calls."""
@@ -429,83 +424,40 @@ class ProcessGroupBFT(dist.ProcessGroup):
         """Withdraw all tensors that were offered with ``show``."""
         self._thread.loop.call_soon_threadsafe(self._node.unpublish_all)
 
-    # The ProcessGroup interface
+    # torch looks these up in a per-device C++ backend, which a Python group does not have.
 
     def getBackendName(self) -> str:
         """Return the name under which the backend is registered."""
         return NAME
 
-    def allreduce(  # type: ignore[override]
-        self, tensors: list[Tensor], opts: Any = None
-    ) -> dist.Work:
-        """See ``torch.distributed.all_reduce``."""
-        (tensor,) = tensors
-        op = _op_name(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
-        pending = self.call(self.spec("all_reduce", op, tensor), tensor, into=_as_output(tensor))
-        return self._work(pending, tensors, lambda outcome: _write(tensor, outcome.result))
+    def getGroupName(self) -> str:
+        """Return the name under which torch registered the group."""
+        return self._group_name
 
-    def broadcast(  # type: ignore[override]
-        self, tensors: list[Tensor], opts: Any
-    ) -> dist.Work:
-        """See ``torch.distributed.broadcast``. Even a Byzantine source gives all ranks the same."""
-        (tensor,), root = tensors, self._names[opts.rootRank]
-        spec = replace(self.spec("broadcast", "gather", tensor), root=root)
-        pending = self.call(spec, tensor if opts.rootRank == self._rank else None)
-        return self._work(pending, tensors, lambda outcome: _write(tensor, outcome.rows[root]))
+    def _set_group_name(self, name: str) -> None:
+        self._group_name = name
 
-    def allgather(  # type: ignore[override]
-        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
-    ) -> dist.Work:
-        """See ``torch.distributed.all_gather``. An excluded rank's output is filled with zeros."""
-        (rows,), (tensor,) = outputs, inputs
-        pending = self.call(self.spec("all_gather", "gather", tensor), tensor)
+    def _set_group_desc(self, desc: str) -> None:
+        self._group_desc = desc
 
-        def write(outcome: CallResult) -> None:
-            for name, row in zip(self._names, rows, strict=True):
-                _write(row, outcome.rows.get(name))
+    def _get_backend(self, device: torch.device) -> Any:
+        return self
 
-        return self._work(pending, outputs, write)
+    get_backend = _get_backend
+    group_name = property(getGroupName)
+    group_desc = property(lambda self: self._group_desc)
 
-    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
-        """See ``torch.distributed.all_gather_into_tensor``."""
-        return self.allgather([list(output.view(self._size, -1).unbind())], [tensor], opts)
-
-    def reduce_scatter(  # type: ignore[override]
-        self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
-    ) -> dist.Work:
-        """See ``torch.distributed.reduce_scatter``; the tensors of the list have one shape."""
-        (output,), (tensors,) = outputs, inputs
-        whole = torch.cat([tensor.reshape(-1) for tensor in tensors])
-        return self.reduce_scatter_single(output, whole, opts)
-
-    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
-        """See ``torch.distributed.reduce_scatter_tensor``."""
-        op = _op_name(dist.ReduceOp.SUM if opts is None else opts.reduceOp)
-        pending = self.call(self.spec("reduce_scatter", op, tensor), tensor)
-
-        def write(outcome: CallResult) -> None:
-            assert outcome.result is not None
-            whole = len(outcome.result) > output.numel()
-            own = arithmetic.split_parts(outcome.result, self._size)[self._rank] if whole else None
-            _write(output, outcome.result if own is None else own)
-
-        return self._work(pending, output, write)
-
-    _allgather_base = all_gather_single  # type: ignore[assignment]
-    _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
-    """Older versions of torch call the two methods by these names."""
-
-    def barrier(self, opts: Any = None) -> dist.Work:
-        """See ``torch.distributed.barrier``."""
-        pending = self.call(_BARRIER, None)
-        return self._work(pending, [], lambda outcome: None)
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """Empty until the group is registered, or torch would attach a hook to the C++ backend."""
+        return [torch.device("cpu")] if self in dist.distributed_c10d._world.pg_map else []
 
     def shutdown(self) -> None:
         """Leave the group, after a final barrier in case other ranks still need this one."""
         with self._lock:
             if not self._open:
                 return
-        pending = self.call(_BARRIER, None)
+        pending = self.call(BARRIER, None)
         self._open = False
         atexit.unregister(self.shutdown)
         try:
@@ -522,26 +474,15 @@ def _exclusion_note(rank: int, reason: str) -> str:
     return f"rank {rank} does not count: {reason}"
 
 
-def _op_name(op: Any) -> str:
-    for known, name in _OPS.items():
-        if op == known:
-            return name
-    raise PreconditionError(f"op must be SUM, AVG, MIN or MAX, got {op}", code="unsupported-op")
+def _is_overflow(outcome: CallResult, f: int) -> bool:
+    """Return whether a call failed only because tensors held NaN or Inf."""
+    reasons = list(outcome.excluded.values())
+    overflows = reasons.count(NOT_FINITE)
+    return bool(outcome.failure) and len(reasons) - overflows <= f < len(reasons) and overflows > 0
 
 
-def _as_output(tensor: Tensor) -> Tensor | None:
-    """Return the tensor if a result can be written directly into its memory."""
-    plain = tensor.device.type == "cpu" and not tensor.is_inference()
-    return tensor if plain and tensor.is_contiguous() else None
-
-
-def _write(output: Tensor, value: Tensor | None) -> None:
-    """Copy ``value`` into ``output``, or fill it with zeros if there is none."""
-    with torch.inference_mode(output.is_inference()), torch.no_grad():
-        if value is None:
-            output.zero_()
-        elif value.data_ptr() != output.data_ptr():
-            output.copy_(value.view(output.shape))
+def _trusted_globals(group: object) -> Sequence[Any] | None:
+    return group.options.trusted_globals if isinstance(group, ProcessGroupBFT) else None
 
 
 def _call_error(spec: CallSpec, reason: str) -> HaltError:
@@ -585,8 +526,22 @@ def create(opts: Any, options: GroupOptions | None) -> ProcessGroupBFT:
     timeout: timedelta = opts.timeout
     seconds = TIMEOUT_SECONDS if timeout == default_pg_timeout else timeout.total_seconds()
     pace = CollectiveTimeouts(timeout=seconds)
-    return ProcessGroupBFT(
-        opts.store, opts.group_rank, opts.group_size, pace, options or GroupOptions()
+    options = options or _inherit_options(opts.global_ranks_in_group)
+    return ProcessGroupBFT(opts.store, opts.group_rank, opts.group_size, pace, options)
+
+
+def _inherit_options(ranks: Sequence[int]) -> GroupOptions:
+    """Give a subgroup, such as a device mesh's, the default group's address, keys and trust."""
+    world = dist.group.WORLD
+    if not isinstance(world, ProcessGroupBFT):
+        return GroupOptions()
+    parent = world.options
+    publics = [parent.publics[rank] for rank in ranks] if parent.publics and ranks else None
+    return GroupOptions(
+        host=parent.host,
+        key=parent.key,
+        publics=publics or parent.publics,
+        trusted_globals=parent.trusted_globals,
     )
 
 
@@ -609,19 +564,19 @@ def all_reduce(
     *,
     mode: Mode | None = None,
 ) -> Result:
-    """Reduce a tensor in place, like ``dist.all_reduce``, and report which ranks contributed.
+    """Reduce a tensor in place, robustly by default, and report which ranks contributed.
 
     Every rank must call it with the same shape, dtype, operation and mode. All honest ranks get the
     same result. A rank that is late or sends NaN or Inf is excluded, and a float sum is then
     rescaled to the size of the group.
 
     Args:
-        tensor: A CPU tensor of any shape.
-        op: ``ReduceOp.SUM``, ``AVG``, ``MIN`` or ``MAX``.
+        tensor: A dense tensor of any shape, on any device.
+        op: Any ``ReduceOp`` except ``PREMUL_SUM``.
         group: A process group of the ``torchbft`` backend; by default the default group.
-        mode: Overrides ``GroupOptions.mode`` for this call. ``"commitment"`` gives the exact
-            result, including incorrect values. ``"robust"`` and ``"strict"`` give an aggregate near
-            the honest mean, and apply only to sums and means of floats.
+        mode: By default ``GroupOptions.mode``, or ``"strict"`` if that is not set. ``"commitment"``
+            gives the exact result, including incorrect values. ``"robust"`` and ``"strict"`` give
+            an aggregate near the honest mean, and apply only to sums and means of floats.
 
     Returns:
         The ranks that contributed, why the others did not, and the risk of an undetected error.
@@ -643,9 +598,9 @@ def all_reduce(
         >>> dist.destroy_process_group()
     """
     bft = get_process_group(group)
-    spec = bft.spec("all_reduce", _op_name(op), tensor, mode or "")
-    outcome = bft.call(spec, tensor, into=_as_output(tensor)).result()
-    _write(tensor, outcome.result)
+    spec = bft.spec("all_reduce", op_name(op), tensor, mode or "")
+    outcome = bft.call(spec, tensor, into=as_output(tensor)).result()
+    write_tensor(tensor, outcome.result)
     return bft.result(outcome)
 
 

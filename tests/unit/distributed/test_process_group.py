@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
+import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,7 +19,9 @@ from torch import Tensor
 import torchbft
 from checks import raises
 from torchbft.distributed import process_group
+from torchbft.distributed.callers import Purpose
 from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT, replicated_sum
+from torchbft.distributed.work import Work
 from torchbft.inference.redundant import vote_among_ranks
 from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError
 from torchbft.primitives.keys import SigningKey
@@ -22,6 +29,8 @@ from torchbft.protocols.allreduce.availability import NOT_FINITE, OTHER_OPERATIO
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.collective_peer import CollectiveTimeouts
 from torchbft.protocols.redundancy.members import OTHER_REQUEST
+
+pytestmark = pytest.mark.filterwarnings("ignore:torchbft. this float sum is exact")
 
 RANKS = 4
 Each = Callable[[Callable[[ProcessGroupBFT], Any]], list[Any]]
@@ -59,14 +68,8 @@ def all_inputs(*shape: int) -> list[Tensor]:
     [
         (dist.ReduceOp.MIN, lambda rows: torch.stack(rows).amin(0)),
         (dist.ReduceOp.MAX, lambda rows: torch.stack(rows).amax(0)),
-        (
-            dist.ReduceOp.SUM,
-            lambda rows: torchbft.robust.get(process_group.RULE)(torch.stack(rows), 1) * 4,
-        ),
-        (
-            dist.ReduceOp.AVG,
-            lambda rows: torchbft.robust.get(process_group.RULE)(torch.stack(rows), 1),
-        ),
+        (dist.ReduceOp.SUM, lambda rows: torch.stack(rows).sum(0)),
+        (dist.ReduceOp.AVG, lambda rows: torch.stack(rows).mean(0)),
     ],
 )
 def test_all_reduce_of_any_shape_in_place(each: Each, op: Any, expected: Any) -> None:
@@ -78,6 +81,157 @@ def test_all_reduce_of_any_shape_in_place(each: Each, op: Any, expected: Any) ->
 
     for found in each(act):
         assert torch.allclose(found, expected(all_inputs(3, 5)).t(), atol=1e-5)
+
+
+@pytest.mark.parametrize(("op", "scale"), [(dist.ReduceOp.SUM, RANKS), (dist.ReduceOp.AVG, 1)])
+def test_asking_for_a_robust_result_applies_the_rule(
+    each: Each, monkeypatch: pytest.MonkeyPatch, op: Any, scale: int
+) -> None:
+    def act(group: ProcessGroupBFT) -> list[Tensor]:
+        first, second = own_input(group, 15), own_input(group, 15)
+        torchbft.all_reduce(first, op, group)
+        monkeypatch.setattr(group, "options", GroupOptions(mode="strict"))
+        group.allreduce([second], op).wait()
+        return [first, second]
+
+    expected = torchbft.robust.get(process_group.RULE)(torch.stack(all_inputs(15)), 1) * scale
+    for found in each(act):
+        torch.testing.assert_close(found, [expected] * 2)
+
+
+def test_the_first_exact_float_sum_warns_at_the_callers_line(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> None:
+        group._warned.clear()
+        for _ in range(2):
+            dist.all_reduce(torch.ones(1), group=group)
+
+    with pytest.warns(process_group.UnprotectedSumWarning) as caught:
+        each(act)
+    assert [warning.filename for warning in caught] == [__file__] * RANKS
+
+
+@pytest.mark.parametrize("mode", ["strict", "robust", "commitment"])
+def test_gradients_are_nan_only_if_more_than_f_ranks_overflow(each: Each, mode: str) -> None:
+    def act(group: ProcessGroupBFT, overflowing: int) -> Tensor:
+        tensor = torch.ones(8)
+        tensor[group.rank()] = torch.inf if group.rank() < overflowing else 1.0
+        step = group.reductions.all_reduce(tensor, dist.ReduceOp.AVG, Purpose.GRADIENT, mode)
+        return Work([step], [tensor]).result()[0]
+
+    with warnings.catch_warnings(action="ignore"):
+        assert all(found.eq(1).all() for found in each(partial(act, overflowing=1)))
+        assert all(found.isnan().all() for found in each(partial(act, overflowing=2)))
+
+
+def test_a_rank_cannot_make_a_used_parameter_appear_unused(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> list[int]:
+        used = torch.tensor([-3 if group.rank() == 0 else 1, 0], dtype=torch.int32)
+        Work([group.reductions.all_reduce(used, None, Purpose.USED_PARAMETERS)]).wait()
+        return used.tolist()
+
+    assert each(act) == [[3, 0]] * RANKS
+
+
+def test_a_sparse_gradient_is_reduced_with_a_warning(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> Tensor:
+        rows = torch.eye(2).to_sparse(1)
+        Work([group.reductions.all_reduce(rows, dist.ReduceOp.AVG, Purpose.GRADIENT)]).wait()
+        return rows.to_dense()
+
+    with pytest.warns(process_group.DroppedGradientWarning):
+        torch.testing.assert_close(each(act), [torch.eye(2)] * RANKS)
+
+
+def test_any_dtype_can_be_moved(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> list[list[float]]:
+        own, shared, piece, rows = (
+            torch.full((size,), group.rank()).to(torch.uint16) for size in (1, 2, 1, RANKS)
+        )
+        group.broadcast([shared], 2).wait()
+        group.all_gather_single(rows, own).wait()
+        group.scatter([piece], [list(rows.chunk(RANKS))[::-1]], 1).wait()
+        return [shared.tolist(), rows.tolist(), piece.tolist()]
+
+    assert each(act) == [[[2, 2], [0, 1, 2, 3], [3 - rank]] for rank in range(RANKS)]
+
+
+def test_a_callback_may_wait_for_another_call(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> int:
+        first = group.allreduce([torch.tensor(1)]).get_future()
+        return int(first.then(lambda done: group.allreduce(done.value()).result()[0]).wait())
+
+    assert each(act) == [RANKS**2] * RANKS
+
+
+def test_messages_keep_their_order_when_control_messages_are_lost(
+    each: Each, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def act(group: ProcessGroupBFT) -> list[int]:
+        mailbox, posted = group._node.mailbox, itertools.count()
+        post = mailbox._post
+        monkeypatch.setattr(mailbox, "_post", lambda *mail: next(posted) % 3 and post(*mail))
+        sends = [group.send([torch.tensor(i)], (group.rank() + 1) % RANKS) for i in range(4)]
+        received = [int(group.recv_anysource([torch.tensor(-1)]).result()[0]) for _ in sends]
+        for work in sends:
+            work.wait()
+        return received
+
+    assert each(act) == [[0, 1, 2, 3]] * RANKS
+
+
+def test_a_failed_transfer_raises_and_leaves_no_message_behind(
+    each: Each, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = each(lambda group: group)[:2]
+    with monkeypatch.context() as patch:
+        patch.setattr(first.transfers, "_timeout", 0.05)
+        for work in (first.send([torch.zeros(2)], 1), first.recv([torch.zeros(2)], 1)):
+            with raises(HaltError, "transfer-timeout"):
+                work.wait()
+    each(lambda group: group.barrier().wait())
+    sends = [first.send([torch.ones(size)], 1) for size in (3, 2)]
+    with raises(HaltError, "message-size"):
+        second.recv([torch.zeros(2)], 0).wait()
+    assert second.recv([torch.zeros(2)], 0).result()[0].tolist() == [1.0, 1.0]
+    assert all(work.wait() for work in sends)
+
+
+def test_all_to_all_replaces_a_part_of_the_wrong_size_by_zeros(each: Each) -> None:
+    def act(group: ProcessGroupBFT) -> list[float]:
+        sizes = [1, 1, 5, 1] if group.rank() == 3 else [1] * RANKS
+        work = group.all_to_all_single(torch.empty(RANKS), torch.ones(sum(sizes)), [], sizes)
+        return work.result()[0].tolist()
+
+    with pytest.warns(UserWarning, match="rank 3's part"):
+        found = each(act)
+    assert found.pop(2) == [1, 1, 1, 0]
+    assert found == [[1] * RANKS] * 3
+
+
+def test_the_padding_of_an_object_is_not_sent(each: Each) -> None:
+    """torch pads objects to a common length with uninitialised memory."""
+
+    def act(group: ProcessGroupBFT) -> Tensor:
+        tensor, size = dist.distributed_c10d._object_to_tensor("a", "cpu", group)
+        tensor.resize_(100)[size:] = 255
+        rows = group.all_gather_single(tensor.new_empty(RANKS, 100), tensor).result()[0]
+        return rows[:, size:]
+
+    assert not any(padding.any() for padding in each(act))
+
+
+def test_a_subgroup_inherits_keys_and_trust_but_not_the_mode() -> None:
+    key = SigningKey.derive(bytes(32), "0")
+    options = GroupOptions("commitment", key=key, publics=[key.public], trusted_globals=[Fraction])
+    world = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
+    dist.init_process_group("torchbft", pg_options=options, **world)
+    try:
+        subgroup = dist.new_group([0])
+        dist.all_gather_object(found := [None], Fraction(1, 3), subgroup)
+    finally:
+        dist.destroy_process_group()
+    assert subgroup.options == dataclasses.replace(options, mode=None)
+    assert found == [Fraction(1, 3)]
 
 
 def test_integers_are_summed_exactly(each: Each) -> None:
@@ -245,13 +399,25 @@ def test_replicated_sum_is_exact_and_names_the_byzantine_rank(each: Each) -> Non
 def test_unsupported_operations_and_groups_are_rejected(each: Each) -> None:
     def act(group: ProcessGroupBFT) -> None:
         with raises(PreconditionError, "unsupported-op") as caught:
-            torchbft.all_reduce(torch.ones(2), dist.ReduceOp.PRODUCT, group)
-        assert "PRODUCT" in str(caught.value)
+            torchbft.all_reduce(torch.ones(2), dist.ReduceOp.BAND, group)
+        assert "band" in str(caught.value)
+        with raises(PreconditionError, "unsupported-op") as caught:
+            dist.all_reduce(torch.ones(2), dist._make_nccl_premul_sum(2.0), group)
+        assert caught.match("torchbft.*PREMUL_SUM")
+        with raises(PreconditionError, "unsupported-operation") as caught:
+            group.split_group([0])
+        assert caught.match("torchbft.*split_group")
+        with raises(PreconditionError, "invalid-argument"):
+            group.all_gather_single(torch.ones(7), torch.ones(2))
+        with raises(PreconditionError, "invalid-argument"):
+            group.send([torch.ones(1)], group.rank())
         with raises(PreconditionError, "unsupported-dtype") as caught:
             torchbft.all_reduce(torch.ones(2).long(), group=group, mode="robust")
         assert "int64" in str(caught.value)
 
     each(act)
+    with raises(PreconditionError, "invalid-argument"):
+        GroupOptions(mode="exact")
     with raises(MisuseError, "wrong-backend"):
         torchbft.all_reduce(torch.ones(2), group=dist.ProcessGroup(0, 1))
 

@@ -3,7 +3,7 @@ CPU.
 
 Rows are added elementwise and in order, with IEEE 754 rounding at each step. float16 and bfloat16
 are accumulated in float32 and rounded once at the end, float32 and float64 use their own precision,
-and integers are exact.
+and integers are exact. A sum of booleans is their OR, and a product their AND.
 
 Shapes: N rows (contributions), D elements per tensor, B elements per part.
 """
@@ -11,7 +11,7 @@ Shapes: N rows (contributions), D elements per tensor, B elements per part.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -38,11 +38,24 @@ DTYPES = {
         torch.int8,
         torch.uint8,
         torch.bool,
+        torch.complex64,
+        torch.complex128,
     )
 }
 
 COLUMNS = 1 << 16
 """Elements combined per block, chosen so that one row of a block stays in the L2 cache."""
+
+_ACCUMULATE: dict[str, Callable[..., Tensor]] = {
+    "sum": torch.add,
+    "mean": torch.add,
+    "product": torch.mul,
+    "min": torch.minimum,
+    "max": torch.maximum,
+    "band": torch.bitwise_and,
+    "bor": torch.bitwise_or,
+    "bxor": torch.bitwise_xor,
+}
 
 
 def dtype_name(dtype: torch.dtype) -> str:
@@ -55,19 +68,21 @@ def dtype_name(dtype: torch.dtype) -> str:
 def _lookup_dtype(name: str) -> torch.dtype:
     if name not in DTYPES:
         what, hint = f"collective calls do not support {name}", f"use one of {', '.join(DTYPES)}"
-        raise PreconditionError(what, hint=hint, code="unsupported-dtype")
+        raise PreconditionError(what, where="torchbft", hint=hint, code="unsupported-dtype")
     return DTYPES[name]
 
 
 def check_spec(spec: CallSpec, members: int) -> None:
     """Raise PreconditionError unless the operation is valid for its dtype, mode and group size."""
     dtype = _lookup_dtype(spec.dtype)
-    if spec.op == "mean" and not dtype.is_floating_point:
-        raise PreconditionError(
-            f"cannot average {spec.dtype}", hint="use sum", code="unsupported-op"
-        )
-    if spec.op == "sum" and dtype is torch.bool:
-        raise PreconditionError("cannot sum bool tensors", hint="use max", code="unsupported-op")
+    if dtype.is_complex:
+        ops = ["sum", "mean"]
+    else:
+        extra = ["mean"] if dtype.is_floating_point else ["band", "bor", "bxor"]
+        ops = ["sum", "product", "min", "max", *extra]
+    if spec.op not in (*ops, "gather"):
+        what, hint = f"{spec.op} is not defined for {spec.dtype}", f"use one of {', '.join(ops)}"
+        raise PreconditionError(what, where="torchbft", hint=hint, code="unsupported-op")
     if spec.mode in SLICED:
         reduction.check_sliced_spec(spec, members)
     replicas = spec.logical_parts * FaultModel(members).one_honest
@@ -95,7 +110,10 @@ def part_bytes(spec: CallSpec, parts: int, part: int) -> int:
 
 def flatten_to_cpu(tensor: Tensor) -> Tensor:
     """Return the tensor detached, on the CPU and with shape (D,), without copying if possible."""
-    return tensor.detach().to("cpu").contiguous().reshape(-1)
+    if tensor.layout != torch.strided:
+        what = f"this operation does not support {tensor.layout} tensors"
+        raise PreconditionError(what, where="torchbft", code="unsupported-operation")
+    return tensor.detach().to("cpu").resolve_conj().resolve_neg().contiguous().reshape(-1)
 
 
 def split_parts(vector_D: Tensor, parts: int) -> list[Tensor]:
@@ -142,7 +160,8 @@ def is_invalid_part(spec: CallSpec, piece_B: Tensor) -> bool:
     A NaN or Inf would spread to every member's result. The sliced modes also reject float64 values
     whose squares overflow.
     """
-    if spec.op not in ("sum", "mean") or not piece_B.is_floating_point() or not len(piece_B):
+    is_filtered = spec.op in ("sum", "mean") and spec.mode != "unfiltered"
+    if not is_filtered or not piece_B.is_floating_point() or not len(piece_B):
         return False
     if spec.mode in SLICED and piece_B.dtype == torch.float64:
         return check_updates([piece_B], len(piece_B)) != [None]
@@ -175,24 +194,15 @@ def combine(
         block = rows[0][span].to(wide, copy=wide != result_B.dtype)
         total = block if wide != result_B.dtype else result_B[span].copy_(block)
         for row in rows[1:]:
-            _accumulate(spec.op, total, row[span].to(wide))
+            _ACCUMULATE[spec.op](total, row[span].to(wide), out=total)
         _scale(spec.op, total, len(rows), members)
         if wide != result_B.dtype:
             result_B[span].copy_(total)
     return result_B
 
 
-def _accumulate(op: str, total: Tensor, row: Tensor) -> None:
-    if op == "min":
-        torch.minimum(total, row, out=total)
-    elif op == "max":
-        torch.maximum(total, row, out=total)
-    else:
-        total.add_(row)
-
-
 def _scale(op: str, total: Tensor, rows: int, members: int) -> None:
     if op == "mean":
         total.div_(rows)
-    elif op == "sum" and total.is_floating_point() and rows < members:
+    elif op == "sum" and (total.is_floating_point() or total.is_complex()) and rows < members:
         total.mul_(members / rows)

@@ -47,9 +47,11 @@ PARSE_CACHE = 1024
 MemberBitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
 """One bit per member, in order of name. Member 0 is the lowest bit of the first byte."""
 
-Mode = Literal["commitment", "robust", "strict", "replicated"]
+Mode = Literal["commitment", "unfiltered", "robust", "strict", "replicated"]
+"""``unfiltered`` is the commitment mode, except that NaN and Inf enter a sum like other values."""
+
 Collective = Literal["all_reduce", "reduce_scatter", "all_gather", "broadcast", "barrier"]
-Op = Literal["sum", "mean", "min", "max", "gather"]
+Op = Literal["sum", "mean", "min", "max", "product", "band", "bor", "bxor", "gather"]
 
 SLICED = frozenset({"robust", "strict"})
 """The modes in which a contribution is split into one part per member."""
@@ -68,7 +70,7 @@ class CallSpec(Wire, frozen=True):
     dtype: Annotated[str, msgspec.Meta(max_length=16)]
     shape: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_DIMENSIONS)]
     rule: Annotated[str, msgspec.Meta(max_length=200)] = ""
-    """The aggregation rule of the sliced modes."""
+    """The aggregation rule of the sliced modes. In a barrier, what the members meet for."""
     root: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The only contributor to a broadcast."""
     checks_per_mille: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0

@@ -17,6 +17,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import reduction
 from torchbft.protocols.allreduce.availability import (
     EQUIVOCATED,
+    WITHHELD,
     contributors,
     exclusion_reason,
     hold_reports,
@@ -72,15 +73,19 @@ def _after_hold(state: GroupState, call: Call) -> None:
     """Exclude authors that withheld from more than f reducers.
 
     If fewer complain, either side may be Byzantine, so the author must send that part to everyone.
+    The same applies if they disagree on whether it holds NaN or Inf, so that an attacker cannot
+    pass an overflow off as a withheld tensor.
     """
     reports, duties = reports_by_author(state, call, call.index), call.window.duties
     for author in contributors(call):
         statuses = {peer: reports[peer][author] for peer in duties if peer in reports}
         lacking = {peer: status for peer, status in statuses.items() if status != HoldStatus.HELD}
+        reason = exclusion_reason(state, [*lacking.values()])
+        is_unclear = reason == WITHHELD and HoldStatus.INVALID in lacking.values()
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
-        elif len(lacking) >= state.group.faults.one_honest:
-            call.exclude(author, exclusion_reason(state, [*lacking.values()]))
+        elif len(lacking) >= state.group.faults.one_honest and not is_unclear:
+            call.exclude(author, reason)
         else:
             call.shared |= {(author, part) for peer in lacking for part in duties[peer]}
             for peer in lacking:

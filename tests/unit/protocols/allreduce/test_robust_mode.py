@@ -418,6 +418,16 @@ def test_a_spot_check_exposes_an_infinity_that_only_its_reducer_saw(
     assert outcome.excluded[group.names[2]] == NOT_FINITE
 
 
+def test_an_attacker_cannot_pass_an_overflow_off_as_withholding() -> None:
+    """Slice 0 has two reducers: the member that overflows, and the attacker."""
+    group = CollectiveCluster(4, attackers={1: attacks.Denier})
+    given = tensors(group)
+    given[group.names[0]][0] = torch.inf
+    group.call(1, spec("strict"), given)
+    assert group.run(1)
+    assert group.hosts[group.names[2]].decided[1].excluded == {group.names[0]: NOT_FINITE}
+
+
 def test_a_nan_does_not_invalidate_empty_slices() -> None:
     group = CollectiveCluster(4)
     given = {

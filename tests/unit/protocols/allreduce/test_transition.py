@@ -236,8 +236,9 @@ def test_integers_are_added_exactly_and_never_scaled() -> None:
     ("op", "dtype", "code"),
     [
         ("mean", "int64", "unsupported-op"),
-        ("sum", "bool", "unsupported-op"),
-        ("sum", "complex64", "unsupported-dtype"),
+        ("band", "float32", "unsupported-op"),
+        ("max", "complex64", "unsupported-op"),
+        ("sum", "uint16", "unsupported-dtype"),
     ],
 )
 def test_unsupported_operations_are_rejected(op: str, dtype: str, code: str) -> None:

@@ -1,0 +1,343 @@
+"""torch's ``ProcessGroup`` methods, expressed as the group's collective calls and transfers.
+
+``reduce`` is an all-reduce, ``gather`` an all-gather and ``scatter`` a broadcast, of which each
+rank keeps its share. Where torch renamed a method, both names are defined.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+
+import torch
+import torch.distributed as dist
+from msgspec.structs import replace
+from torch import Tensor
+from torch._C._distributed_c10d import _create_work_from_future
+
+from torchbft.distributed.callers import Purpose, find_purpose
+from torchbft.distributed.host import CallResult
+from torchbft.distributed.objects import clear_padding
+from torchbft.distributed.work import Step, Work, write_tensor
+from torchbft.primitives.errors import HaltError, PreconditionError
+from torchbft.protocols.allreduce import arithmetic
+from torchbft.protocols.allreduce.messages import CallSpec
+
+if TYPE_CHECKING:
+    from torchbft.distributed.process_group import ProcessGroupBFT
+
+# mypy: disable-error-code="override, assignment"
+
+BARRIER = CallSpec("barrier", "commitment", "gather", "uint8", ())
+
+
+def _unsupported(operation: str) -> Callable[..., NoReturn]:
+    def reject(*arguments: Any, **named: Any) -> NoReturn:
+        hint = "see docs/guides/ddp-backend.md for the supported operations"
+        what = f"{operation} is not supported"
+        raise PreconditionError(what, where="torchbft", hint=hint, code="unsupported-operation")
+
+    return reject
+
+
+class Operations(dist.ProcessGroup):
+    """The part of ``ProcessGroupBFT`` that ``torch.distributed`` calls."""
+
+    @property
+    def _bft(self) -> ProcessGroupBFT:
+        return cast("ProcessGroupBFT", self)
+
+    # Reductions
+
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.all_reduce``."""
+        tensor = _only("all_reduce", tensors)
+        purpose = find_purpose(tensor, opts)
+        work = Work([self._bft.reductions.all_reduce(tensor, _op(opts), purpose)], [tensor])
+        if purpose is Purpose.ACTIVE_RANKS:  # DDP calls result() in C++, which Python cannot define
+            return _create_work_from_future(work.get_future())
+        return work
+
+    def allreduce_coalesced(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.all_reduce_coalesced``."""
+        return Work([self._bft.reductions.all_reduce(each, _op(opts)) for each in tensors], tensors)
+
+    def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:
+        """See ``torch.distributed.reduce``. The other ranks' tensors are left unchanged."""
+        tensor, is_root = _only("reduce", tensors), _root(self, opts) == self.rank()
+        return Work([self._bft.reductions.reduce(tensor, _op(opts), is_root)], [tensor])
+
+    def reduce_scatter(
+        self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
+    ) -> dist.Work:
+        """See ``torch.distributed.reduce_scatter``. The inputs may differ in size."""
+        output, (pieces,) = _only("reduce_scatter", outputs), inputs
+        _check_count("reduce_scatter", pieces, self.size())
+        _check_fit("reduce_scatter", [output], pieces[self.rank()])
+        whole, sizes = _concatenate(pieces), [piece.numel() for piece in pieces]
+        return Work([self._bft.reductions.reduce_scatter(output, whole, sizes, _op(opts))], outputs)
+
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.reduce_scatter_tensor``."""
+        return self.reduce_scatter_single_coalesced([output], [tensor], opts)
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> dist.Work:
+        """Run ``reduce_scatter_single`` on each pair of tensors."""
+        steps = []
+        for output, tensor in zip(outputs, inputs, strict=True):
+            _check_fit("reduce_scatter", [tensor], output, self.size())
+            sizes = [output.numel()] * self.size()
+            steps.append(self._bft.reductions.reduce_scatter(output, tensor, sizes, _op(opts)))
+        return Work(steps, outputs)
+
+    # Gathering. An excluded rank's row is filled with zeros.
+
+    def allgather(
+        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
+    ) -> dist.Work:
+        """See ``torch.distributed.all_gather``."""
+        (rows,) = outputs
+        return Work([_gather_rows(self._bft, rows, _only("all_gather", inputs))], rows)
+
+    def allgather_coalesced(
+        self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
+    ) -> dist.Work:
+        """See ``torch.distributed.all_gather_coalesced``. ``outputs`` has one list per rank."""
+        pairs = zip(zip(*outputs, strict=True), inputs, strict=True)
+        steps = [_gather_rows(self._bft, rows, tensor) for rows, tensor in pairs]
+        return Work(steps, [row for rows in outputs for row in rows])
+
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.all_gather_into_tensor``."""
+        return self.all_gather_single_coalesced([output], [tensor], opts)
+
+    def all_gather_single_coalesced(
+        self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None
+    ) -> dist.Work:
+        """Run ``all_gather_single`` on each pair of tensors."""
+        pairs = zip(outputs, inputs, strict=True)
+        return Work([_gather_into(self._bft, *pair) for pair in pairs], outputs)
+
+    def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
+        """See ``torch.distributed.gather``."""
+        if _root(self, opts) == self.rank():
+            return self.allgather(outputs, inputs)
+        return Work([_gather(self._bft, _only("gather", inputs), lambda rows: None)])
+
+    def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
+        """See ``torch.distributed.gather_single``."""
+        if _root(self, opts) == self.rank():
+            return self.all_gather_single(output, tensor)
+        return self.gather([], [tensor], opts)
+
+    # Distributing. Even a Byzantine source gives all ranks the same tensors.
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> dist.Work:
+        """See ``torch.distributed.broadcast``."""
+        tensor, root = _only("broadcast", tensors), _root(self, opts)
+        sent = _movable(tensor) if root == self.rank() else _placeholder(tensor, tensor.shape)
+        step = _broadcast(self._bft, root, sent, lambda row: write_tensor(tensor, row))
+        return Work([step], [tensor])
+
+    def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:
+        """See ``torch.distributed.scatter``."""
+        output, root = _only("scatter", outputs), _root(self, opts)
+        rank, size = self.rank(), self.size()
+        sent = _placeholder(output, (size * output.numel(),))
+        if root == rank:
+            _check_count("scatter", inputs[0], size)
+            _check_fit("scatter", inputs[0], output)
+            sent = _concatenate([_movable(piece) for piece in inputs[0]])
+
+        def write(row: Tensor) -> None:
+            write_tensor(output, arithmetic.split_parts(row, size)[rank])
+
+        return Work([_broadcast(self._bft, root, sent, write)], [output])
+
+    # Direct transfers
+
+    def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.all_to_all``."""
+        return Work([_all_to_all(self._bft, outputs, inputs)], outputs)
+
+    def all_to_all_single(
+        self,
+        output: Tensor,
+        tensor: Tensor,
+        output_sizes: list[int],
+        input_sizes: list[int],
+        opts: Any = None,
+    ) -> dist.Work:
+        """See ``torch.distributed.all_to_all_single``."""
+        outputs = _split_rows(output, output_sizes, self.size())
+        inputs = _split_rows(tensor, input_sizes, self.size())
+        return Work([_all_to_all(self._bft, outputs, inputs)], [output])
+
+    def send(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
+        """See ``torch.distributed.isend``."""
+        return self._bft.transfers.send(_movable(_only("send", tensors)), rank, tag)
+
+    def recv(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
+        """See ``torch.distributed.irecv``."""
+        return self._bft.transfers.receive(_dense(_only("recv", tensors)), rank, tag)
+
+    def recv_anysource(self, tensors: list[Tensor], tag: int = 0) -> dist.Work:
+        """See ``torch.distributed.irecv`` without ``src``."""
+        return self._bft.transfers.receive(_dense(_only("recv", tensors)), None, tag)
+
+    # Barriers
+
+    def barrier(self, opts: Any = None) -> dist.Work:
+        """See ``torch.distributed.barrier``."""
+        return Work([Step(self._bft.call(BARRIER, None))])
+
+    def monitored_barrier(
+        self, timeout: timedelta | None = None, wait_all_ranks: bool = False
+    ) -> None:
+        """Like ``barrier``, but raise HaltError if a rank is excluded, or TimeoutError."""
+        outcome = self._bft.call(BARRIER, None).result(timeout.total_seconds() if timeout else None)
+        if outcome.excluded:
+            what = str(self._bft.result(outcome))
+            raise HaltError(what, where="torchbft monitored_barrier", code="collective-failed")
+
+    _allgather_base = all_gather_single
+    _reduce_scatter_base = reduce_scatter_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    alltoall_base = all_to_all_single
+    gather_into_tensor = gather_single
+    recvAnysource = recv_anysource
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+
+    _start_coalescing = start_coalescing = _unsupported("coalescing with a device")
+    merge_remote_group = _unsupported("merge_remote_group")
+    new_window = _unsupported("new_window")
+    reconfigure = _unsupported("reconfigure")
+    set_timeout = _unsupported("set_timeout")
+    split_group = _unsupported("split_group")
+
+
+def _gather(
+    group: ProcessGroupBFT, tensor: Tensor, write: Callable[[list[Tensor | None]], None]
+) -> Step:
+    """Start an all-gather. ``write`` gets each rank's flat row, or None if it was excluded."""
+    sent, names = _movable(tensor), group.members.names
+    pending = group.call(group.spec("all_gather", "gather", sent), sent)
+    return Step(pending, lambda outcome: write([outcome.rows.get(name) for name in names]))
+
+
+def _gather_rows(group: ProcessGroupBFT, outputs: Sequence[Tensor], tensor: Tensor) -> Step:
+    _check_count("all_gather", outputs, group.size())
+    _check_fit("all_gather", outputs, tensor)
+
+    def write(rows: list[Tensor | None]) -> None:
+        for output, row in zip(outputs, rows, strict=True):
+            write_tensor(output, row)
+
+    return _gather(group, tensor, write)
+
+
+def _gather_into(group: ProcessGroupBFT, output: Tensor, tensor: Tensor) -> Step:
+    _check_fit("all_gather", [output], tensor, group.size())
+
+    def write(rows: list[Tensor | None]) -> None:
+        zeros = torch.zeros_like(next(row for row in rows if row is not None))
+        write_tensor(output, torch.cat([zeros if row is None else row for row in rows]))
+
+    if output.is_contiguous():
+        rows = output.detach().view(group.size(), tensor.numel()).unbind()
+        return _gather_rows(group, rows, tensor)
+    return _gather(group, tensor, write)
+
+
+def _broadcast(
+    group: ProcessGroupBFT, root: int, tensor: Tensor, write: Callable[[Tensor], None]
+) -> Step:
+    name = group.members.names[root]
+    spec = replace(group.spec("broadcast", "gather", tensor), root=name)
+
+    def write_row(outcome: CallResult) -> None:
+        write(outcome.rows[name])
+
+    return Step(group.call(spec, tensor if root == group.rank() else None), write_row)
+
+
+def _all_to_all(
+    group: ProcessGroupBFT, outputs: Sequence[Tensor], inputs: Sequence[Tensor]
+) -> Step:
+    _check_count("all_to_all", outputs, group.size())
+    _check_count("all_to_all", inputs, group.size())
+    _check_fit("all_to_all", [outputs[group.rank()]], inputs[group.rank()])
+    return group.transfers.all_to_all(outputs, [_movable(tensor) for tensor in inputs])
+
+
+def _dense(tensor: Tensor) -> Tensor:
+    if tensor.layout != torch.strided:
+        _unsupported(f"sending or receiving a {tensor.layout} tensor")()
+    return tensor
+
+
+def _movable(tensor: Tensor) -> Tensor:
+    """Return the tensor, or its bytes if collective calls do not know its dtype."""
+    clear_padding(_dense(tensor))
+    if tensor.dtype in arithmetic.DTYPES.values():
+        return tensor
+    flat = arithmetic.flatten_to_cpu(tensor)
+    return flat.clone(memory_format=torch.contiguous_format).view(torch.uint8)
+
+
+def _placeholder(like: Tensor, shape: Sequence[int]) -> Tensor:
+    """Describe what ``_movable`` returns at the sender, without allocating it."""
+    tensor = torch.empty(tuple(shape), dtype=_dense(like).dtype, device="meta")
+    if like.dtype in arithmetic.DTYPES.values():
+        return tensor
+    return tensor.new_empty(tensor.nbytes, dtype=torch.uint8)
+
+
+def _concatenate(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([arithmetic.flatten_to_cpu(tensor) for tensor in tensors])
+
+
+def _split_rows(tensor: Tensor, sizes: list[int], ranks: int) -> Sequence[Tensor]:
+    rows = len(_dense(tensor)) if tensor.ndim else 1
+    sizes = list(sizes) or [rows // ranks] * ranks
+    if sum(sizes) != rows or min(sizes) < 0:
+        _reject("all_to_all_single", f"cannot split {rows} rows into {sizes}")
+    return (tensor if tensor.ndim else tensor[None]).detach().split_with_sizes(sizes)
+
+
+def _op(opts: Any) -> Any:
+    return dist.ReduceOp.SUM if opts is None else getattr(opts, "reduceOp", opts)
+
+
+def _root(group: dist.ProcessGroup, opts: Any) -> int:
+    root: int = getattr(opts, "rootRank", opts)
+    if not 0 <= root < group.size():
+        _reject("root", f"must be a rank from 0 to {group.size() - 1}, got {root}")
+    return root
+
+
+def _only(operation: str, tensors: Sequence[Tensor] | Tensor) -> Tensor:
+    if isinstance(tensors, Tensor):
+        return tensors
+    _check_count(operation, tensors, 1)
+    return tensors[0]
+
+
+def _check_count(operation: str, tensors: Sequence[Tensor], count: int) -> None:
+    if len(tensors) != count:
+        _reject(operation, f"expected a list of {count} tensors, got {len(tensors)}")
+
+
+def _check_fit(operation: str, tensors: Sequence[Tensor], like: Tensor, times: int = 1) -> None:
+    """Reject tensors that lack the dtype of ``like``, or ``times`` its number of elements."""
+    for tensor in tensors:
+        if tensor.dtype != like.dtype or tensor.numel() != times * like.numel():
+            expected = f"{times * like.numel()} elements of {like.dtype}"
+            _reject(operation, f"expected {expected}, got {tensor.numel()} of {tensor.dtype}")
+
+
+def _reject(operation: str, what: str) -> NoReturn:
+    raise PreconditionError(what, where=f"torchbft {operation}", code="invalid-argument")
