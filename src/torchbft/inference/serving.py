@@ -379,12 +379,13 @@ class ServingRank:
             by_rank = {names.index(name): reason for name, reason in excluded.items()}
             return InferenceResult(vote.answer, input_tokens, by_rank, vote.risk)
         model, served = self._model, self._served
-        compute: Callable[[], Tensor | str]
+        output: Tensor | str
         if isinstance(served, TextEncoder):
-            compute = partial(embed_in_parts, model, tokens, served.head)
+            output = call_user_code(partial(embed_in_parts, model, tokens, served.head))
         else:
-            compute = partial(served.generate, model, tokens[0], length, self._broadcast, emit)
-        return InferenceResult(call_user_code(compute), input_tokens, model.excluded)
+            generate = partial(served.generate, model, tokens[0], length, self._broadcast, emit)
+            output = call_user_code(generate)
+        return InferenceResult(output, input_tokens, model.excluded)
 
     def _vote(self, tokens: Tensor, length: int) -> VoteResult:
         """Vote on answers that the drawn ranks compute independently."""
