@@ -45,6 +45,7 @@ nav:
   - Protocol:
       - protocol/threat-model.md
       - protocol/round.md
+      - protocol/compression.md
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md

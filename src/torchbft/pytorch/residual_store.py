@@ -11,6 +11,7 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -151,7 +152,7 @@ class ResidualStore:
         chunks = tensor_file.encode(entries, {"header": header, "digest": _digest(header, tensors)})
 
         def fill(path: Path) -> None:
-            with path.open("wb") as file:
+            with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 file.writelines(chunks)
 
         replace_file(self._folder / name, fill)
