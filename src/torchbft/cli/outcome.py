@@ -89,7 +89,7 @@ def assess_run(
 
 def describe_compression(result: Mapping[str, Any]) -> str:
     """Return the compression ratio and the traffic in a result of ``assess_run`` as one line."""
-    if result["compression_ratio"] is None:
+    if result.get("compression_ratio") is None:
         return "no update was sent"
     payload, sent = map(
         format_bytes, (result["median_payload_bytes"], result["sent_bytes_per_member"])

@@ -69,9 +69,8 @@ class Notices:
         """Log that a wait is over, if its start was logged."""
         if self._waited:
             self._waited = False
-            _log.warning(
-                "%s continues with round %d of %d", self._peer, round + 1, self._run.training.rounds
-            )
+            verb, rounds = "continues with" if round else "starts", self._run.training.rounds
+            _log.warning("%s %s round %d of %d", self._peer, verb, round + 1, rounds)
 
     def resumed(self, done: int) -> None:
         """Warn of a resumed run, so its model is not mistaken for that of an edited script."""

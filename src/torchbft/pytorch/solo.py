@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import DecodeError, HaltError, MisuseError, PreconditionError
+from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, RunSpec, new_member
@@ -68,10 +68,7 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         "transport": {"max_payload_bytes": NEW_MAX_PAYLOAD_BYTES},
     }
     run = msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
-    try:
-        preset = with_codec_preset(run)
-    except PreconditionError:  # an invalid codec is reported when the run starts
-        return run
+    preset = with_codec_preset(run)
     rule = (run if "rule" in tables.get("aggregation", ()) else preset).aggregation.rule
     aggregation = msgspec.structs.replace(preset.aggregation, rule=rule)
     outer = (run if "outer" in tables else preset).outer

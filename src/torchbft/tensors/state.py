@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
+from torchbft.primitives.filesync import sync_file
 from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
@@ -372,11 +373,11 @@ class AgreedState:
             with draft.open("wb") as file:
                 file.writelines(self.encode_chunks())
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             draft.replace(target)
             directory = os.open(target.parent, os.O_RDONLY)
             try:
-                os.fsync(directory)
+                sync_file(directory)
             finally:
                 os.close(directory)
         except OSError as error:

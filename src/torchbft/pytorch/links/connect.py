@@ -11,6 +11,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.runnable import check_runnable
 from torchbft.tensors.state import AgreedState
 
 PEERS = "peers"
@@ -40,7 +41,7 @@ def member_directory(run: str | Path | object, folder: str | Path | None, name: 
 
 
 def check_member(run: RunSpec, folder: Path) -> None:
-    """Raise ConfigError unless the run is signed and ``folder`` holds the keys of a member."""
+    """Raise ConfigError unless the run is signed and valid, and ``folder`` has a member's keys."""
     if not folder.is_dir():
         known = _members_with_keys(folder.parent)
         raise ConfigError(
@@ -51,6 +52,7 @@ def check_member(run: RunSpec, folder: Path) -> None:
             code="missing-member-directory",
         )
     run.check_signed()
+    check_runnable(run)
     launch.PeerKeys.load(folder).check(run, launch.peer_name(run, folder), folder)
 
 

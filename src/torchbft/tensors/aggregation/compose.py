@@ -12,6 +12,7 @@ import msgspec
 import torch
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
+from torchbft.primitives.spelling import did_you_mean
 from torchbft.tensors.aggregation.bulyan import Bulyan
 from torchbft.tensors.aggregation.coordinate import MeaMed, Median, SignMajority, TrimmedMean
 from torchbft.tensors.aggregation.preaggregation import (
@@ -178,11 +179,12 @@ def get(name: str | Rule, **more: Any) -> Rule:
     parts = [_PART.fullmatch(part) for part in _JOIN.split(name)]
     names = [part["name"] if part else "" for part in parts]
     if names[-1] not in _RULES or any(stage not in _PRE_AGGREGATIONS for stage in names[:-1]):
+        unknown = next((word for word in names if word not in _PARTS), "")
         raise PreconditionError(
             f"unknown aggregation rule {name[:80]!r}",
             code="unknown-rule",
-            hint=f"join any of {', '.join(_PRE_AGGREGATIONS)} and one of {', '.join(_RULES)}"
-            " with '+', the rule last",
+            hint=f"{did_you_mean(unknown, _PARTS)}join any of {', '.join(_PRE_AGGREGATIONS)}"
+            f" and one of {', '.join(_RULES)} with '+', the rule last",
         )
     given = [part["given"] if part else None for part in parts]
     stages = [*map(_build, names[:-1], given)]
@@ -201,7 +203,8 @@ def get_stage(name: str) -> PreAggregation:
         raise PreconditionError(
             f"unknown pre-aggregation {name[:80]!r}",
             code="unknown-rule",
-            hint=f"use one of {', '.join(_PRE_AGGREGATIONS)}",
+            hint=did_you_mean(name.partition("(")[0], _PRE_AGGREGATIONS)
+            + f"use one of {', '.join(_PRE_AGGREGATIONS)}",
         )
     stage = _build(part["name"], part["given"])
     assert isinstance(stage, PreAggregation)

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
+from torchbft.primitives.spelling import did_you_mean
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.base import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec
@@ -166,10 +167,12 @@ def get_codec(name: str) -> BaseCodec:
     sparse = len(parts) in (3, 4) and parts[0] == "topk" and all(map(_is_count, parts[1:3]))
     quantiser = QUANTISERS.get(parts[3] if len(parts) == 4 else "bfloat16")
     if not sparse or quantiser is None:
+        kinds = {*QUANTISERS, "topk", MaskCodec.kind, SparseLoCoCodec.kind}
+        guess = "" if parts[0] in kinds else did_you_mean(parts[0], kinds)
         raise PreconditionError(
             f"unknown codec {name[:80]!r}",
             code="unknown-codec",
-            hint=f"use one of {', '.join(CODEC_NAMES)}",
+            hint=f"{guess}use one of {', '.join(CODEC_NAMES)}",
         )
     chunk, k = int(parts[1]), int(parts[2])
     if not 1 <= k <= chunk <= MAX_CHUNK or k == MAX_CHUNK:

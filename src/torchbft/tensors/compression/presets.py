@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.runspec import Aggregation, Outer, RunSpec
 from torchbft.tensors.compression.codec import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
@@ -21,10 +22,8 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
 
     The codec's parameters are spelled out, so that later defaults cannot change the run. The outer
     optimizer and the rule are replaced only if they have their default values. A run with another
-    codec is returned unchanged.
-
-    Raises:
-        PreconditionError: The codec is unknown, or a parameter is invalid.
+    codec is returned unchanged, and so is one with an invalid codec, which
+    ``UpdatePipeline.from_run`` reports.
 
     Example:
         >>> from torchbft.pytorch.solo import local_run
@@ -33,7 +32,10 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
         >>> aggregation.codec.startswith("sparseloco:chunk=4096,k=32,bits="), aggregation.rule
         (True, 'norm_clipping+mean')
     """
-    codec = get_codec(run.aggregation.codec)
+    try:
+        codec = get_codec(run.aggregation.codec)
+    except PreconditionError:
+        return run
     if not isinstance(codec, LowBitCodec):
         return run
     rule, outer = run.aggregation.rule, run.outer
