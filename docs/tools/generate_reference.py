@@ -186,7 +186,10 @@ def run_file_table(heading: str, struct: schema.StructType) -> Iterator[str]:
         elif isinstance(field.type, schema.VarTupleType):
             nested += run_file_table(f"`[[{field.name}]]`", field.type.item_type)
         else:
-            default = "required" if field.required else f"`{json.dumps(field.default)}`"
+            if field.default is msgspec.NODEFAULT:
+                default = "required" if field.required else "absent"
+            else:
+                default = f"`{json.dumps(field.default)}`"
             meaning = markdown(docs[field.name])
             rows.append([f"`{field.name}`", allowed_values(field.type), default, meaning])
     yield f"## {heading}"
