@@ -11,12 +11,15 @@ from msgspec.structs import replace
 from torch import nn
 
 from checks import raises
+from kernel_selection import use_kernels
 from torchbft import robust
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, PreconditionError
 from torchbft.primitives.runspec import Aggregation, Outer
 from torchbft.pytorch.solo import local_run
+from torchbft.tensors import kernels
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import Residual, get_codec, rice
+from torchbft.tensors.compression.lowbit import BLOCK_VALUES
 from torchbft.tensors.compression.presets import PRESETS, with_codec_preset
 from torchbft.tensors.compression.wire import HEADER
 from torchbft.tensors.layout import StateLayout, TensorSpec
@@ -28,6 +31,7 @@ from torchbft.tensors.update import Update
 MASK = "mask:parts=5,bits=2,keep=1.0,decay=1.0,dense=256"
 TOP_K = "sparseloco:chunk=512,k=16,bits=2,keep=0.0,decay=0.5,dense=256"
 NAMES = [MASK, TOP_K, MASK.replace("bits=2", "bits=1"), TOP_K.replace("bits=2", "bits=1")]
+CHUNKS = [(4096, 64), (1001, 7), (3, 2), (65_536, 1)]
 
 
 def layout_of(*sizes):
@@ -129,6 +133,28 @@ def test_top_k_matches_a_stable_sort(rounded):
     codec = get_codec(TOP_K)
     reader = codec.read(codec.encode(update_of(values))[0], LAYOUT)
     assert reader.positions().tolist() == sorted(expected)
+
+
+@pytest.mark.parametrize("name", [MASK, *(f"sparseloco:chunk={c},k={k}" for c, k in CHUNKS)])
+def test_the_kernels_encode_like_the_reference_at_every_simd_level(name):
+    if not kernels.built():
+        pytest.skip("the extension was not built")
+    codec, layout = get_codec(name), layout_of(BLOCK_VALUES + 70_001, 300)
+    values, before = normal(5, layout.parameter_count), normal(6, layout.parameter_count) ** 3
+    for vector in (values, before):
+        vector[:9000] = (vector[:9000] * 0.3).round()  # ties, and zeros of both signs
+        vector[9000:19000] *= 2.0**-103
+        vector[19000:29000] *= 2.0**-135
+    results = set()
+    for chosen in (None, *kernels.built()):
+        with use_kernels(chosen):
+            payload, pending = codec.encode(update_of(values, layout), Residual(before), turn=3)
+            overflowing = torch.full_like(values, 3e38)
+            invalid, _ = codec.encode(update_of(overflowing, layout), Residual(overflowing))
+        results.add((payload, invalid, pending.unsent_D.numpy().tobytes()))
+    assert len(results) == 1
+    sent_D = codec.decode(payload, layout).parameters_D
+    assert torch.equal(pending.unsent_D, before * codec.decay + values - sent_D)
 
 
 @pytest.mark.parametrize("name", NAMES)

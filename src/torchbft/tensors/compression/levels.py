@@ -58,7 +58,7 @@ def _unpack(packed: Array, start: int, stop: int) -> Array:
 def _count_per_group(packed: Array, edges_E: Array) -> Array:
     """Return the number of set bits in each group."""
     counts_G = np.zeros(len(edges_E) - 1, np.int64)
-    for span in spans(len(counts_G), _BLOCK_GROUPS):
+    for span in spans(len(counts_G) if packed.any() else 0, _BLOCK_GROUPS):
         start, stop = edges_E[span.start], edges_E[span.stop]
         bits_B = _unpack(packed, start, stop)
         counts_G[span] = np.add.reduceat(bits_B, edges_E[span] - start, dtype=np.int16)
@@ -107,9 +107,11 @@ class Levels:
             return np.zeros(0, np.float32)
         first, last = np.searchsorted(self.edges_E, (start + 1, stop))
         counts = np.diff(np.minimum(np.maximum(self.edges_E[first - 1 : last + 1], start), stop))
-        signs_B = 1 - 2 * _unpack(self.negative, start, stop)
+        levels_B = 1 - 2 * _unpack(self.negative, start, stop)
+        if self.outer[start >> 3 : (stop + 7) >> 3].any():
+            levels_B *= 1 + 2 * _unpack(self.outer, start, stop)
         values_B = np.repeat(scales_G[first - 1 : last], counts)
-        values_B *= signs_B * (1 + 2 * _unpack(self.outer, start, stop))
+        values_B *= levels_B
         return values_B
 
     def validate(self) -> None:

@@ -22,11 +22,15 @@ from torchbft.tensors.compression.base import BaseCodec
 from torchbft.tensors.compression.levels import GROUP, NAN_SCALE, Levels, group_edges, quantise
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.residual import PendingRemainder, Residual
-from torchbft.tensors.exact import Array, all_finite
-from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout
+from torchbft.tensors.exact import Array, all_finite, spans
+from torchbft.tensors.kernels import active
+from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout, TensorSpec
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import Update
-from torchbft.tensors.workspace import lazy_zeros, pooled_empty
+from torchbft.tensors.workspace import lazy_zeros, pooled_bytes, pooled_empty
+
+BLOCK_VALUES = 1 << 18
+"""Values added and searched at a time, so that they are read from memory only once."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,12 +106,21 @@ class LowBitCodec(BaseCodec):
         """The payload header's selector, quantiser, reserved, chunk and k fields."""
 
     @abstractmethod
+    def _max_counts(self, layout: StateLayout) -> list[int]:
+        """Return the most values that each parameter sends."""
+
+    @abstractmethod
     def _max_section_bytes(self, layout: StateLayout) -> int:
         """Return the length of the longest parameter section."""
 
+    @property
     @abstractmethod
-    def _select(self, values_D: Array, layout: StateLayout, turn: int) -> tuple[Array, list[int]]:
-        """Return the ascending positions to send, and how many belong to each tensor."""
+    def _block_values(self) -> int:
+        """The values of a tensor to pass to ``_select`` at a time."""
+
+    @abstractmethod
+    def _select(self, values_B: Array, spec: TensorSpec, span: slice, turn: int) -> Array:
+        """Return the ascending indices to send of the finite values in ``span`` of a tensor."""
 
     @abstractmethod
     def _section(self, positions_M: Array, levels: Levels, layout: StateLayout, turn: int) -> bytes:
@@ -136,26 +149,57 @@ class LowBitCodec(BaseCodec):
                 hint="pass layout=state.layout to Update",
             )
         total_D = pooled_empty(len(update_D), update_D)
-        if residual is None or not self.decay:
-            total_D.copy_(update_D)
-        elif self.decay == 1:
-            torch.add(before_D, update_D, out=total_D)
-        else:
-            torch.mul(before_D, self.decay, out=total_D).add_(update_D)
-        is_finite = all_finite(total_D)
-        values_D = total_D.numpy() if is_finite else np.ones(len(total_D), np.float32)
-        positions_M, counts = self._select(values_D, layout, turn)
-        values_M, cut = values_D.take(positions_M), self.outer_quarters if self.bits > 1 else None
+        positions_M, values_M, counts, is_finite = self._gather(
+            before_D, update_D, total_D, layout, turn
+        )
+        cut = self.outer_quarters if self.bits > 1 else None
         levels = quantise(values_M, group_edges(counts), cut)
         if not is_finite:
             levels.codes_G[:] = NAN_SCALE
-        sent_M = levels.values(levels.scales())
-        total_D.numpy()[positions_M] = np.subtract(values_M, sent_M, out=values_M)
+        scales_G, unsent_D = levels.scales(), total_D.numpy()
+        for span in spans(levels.count, BLOCK_VALUES // 4):
+            sent_B = levels.values(scales_G, span)
+            unsent_D[positions_M[span]] = values_M[span] - sent_B
+            values_M[span] = sent_B
         section = self._section(positions_M, levels, layout, turn)
         head = wire.encode_head(self.header_fields, len(section), update)
         buffers = map(tensor_view, (update.float_buffers_B, update.int_buffers_I))
-        pending = PendingRemainder(before_D, update_D, torch.from_numpy(sent_M), total_D)
+        pending = PendingRemainder(before_D, update_D, torch.from_numpy(values_M), total_D)
         return b"".join((head, section, *buffers)), pending
+
+    def _gather(
+        self, before_D: Tensor, update_D: Tensor, total_D: Tensor, layout: StateLayout, turn: int
+    ) -> tuple[Array, Array, list[int], bool]:
+        """Compute ``total_D``, and return what to send of it.
+
+        Returns:
+            The positions, the values, their number in each tensor, and whether the total is finite.
+        """
+        most = sum(self._max_counts(layout))
+        positions_M = pooled_bytes(8 * most).view(np.int64)
+        values_M = pooled_bytes(4 * most).view(np.float32)
+        counts, end, is_finite = [], 0, True
+        for spec, place in layout.group("parameter"):
+            first = end
+            for span in spans(spec.size, self._block_values):
+                at = slice(place.start + span.start, place.start + span.stop)
+                total_B = total_D[at]
+                if not decayed_sum(before_D[at], self.decay, update_D[at], total_B):
+                    total_B, is_finite = torch.ones_like(total_B), False
+                found = self._select(total_B.numpy(), spec, span, turn)
+                sent = slice(end, end := end + len(found))
+                total_B.numpy().take(found, out=values_M[sent], mode="clip")  # "raise" buffers
+                np.add(found, at.start, out=positions_M[sent])
+            counts.append(end - first)
+        return positions_M[:end], values_M[:end], counts, is_finite
+
+
+def decayed_sum(before_B: Tensor, decay: float, update_B: Tensor, out_B: Tensor) -> bool:
+    """Write decay × before + update, in two float32 operations. Return whether it is finite."""
+    kernels, vectors = active(), (before_B, update_B, out_B)
+    if kernels is not None and all(x.is_contiguous() and x.dtype == torch.float32 for x in vectors):
+        return kernels.decayed_sum(before_B.numpy(), decay, update_B.numpy(), out_B.numpy())
+    return all_finite(torch.mul(before_B, decay, out=out_B).add_(update_B))
 
 
 def parameter_sizes(layout: StateLayout) -> list[int]:

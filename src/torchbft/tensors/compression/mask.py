@@ -22,6 +22,7 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.levels import Levels, group_count, group_edges
 from torchbft.tensors.compression.lowbit import (
+    BLOCK_VALUES,
     LowBitCodec,
     LowBitReader,
     parameter_sizes,
@@ -29,7 +30,8 @@ from torchbft.tensors.compression.lowbit import (
 )
 from torchbft.tensors.compression.reader import Source
 from torchbft.tensors.exact import Array
-from torchbft.tensors.layout import Kind, StateLayout
+from torchbft.tensors.kernels import active
+from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
 from torchbft.tensors.update_rows import UpdateRows
 
 MAX_PARTS = 256
@@ -45,9 +47,10 @@ class MaskCodec(LowBitCodec):
     kind = "mask"
     outer_quarters = 5  # the best uniform 2-bit quantiser for a normal distribution
 
-    keep: float = 1.0
-    decay: float = 1.0
-    parts: int = 11
+    bits: int = 1
+    keep: float = 0.5
+    decay: float = 0.85
+    parts: int = 6
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -79,30 +82,46 @@ class MaskCodec(LowBitCodec):
         Each stripe of ``parts`` consecutive values gives one to every part, rotated by a byte that
         depends only on the tensor's name. Freezing a tensor therefore does not affect the others.
         """
-        offsets = ((np.arange(256) + part) % self.parts).astype(np.uint8)
-        pieces = [np.zeros(0, np.int64)]
-        for spec, place in layout.group("parameter"):
-            if self._is_dense(spec.size):
-                pieces.append(np.arange(place.start, place.stop))
-                continue
-            stripes, rest = divmod(spec.size, self.parts)
-            stream = blake3(key=blake3_digest("codec/mask", spec.name.encode())).digest(stripes)
-            positions_S = np.arange(place.start, place.stop, self.parts)
-            positions_S[:stripes] += offsets.take(np.frombuffer(stream, np.uint8))
-            positions_S[stripes:] += part
-            pieces.append(positions_S[: stripes + (part < rest)])
-        return np.concatenate(pieces)
+        pieces = (
+            self._indices(spec, slice(0, spec.size), part) + place.start
+            for spec, place in layout.group("parameter")
+        )
+        return np.concatenate([np.zeros(0, np.int64), *pieces])
+
+    def _indices(self, spec: TensorSpec, span: slice, part: int) -> Array:
+        """Return a part's indices within a span of a tensor, which starts with a whole stripe."""
+        size = span.stop - span.start
+        if self._is_dense(spec.size):
+            return np.arange(size)
+        stripes, rest = divmod(size, self.parts)
+        generator = blake3(key=blake3_digest("codec/mask", spec.name.encode()))
+        # One more byte than whole stripes need: the last, short stripe is not rotated.
+        stream = generator.digest(stripes, seek=span.start // self.parts) + bytes(1)
+        offsets = (bytes(range(self.parts)) * (2 + 256 // self.parts))[part : part + 256]
+        if (kernels := active()) is not None:
+            indices_S = kernels.stripe_indices(stream, offsets, self.parts)
+        else:
+            offsets_S = np.frombuffer(stream.translate(offsets), np.uint8)
+            indices_S = np.arange(stripes + 1) * self.parts + offsets_S
+        return indices_S[: stripes + (part < rest)]
 
     def section_bytes(self, layout: StateLayout, part: int) -> int:
         """Return the length of a part's parameter section."""
         counts = self.counts(layout, part)
         return 1 + 2 * group_count(counts) + self.bits * -(-sum(counts) // 8)
 
+    def _max_counts(self, layout: StateLayout) -> list[int]:
+        return self.counts(layout, 0)
+
     def _max_section_bytes(self, layout: StateLayout) -> int:
         return self.section_bytes(layout, 0)
 
-    def _select(self, values_D: Array, layout: StateLayout, turn: int) -> tuple[Array, list[int]]:
-        return self.positions(layout, turn % self.parts), self.counts(layout, turn % self.parts)
+    @property
+    def _block_values(self) -> int:
+        return BLOCK_VALUES // self.parts * self.parts
+
+    def _select(self, values_B: Array, spec: TensorSpec, span: slice, turn: int) -> Array:
+        return self._indices(spec, span, turn % self.parts)
 
     def _section(self, positions_M: Array, levels: Levels, layout: StateLayout, turn: int) -> bytes:
         return _encode_section(turn % self.parts, levels, self.bits)

@@ -10,8 +10,8 @@ from torchbft.tensors.compression.codec import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 
 PRESETS = {
-    "mask": Outer(learning_rate=1.3, momentum=0.5, nesterov=True),
-    "sparseloco": Outer(learning_rate=1.5, momentum=0.0, nesterov=False),
+    "mask": Outer(learning_rate=2.0, momentum=0.55, nesterov=True),
+    "sparseloco": Outer(learning_rate=3.5, momentum=0.0, nesterov=False),
 }
 """The outer optimizer for each codec. In ``sparseloco`` the residual takes the role of momentum."""
 BOUNDED_RULE = "norm_clipping+mean"

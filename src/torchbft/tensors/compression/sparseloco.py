@@ -11,10 +11,11 @@ per chunk, G groups, E edges, B values of one block.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import rice, wire
@@ -26,6 +27,7 @@ from torchbft.tensors.compression.levels import (
     pack,
 )
 from torchbft.tensors.compression.lowbit import (
+    BLOCK_VALUES,
     LowBitCodec,
     LowBitReader,
     Scattered,
@@ -33,14 +35,16 @@ from torchbft.tensors.compression.lowbit import (
     ranked_norms,
 )
 from torchbft.tensors.compression.reader import Source
-from torchbft.tensors.compression.section import BLOCK_VALUES
 from torchbft.tensors.compression.selector import MAX_CHUNK
-from torchbft.tensors.exact import Array, spans, workspace
-from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.exact import Array, workspace
+from torchbft.tensors.kernels import active
+from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.update_rows import UpdateRows
 
 _COUNTS = struct.Struct("<QQQ")
 """Selected positions, bytes of their code, and outer values."""
+_MAX_ROWS = 1 << 16
+"""Rows that fit in the sort keys of ``top_k``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +54,7 @@ class SparseLoCoCodec(LowBitCodec):
     kind = "sparseloco"
     outer_quarters = 8  # selected magnitudes are close together, so few are outer
 
-    keep: float = 0.0
+    keep: float = 0.4
     decay: float = 0.95
     chunk: int = 4096
     k: int = 64
@@ -74,33 +78,28 @@ class SparseLoCoCodec(LowBitCodec):
         """Return the most positions of ``size`` values. A short chunk gets its share of k."""
         return -(-size * self.k // self.chunk)
 
+    def _max_counts(self, layout: StateLayout) -> list[int]:
+        return [n if n <= self.dense else self._quota(n) for n in parameter_sizes(layout)]
+
     def _max_section_bytes(self, layout: StateLayout) -> int:
-        sizes = parameter_sizes(layout)
-        counts = [size if size <= self.dense else self._quota(size) for size in sizes]
+        sizes, counts = parameter_sizes(layout), self._max_counts(layout)
         selected = sum(self._quota(size) for size in sizes if size > self.dense)
         values = 2 * group_count(counts) + self.bits * -(-sum(counts) // 8)
         return _COUNTS.size + rice.max_bytes(selected, layout.parameter_count) + values
 
-    def _select(self, values_D: Array, layout: StateLayout, turn: int) -> tuple[Array, list[int]]:
-        pieces, counts = [np.zeros(0, np.int64)], []
-        for spec, place in layout.group("parameter"):
-            if spec.size <= self.dense:
-                found = [np.arange(place.start, place.stop)]
-            else:
-                found = [*self._largest(values_D, place)]
-            pieces += found
-            counts.append(sum(map(len, found)))
-        return np.concatenate(pieces), counts
+    @property
+    def _block_values(self) -> int:
+        return min(BLOCK_VALUES // self.chunk, _MAX_ROWS) * self.chunk
 
-    def _largest(self, values_D: Array, place: slice) -> Iterator[Array]:
-        """Yield the selected positions of one tensor, block by block."""
-        rest = (place.stop - place.start) % self.chunk
-        whole = values_D[place.start : place.stop - rest]
-        for span in spans(len(whole), max(BLOCK_VALUES // self.chunk, 1) * self.chunk):
-            yield _top_k(whole[span].reshape(-1, self.chunk), self.k) + (place.start + span.start)
+    def _select(self, values_B: Array, spec: TensorSpec, span: slice, turn: int) -> Array:
+        if spec.size <= self.dense:
+            return np.arange(len(values_B))
+        rest = len(values_B) % self.chunk
+        whole = len(values_B) - rest
+        pieces = [top_k(values_B[:whole].reshape(-1, self.chunk), self.k)] if whole else []
         if rest:
-            start = place.stop - rest
-            yield _top_k(values_D[None, start : place.stop], self._quota(rest)) + start
+            pieces.append(top_k(values_B[None, whole:], self._quota(rest)) + whole)
+        return np.concatenate(pieces)
 
     def _section(self, positions_M: Array, levels: Levels, layout: StateLayout, turn: int) -> bytes:
         sizes = np.array(parameter_sizes(layout), np.int64)
@@ -115,28 +114,29 @@ class SparseLoCoCodec(LowBitCodec):
         return SparseLoCoReader(self, source, layout)
 
 
-def _top_k(values_RC: Array, k: int) -> Array:
+def top_k(values_RC: Array, k: int) -> Array:
     """Return the flat indices of each row's k largest magnitudes, leaving out negligible ones.
 
-    Ties go to the lower index. Only the k-th largest value is taken from ``partition``, so the
-    result does not depend on its algorithm.
+    Ties go to the lower index. A row is folded into about 4k lanes. The k-th largest of their
+    maxima is a lower bound, which typically leaves 1.2k candidates to sort.
     """
+    if (kernels := active()) is not None:
+        return kernels.top_k(values_RC, k, SMALLEST_MAGNITUDE)
     rows, width = values_RC.shape
-    keys_RC, ordered_RC = workspace("top-k", 2, rows, width, dtype=np.int32)
-    np.bitwise_and(values_RC.view(np.int32), 0x7FFFFFFF, out=keys_RC)
-    ordered_RC[:] = keys_RC
-    ordered_RC.partition(width - k, axis=1)
-    cuts_R = np.maximum(ordered_RC[:, width - k], SMALLEST_MAGNITUDE)
-    found = np.flatnonzero(keys_RC >= cuts_R[:, None])
-    ends_R = np.searchsorted(found, np.arange(1, rows + 1) * width)
-    excess_R = np.diff(ends_R, prepend=0) - k
-    if excess_R.max() <= 0:
+    magnitudes_RC = workspace("top-k", rows, width, dtype=np.int32)
+    np.bitwise_and(values_RC.view(np.int32), 0x7FFFFFFF, out=magnitudes_RC)
+    folds = max(width // (4 * k), 1)
+    folded = torch.from_numpy(magnitudes_RC)[:, : width - width % folds].unflatten(1, (folds, -1))
+    bounds_R = np.sort(folded.amax(dim=1).numpy(), axis=1)[:, -k]
+    found = np.flatnonzero(magnitudes_RC >= np.maximum(bounds_R, SMALLEST_MAGNITUDE)[:, None])
+    if not len(found):
         return found
     row = found // width
-    is_tie = keys_RC.reshape(-1)[found] == cuts_R[row]
-    ties = np.cumsum(is_tie)
-    later_ties = ties[ends_R[row] - 1] - ties
-    kept: Array = found[~is_tie | (later_ties >= excess_R[row])]
+    smallness = 0x7FFFFFFF - magnitudes_RC.reshape(-1).take(found).astype(np.int64)
+    keys = row << 47 | smallness << 16 | found - row * width
+    edges_E = np.searchsorted(found, np.arange(rows + 1) * width)
+    last_R = np.sort(keys)[np.minimum(edges_E[:-1] + k, edges_E[1:]) - 1]
+    kept: Array = found[keys <= last_R.take(row)]
     return kept
 
 

@@ -1,4 +1,4 @@
-"""Optional C kernels for the aggregation rules, loaded with ctypes.
+"""Optional C kernels for the aggregation rules and the codecs, loaded with ctypes.
 
 ``kernels.c`` builds as a plain shared library and needs no Python headers. ctypes releases the GIL
 during each call. If the library was not built, the NumPy and torch reference implementation runs
@@ -32,7 +32,7 @@ from torch.autograd.graph import increment_version
 from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.workspace import scratch
 
-VERSION = 11
+VERSION = 12
 """The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
 """SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,
@@ -172,6 +172,9 @@ class Kernels:
         self._apart = bind("neighbours_apart", _I, _P, _I, _I, _I, _D, _D)
         self._product = bind("product", None, _I, _P, _P, _I, _I, _I, _P)
         self._eigenpairs = bind("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
+        self._decayed_sum = bind("decayed_sum", _I, _I, _P, _D, _P, _L, _P)
+        self._stripe_indices = bind("stripe_indices", None, _P, _L, _P, _L, _P)
+        self._top_k = bind("top_k", _L, _I, _P, _L, _I, _I, _I, _P, _P)
 
     def ranks(
         self,
@@ -347,6 +350,27 @@ class Kernels:
             _address(found),
         )
         return found[:, 0], found[:, 1:]
+
+    def decayed_sum(
+        self, before_D: Float32s, decay: float, update_D: Float32s, out_D: Float32s
+    ) -> bool:
+        """Compute ``lowbit.decayed_sum`` for vectors of equal length."""
+        before, update, out = map(_address, (before_D, update_D, out_D))
+        return bool(self._decayed_sum(self.level, before, decay, update, len(out_D), out))
+
+    def stripe_indices(self, stream: bytes, offsets: bytes, width: int) -> NDArray[np.int64]:
+        """Return j·width + offsets[stream[j]] for every j, given 256 offsets."""
+        found = np.empty(len(stream), np.int64)
+        self._stripe_indices(stream, len(stream), offsets, width, _address(found))
+        return found
+
+    def top_k(self, rows_ND: Float32s, k: int, least: int) -> NDArray[np.int64]:
+        """Compute ``sparseloco.top_k``. ``least`` is the bit pattern of the smallest magnitude."""
+        n, d = rows_ND.shape
+        found, buffer = np.empty(n * k + 1, np.int64), scratch(9 * d + 2 * _ALIGNMENT)
+        return found[
+            : self._top_k(self.level, _address(rows_ND), n, d, k, least, buffer, _address(found))
+        ]
 
     def is_centre_near(
         self, gram_TT: Float64s, n: int, honest: int, *, least: float, far: float

@@ -342,6 +342,7 @@ TARGET static void NAME(mixed_ranks)(const float *const *rows, int32_t n, int64_
     }
 }
 
+#include "codec.h"
 #include "gram.h"
 #include "matrices.h"
 

@@ -1,8 +1,9 @@
-/* CPU kernels for the aggregation rules, on float32 rows.
+/* CPU kernels for the aggregation rules and the codecs, on float32 rows.
  *
- * The reference implementation in tensors/exact and tensors/aggregation defines what each function
- * computes; "bitwise identical" below means identical to it. The library uses no Python API and is
- * loaded with ctypes (see __init__.py). It is stateless, and the caller allocates all memory.
+ * The reference implementation in tensors/exact, aggregation and compression defines what each
+ * function computes; "bitwise identical" below means identical to it. The library uses no Python
+ * API and is loaded with ctypes (see __init__.py). It is stateless, and the caller allocates all
+ * memory.
  *
  * body.h is compiled once per SIMD level, and the caller selects a level up to tb_level(). Compile
  * with -ffp-contract=off and without -ffast-math: a product and a sum must be rounded separately
@@ -14,7 +15,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 11 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 12 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -313,4 +314,29 @@ EXPORT int32_t tb_gram_exact(int32_t level, const float *const *rows, int32_t po
                              int32_t border, int32_t apart, void *scratch, double *total) {
     return RUN(level, gram_exact, rows, points, n, d, width, pairs, comparators, border, apart,
                scratch, total);
+}
+
+/* out = before * decay + update in float32. Returns whether all of it is finite. */
+EXPORT int32_t tb_decayed_sum(int32_t level, const float *before, double decay, const float *update,
+                              int64_t d, float *out) {
+    return RUN(level, decayed_sum, before, (float)decay, update, d, out);
+}
+
+/* Write the ascending flat indices of the k largest magnitudes in each of n contiguous rows, and
+ * return their number. Ties go to the lower index. Identical to sparseloco.top_k.
+ *
+ * values: the bit patterns of finite floats.
+ * least: the bit pattern of the smallest magnitude to select.
+ * scratch: 9 * width + 128 bytes.
+ * out: room for n * k + 1 indices. */
+EXPORT int64_t tb_top_k(int32_t level, const int32_t *values, int64_t n, int32_t width, int32_t k,
+                        int32_t least, void *scratch, int64_t *out) {
+    return RUN(level, top_k, values, n, width, k, least, scratch, out);
+}
+
+/* Write one index in each of n stripes of a mask, as MaskCodec does without kernels. */
+EXPORT void tb_stripe_indices(const uint8_t *stream, int64_t n, const uint8_t *offsets,
+                              int64_t width, int64_t *restrict out) {
+    for (int64_t stripe = 0; stripe < n; stripe++)
+        out[stripe] = stripe * width + offsets[stream[stripe]];
 }
