@@ -9,6 +9,7 @@ from importlib import import_module
 
 from torchbft.attacks.declaration import Attack, Expectation, Kind
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.spelling import did_you_mean
 
 _STANDARD: dict[str, str] = {
     "sign_flip": "gradient.scaling:SignFlip",
@@ -45,6 +46,7 @@ _ADAPTIVE: dict[str, str] = {
     "rop": "gradient.relocation:RelocatedOrthogonalPerturbation",
     "drift": "gradient.bounded:Drift",
     "backdoor": "gradient.poisoning:Backdoor",
+    "focus": "gradient.focus:Focus",
 }
 """Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee
 against them; ``torchbft bench accuracy`` measures their effect."""
@@ -87,7 +89,7 @@ def get(name: str) -> type[Attack]:
     """
     location = (_STANDARD | _ADAPTIVE).get(name.replace("-", "_"))
     if location is None:
-        hint = f"choose one of {', '.join(names())}"
+        hint = f"{did_you_mean(name, names())}choose one of {', '.join(names())}"
         raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)
     module, _, class_name = location.partition(":")
     attack: type[Attack] = getattr(import_module(f"torchbft.attacks.{module}"), class_name)

@@ -498,3 +498,16 @@ def test_knowledge_own_is_rejected_if_it_makes_an_attack_honest(name: str) -> No
     else:
         with raises(PreconditionError, "insufficient-knowledge"):
             kind(knowledge="own")
+
+
+def test_focus_adds_a_fixed_push_on_every_64th_coordinate_at_an_honest_norm() -> None:
+    pushes = []
+    for seed in (0, 1):
+        rows_ND = honest(seed, size=1000)[:7]
+        forged = forge("focus", view(rows_ND, round=seed, seed=bytes([seed])))
+        assert norm(forged) == pytest.approx(np.median([norm(x) for x in rows_ND]), rel=1e-5)
+        unit = rows_ND.mean(axis=0) / norm(rows_ND.mean(axis=0))
+        pushes.append(forged * unit[1] / forged[1] - unit)  # coordinate 1 is not a target
+    expected = np.where(np.arange(1000) % 64 == 0, 2 / math.sqrt(16), 0.0)
+    assert np.abs(pushes[0]) == pytest.approx(expected, abs=1e-4)
+    assert pushes[1] == pytest.approx(pushes[0], abs=1e-4)

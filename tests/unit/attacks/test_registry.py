@@ -24,7 +24,9 @@ STANDARD = {
     *("flickerer", "silent_validator"),
 }
 """Attacks that must cost at most one point of accuracy on average."""
-ADAPTIVE = {"optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor"}
+ADAPTIVE = {
+    *("optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor", "focus"),
+}
 """Adaptive attacks, whose effect is only measured."""
 
 
