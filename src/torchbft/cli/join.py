@@ -5,19 +5,20 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.launch import PeerKeys
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.runnable import builtin_task, check_runnable
@@ -83,24 +84,27 @@ def join(
         )
     # Checked last, because taking the lock stops a node that is still running without a trainer.
     _check_node_can_start(run, me, directory, listen, metrics)
-    with report_if_slow("loading PyTorch and the task"):
-        from torchbft.pytorch.links.connect import connect
-        from torchbft.pytorch.links.ipc import NODE_ENDED
-        from torchbft.pytorch.task import load_task
-        from torchbft.pytorch.train import check_task, train_with
+    with ExitStack() as starting:
+        starting.enter_context(interruptible_start(directory))
+        with report_if_slow("loading PyTorch and the task"):
+            from torchbft.pytorch.links.connect import connect
+            from torchbft.pytorch.links.ipc import NODE_ENDED
+            from torchbft.pytorch.task import load_task
+            from torchbft.pytorch.train import check_task, train_with
 
-        with user_code_errors(spec):
-            loaded = load_task(spec, run.task.digest)
-        check_task(loaded, run)
-    with report_if_slow("loading the data"):
-        shard = _load_shard(data) if data is not None else None
-    log, run_dir = directory / "node.log", run_file.parent
-    print_status(f"joining {run.name} as {me}; node log: {log}")
-    with _live_progress(run_dir, run, me):
-        link = connect(run_file, directory, listen, head, metrics)
-        over = train_with(
-            loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
-        )
+            with user_code_errors(spec):
+                loaded = load_task(spec, run.task.digest)
+            check_task(loaded, run)
+        with report_if_slow("loading the data"):
+            shard = _load_shard(data) if data is not None else None
+        log, run_dir = directory / "node.log", run_file.parent
+        print_status(f"joining {run.name} as {me}; node log: {log}")
+        with _live_progress(run_dir, run, me):
+            link = connect(run_file, directory, listen, head, metrics)
+            starting.close()
+            over = train_with(
+                loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
+            )
     root = over.state.root().hex()
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model root {root[:16]}…"
@@ -113,7 +117,7 @@ def join(
     if over.reason == NODE_ENDED:
         raise typer.Exit(ExitCode.CHECK_FAILED)
     if over.status == "halted":
-        raise typer.Exit(ExitCode.HALTED)
+        raise typer.Exit(ExitCode.STORAGE if over.code == StorageError.code else ExitCode.HALTED)
 
 
 def _check_node_can_start(

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from torchbft.cli.member_files import find_member, to_toml, write_atomic
+from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
 from torchbft.node.launch import PeerKeys
@@ -26,7 +26,7 @@ from torchbft.primitives.runspec import (
     voted_body,
 )
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
-from torchbft.storage.keystore import create_rotated_key
+from torchbft.storage.keystore import create_rotated_key, save_contact
 
 REQUEST_DOMAIN = "run/request"
 MAX_REQUEST_BYTES = 64 * 1024
@@ -99,6 +99,13 @@ def request(
         typer.Option(help="File to write, or - for stdout. Default: NAME.request.toml."),
     ] = None,
     as_json: Json = False,
+    contact: Annotated[
+        list[Path] | None,
+        typer.Option(
+            help="A current member's request file, to join through if all members of the run file"
+            " have left. Repeatable."
+        ),
+    ] = None,
 ) -> None:
     """Write this member's signed request to join a run.
 
@@ -108,7 +115,11 @@ def request(
     Example: torchbft request run.toml --name clinic-c
     """
     run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    contacts = [_read_contact(run, file) for file in contact or ()]
     signed = _sign_request(run, directory, new_key=new_key)
+    for member in contacts:
+        save_contact(directory, member)
+        print_status(f"the node of {me} will contact {member.name} when it next starts")
     if str(out) == "-":
         sys.stdout.write(to_toml(signed))
         return
@@ -120,6 +131,12 @@ def request(
         f"during the run, each member runs: torchbft members {run_file.name} admit {path.name}"
     )
     print_result({"request": str(path), "member": signed.member}, as_json=as_json, text=str(path))
+
+
+def _read_contact(run: RunSpec, path: Path) -> Member:
+    contact = parse_request(read_untrusted(path, MAX_REQUEST_BYTES), str(path))
+    contact.check(run, str(path))
+    return contact.member
 
 
 def _sign_request(run: RunSpec, directory: Path, *, new_key: bool) -> JoinRequest:

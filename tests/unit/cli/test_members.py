@@ -44,6 +44,19 @@ def newcomer_request(
     return home / "clinic-e.request.toml"
 
 
+def test_a_contact_is_stored_only_if_its_request_is_authentic(
+    torchbft: Callable, run_files: list[Path], tmp_path: Path
+) -> None:
+    run_file, own = run_files[0], directory(run_files[0], "lab-0")
+    request = newcomer_request(torchbft, run_file, tmp_path)
+    forged = tmp_path / "forged.toml"
+    forged.write_text(request.read_text().replace("port = 7799", "port = 7798"))
+    torchbft("request", run_file, "--contact", forged).assert_error("bad-request-signature")
+    assert keystore.load_contacts(own) == ()
+    assert torchbft("request", run_file, "--contact", request).code == 0
+    assert [(m.name, m.port) for m in keystore.load_contacts(own)] == [("clinic-e", 7799)]
+
+
 def test_a_vote_to_admit_is_stored_and_can_be_withdrawn(
     torchbft: Callable, run_files: list[Path], tmp_path: Path
 ) -> None:
