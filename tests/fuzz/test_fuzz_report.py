@@ -16,6 +16,7 @@ from torchbft.cli.main import main
 from torchbft.cli.request import parse_request
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.primitives.telemetry import (
     Accused,
@@ -27,7 +28,7 @@ from torchbft.primitives.telemetry import (
     TraceWriter,
 )
 from torchbft.report.chart import Series, line_chart, nice_ticks, stacked_bars
-from torchbft.report.formatting import format_bytes, format_rounds, format_seconds, printable
+from torchbft.report.formatting import format_bytes, format_rounds, format_seconds
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
 from torchbft.report.terminal import LiveView, render_status, sparkline

@@ -123,7 +123,8 @@ def _as_expected_error(error: Exception) -> TorchbftError | None:
         return error
     if isinstance(error, UsageError):
         what = error.format_message()  # type: ignore[attr-defined]
-        return ConfigError(what, code="usage", hint="see torchbft COMMAND --help")
+        command = getattr(getattr(error, "ctx", None), "command_path", "torchbft")
+        return ConfigError(what, code="usage", hint=f"see {command} --help")
     if isinstance(error, OSError) and error.errno in _PATH_ERRNOS and error.filename:
         where, hint = str(error.filename), "check the path and its permissions"
         return ConfigError(str(error.strerror), code="bad-path", where=where, hint=hint)

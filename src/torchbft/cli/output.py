@@ -14,8 +14,8 @@ from enum import IntEnum
 import msgspec
 
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
+from torchbft.primitives.printable import printable
 from torchbft.primitives.timers import warn_if_slow
-from torchbft.report.formatting import printable
 
 DEBUG_VARIABLE = "TORCHBFT_DEBUG"
 """Environment variable that enables debug logs and tracebacks of unexpected exceptions."""

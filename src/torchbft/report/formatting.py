@@ -90,11 +90,6 @@ def accusation_reason(accusation: Accusation) -> str:
     return "never contributed" if accusation.source == LEDGER else "never connected"
 
 
-def printable(text: str) -> str:
-    """Replace control characters, so that text from a peer cannot manipulate a terminal."""
-    return "".join(char if char.isprintable() else "\ufffd" for char in text)
-
-
 def format_rounds(rounds: Iterable[int]) -> str:
     """Format round numbers, collapsing consecutive ones into ranges.
 

@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
@@ -33,7 +34,6 @@ from torchbft.report.formatting import (
     format_rounds,
     format_seconds,
     legend,
-    printable,
 )
 from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
