@@ -25,8 +25,8 @@ GENESIS_TIME = "2024-01-01T00:00:00Z"
 makes CometBFT wait silently.
 """
 VOTING_POWER_SCALE = 10
-"""CometBFT voting power per unit of ours. With a scale of 1, its integer rounding lets one
-validator with a stale clock stall the chain.
+"""Multiplies the run file's voting power for CometBFT. With a scale of 1, its integer rounding lets
+one validator with a stale clock stall the chain.
 """
 MAX_BLOCK_BYTES = 1 << 20
 """The same as in the embedded engine. Blocks hold only small statements."""

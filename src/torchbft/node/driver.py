@@ -127,8 +127,8 @@ class PeerHost:
             TorchbftError: The node cannot start, for example because its port is in use.
         """
         async with AsyncExitStack() as stack:
-            stack.callback(self._effects.close, wait=True)
             lock = stack.enter_context(DirectoryLock(self._folder))
+            stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
             self._open_storage(stack)
             self._create_services(stack, lock)
             stack.callback(self._effects.stop)

@@ -133,9 +133,9 @@ def _convict(state: LedgerState) -> Step:
     known = {member.name for member in state.members if member.convicted}
     upcoming = replace(state.current, number=state.current.number + 1, slots=state.early)
     new: dict[str, Evidence] = {}
-    for part in (*state.rounds, upcoming):
-        for slot in part.slots:
-            evidence = _evidence_in(part, slot)
+    for round_ in (*state.rounds, upcoming):
+        for slot in round_.slots:
+            evidence = _evidence_in(round_, slot)
             if evidence is not None and evidence.accused not in known:
                 new.setdefault(evidence.accused, evidence)
     if not new:
@@ -146,10 +146,10 @@ def _convict(state: LedgerState) -> Step:
     return replace(state, members=members, current=current), events
 
 
-def _evidence_in(part: RoundState, slot: Slot) -> Evidence | None:
+def _evidence_in(round_: RoundState, slot: Slot) -> Evidence | None:
     if isinstance(statement := slot.statement, m.EvidenceTx):
         return statement.evidence
-    return equivocation(part, slot.author) if len(slot.txs) > 1 else None
+    return equivocation(round_, slot.author) if len(slot.txs) > 1 else None
 
 
 def _tally_changes(state: LedgerState) -> Step:
@@ -180,7 +180,7 @@ def _try_start_epoch(state: LedgerState) -> Step | None:
     if not current.is_quorum(current.authors("ready")):
         return None
     if current.number == 0:
-        # Round 0 keeps the genesis members, which are the validators that the engine has. A member
+        # Round 0 keeps the genesis members, whom the engine already has as validators. A member
         # convicted before now leaves when this round ends.
         state, opened = _freeze_round(state, 0, current.members, current.slots, None)
         state = replace(state, current=replace(opened, banned=current.banned))
@@ -233,7 +233,7 @@ def _try_close_reveals(state: LedgerState) -> Step | None:
 
 
 def _mix_beacon_secrets(state: LedgerState, reveals: dict[str, m.Reveal]) -> LedgerState:
-    """Derive the beacon of the round after next from the secrets that the last round bound."""
+    """Derive the beacon of the round after next from the last round's committed secrets."""
     earlier = matching_reveals(state.previous) if state.previous is not None else {}
     secrets = [
         (name, reveal.beacon_secret)
@@ -294,48 +294,50 @@ def _decide(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
         void_streak=0,
     )
     state, changes = _apply_changes(progress.count_round(state, 1))
-    found = outcomes(current, attested=True, fixed=True, records=members_before)
+    results = outcomes(current, attested=True, fixed=True, records=members_before)
     current = replace(
         current,
         accepted=accepted,
         verdict=RoundVerdict.DECIDED,
         agreed=ledger_summary(state),
         members_before=members_before,
-        proven_faulty=sum(outcome.proof == TRANSFERABLE for outcome in found),
+        proven_faulty=sum(outcome.proof == TRANSFERABLE for outcome in results),
     )
     state, more = _continue_run(replace(state, current=current), RoundPhase.ROOT)
-    return state, [ev.RoundDecided(Round(current.number), accepted, found), *changes, *more]
+    return state, [ev.RoundDecided(Round(current.number), accepted, results), *changes, *more]
 
 
 def _void_for_shortage(state: LedgerState, count: int, what: str) -> Step:
     attested = state.phase == RoundPhase.ATTEST
-    found = outcomes(state.current, attested=attested, fixed=False, records=state.members)
-    return _void(state, f"{count} {what} where {state.current.m_min} are needed", found)
+    results = outcomes(state.current, attested=attested, fixed=False, records=state.members)
+    return _void(state, f"{count} {what} where {state.current.m_min} are needed", results)
 
 
 def _void_for_abstentions(state: LedgerState, count: int) -> Step:
     """Void a round that can no longer reach ``m_min``. Members still training are not absent."""
     current = state.current
-    found = outcomes(current, attested=False, fixed=False)
+    results = outcomes(current, attested=False, fixed=False)
     reason = (
         f"{count} of {len(current.contributors)} contributors abstained,"
         f" and {current.m_min} updates are needed"
     )
-    return _void(state, reason, tuple(x for x in found if x.outcome != ContributionOutcome.ABSENT))
+    return _void(
+        state, reason, tuple(x for x in results if x.outcome != ContributionOutcome.ABSENT)
+    )
 
 
-def _void(state: LedgerState, reason: str, found: tuple[ev.MemberOutcome, ...]) -> Step:
+def _void(state: LedgerState, reason: str, results: tuple[ev.MemberOutcome, ...]) -> Step:
     """End the current round without changing the model."""
     current = replace(state.current, verdict=RoundVerdict.VOID, reason=reason)
     requeue = state.requeue + tuple(assignment for _, assignment in current.assignments)
     state = replace(state, current=current, requeue=requeue, void_streak=state.void_streak + 1)
     state, changes = _apply_changes(state)
     state, more = _continue_run(state, RoundPhase.FINISHED)
-    return state, [ev.RoundVoid(Round(current.number), reason, found), *changes, *more]
+    return state, [ev.RoundVoid(Round(current.number), reason, results), *changes, *more]
 
 
 def _revoke(state: LedgerState, revoked: RoundState) -> Step:
-    """Roll back a decided round that votes made void, and void the round that builds on it."""
+    """Roll back a decided round that was voided by vote, and void the round that builds on it."""
     authors = {item.author for item in revoked.accepted}
     state = replace(
         state.with_round(replace(revoked, accepted=(), agreed=None, members_before=())),
@@ -359,10 +361,10 @@ def _apply_changes(state: LedgerState) -> Step:
     """Apply the membership changes that passed, and end the epoch if the validators change."""
     if not progress.has_rounds_left(state):
         return state, []
-    roster, refused = membership.planned_roster(state)
+    roster, rejected = membership.planned_roster(state)
     members = next_round_members(roster.members)
     ends_epoch = bool(membership.validator_updates(state.current.members, members))
-    made = tuple(change for change in state.passed if change not in dict(refused))
+    applied = tuple(change for change in state.passed if change not in dict(rejected))
     state = replace(
         state,
         epoch=state.epoch + ends_epoch,
@@ -371,10 +373,10 @@ def _apply_changes(state: LedgerState) -> Step:
         passed=(),
         early=() if ends_epoch else state.early,  # They were signed for the old epoch.
     )
-    if members == state.current.members and not refused:
+    if members == state.current.members and not rejected:
         return state, []
     number = Round(state.current.number + 1)
-    return state, [ev.MembershipChanged(number, state.epoch, members, made, refused)]
+    return state, [ev.MembershipChanged(number, state.epoch, members, applied, rejected)]
 
 
 # --- Opening a round ------------------------------------------------------------------------------
@@ -405,12 +407,12 @@ def _freeze_round(
     number: int,
     members: tuple[RoundMember, ...],
     slots: tuple[Slot, ...],
-    two_back: RoundState | None,
+    before_last: RoundState | None,
 ) -> tuple[LedgerState, RoundState]:
     """Fix a new round's thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
     bounds = membership.feasible_bounds(state.genesis, len(names))
-    records = liveness.update_inactive(state.members, two_back, bounds.f)
+    records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)
     return state, RoundState(
@@ -437,7 +439,7 @@ def _assign(
 
 
 def _carry_over(state: LedgerState, members: tuple[RoundMember, ...]) -> tuple[Slot, ...]:
-    """Return the early statements that still mean the same in a round with these members."""
+    """Return the early statements that remain valid in a round with these members."""
     keys = {member.name: member.voting for member in state.current.members}
     unchanged = [member for member in members if keys.get(member.name) == member.voting]
     validators = {member.name for member in unchanged if member.validator}
