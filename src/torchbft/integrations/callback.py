@@ -167,6 +167,12 @@ class BaseSwarmCallback:
             self._repeated = loaders.repeat_loader(self._loader, swarm.round)
         return swarm
 
+    def _before_step(self) -> None:
+        """Undo ``Swarm.load_agreed``, which lets an epoch end with the agreed model."""
+        swarm = self._joined()
+        if swarm.over is None and not swarm.batch_index:
+            swarm.begin()
+
     def _round_batches(self) -> Iterator[Any]:
         """Yield the open round's batches. Lazy, since frameworks iterate before training starts."""
         swarm = self._joined()

@@ -108,11 +108,16 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                     kind, interval, steps, kind,
                 )  # fmt: skip
 
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Load the weights that the round starts from."""
+        self._before_step()
+
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the optimizer step. This runs before the Trainer evaluates or saves."""
         swarm = self._joined()
         if swarm.step() and swarm.batch_index:
             return
+        swarm.load_agreed()
         control.should_epoch_stop = True
         if state.global_step >= state.max_steps:
             control.should_training_stop = False  # the last round may have been void

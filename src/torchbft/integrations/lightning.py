@@ -97,6 +97,10 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         steps.ready = steps.completed = swarm.state.inner_step
         trainer.should_stop = swarm.over is not None
 
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Load the weights that the round starts from."""
+        self._before_step()
+
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, index: int
     ) -> None:
@@ -109,6 +113,7 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if not swarm.step():
             trainer.should_stop = True
         elif not swarm.batch_index:  # a void round takes an epoch of its own
+            swarm.load_agreed()
             left, loop = self.run.training.rounds - swarm.round, trainer.fit_loop
             loop.max_epochs = max(loop.max_epochs, trainer.current_epoch + 1 + left)
             if pl_module.automatic_optimization:

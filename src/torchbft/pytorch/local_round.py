@@ -182,6 +182,7 @@ class LocalRound:
         self.residual_store = ResidualStore(residual_folder, run.run_id)
         self._transcript: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
+        self._is_unshifted = False
         self._warned: set[str] = set()
         self._suspended: dict[str, Tensor] = {}
 
@@ -231,6 +232,7 @@ class LocalRound:
         if state is not self._state:  # the start state stays mapped, for its frozen tensors
             evict_tensor(self._state.parameters_D)
         self._state, self._origin, self._suspended = state, origin, {}
+        self._is_unshifted = False
         self._sync.load(origin)
 
     def _shifted(self, state: AgreedState) -> AgreedState:
@@ -252,8 +254,17 @@ class LocalRound:
         self._suspended |= {name: live[name].detach().to("cpu", copy=True) for name in changed}
         self._sync.load(self._state)
 
+    @standard_tensor_defaults()
+    def unshift(self) -> None:
+        """Like ``suspend``, but only before the first batch, where it is usually free."""
+        if self._origin is not self._state and not self.batches:
+            self._sync.load(self._state)
+            self._is_unshifted = True
+
     def unsuspend(self) -> None:
-        """Undo ``suspend``; does nothing without it."""
+        """Undo ``suspend`` or ``unshift``; does nothing without them."""
+        if self._is_unshifted:
+            self.restart()
         if self._suspended:
             live = self._state.layout.tensors_of(self.model)
             for name, values in self._suspended.items():
@@ -305,6 +316,8 @@ class LocalRound:
             payload, pending = codec.encode(update, self._residual, turn=turn)
         if self._hook is None and (fault := _sent_error(pending, update, layout)):
             self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
+            if self._origin is not self._state:  # so would a residual that made training diverge
+                self._residual = None
             return Contribution(b"", fault=fault)
         unsent_D = None if codec.lossless else pending.settled(True).values_D
         carried_D = None if self._drops_rejected else update.parameters_D

@@ -267,7 +267,17 @@ class Swarm:
         self._hooks.observer = TrainingObserver()
         self._hooks.reduce()
         self._cycle.randomness.resume()
+        self._work.unsuspend()
         return self._open()
+
+    def load_agreed(self) -> None:
+        """Between two rounds of a ``step`` loop, keep the agreed weights in the model.
+
+        Call ``begin`` before training continues, or the next step is lost. This matters only with
+        the codecs ``mask`` and ``sparseloco``, whose rounds start from slightly different weights.
+        It does nothing once a step of the round has been counted.
+        """
+        self._work.unshift()
 
     def step(self, loss: Tensor | float | None = None) -> bool:
         """Count one optimizer step. Call it after ``optimizer.step()`` and ``scheduler.step()``.
@@ -275,6 +285,10 @@ class Swarm:
         Every ``training.inner_steps``-th call exchanges updates with the other members, loads the
         agreed model, runs the ``on_round`` callbacks and opens the next round. Call it also for a
         step that a ``GradScaler`` skipped. ``Swarm`` has an example.
+
+        With the codecs ``mask`` and ``sparseloco``, a round opens with some of this member's unsent
+        progress in the model. To evaluate or save the agreed model, use ``on_round`` or
+        ``load_agreed``.
 
         Args:
             loss: The step's training loss, as for ``record``.

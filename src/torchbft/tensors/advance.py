@@ -45,7 +45,7 @@ from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_orde
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import evict_tensor
+from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 from torchbft.tensors.update_rows import UpdateRows, buffer_rows
 from torchbft.tensors.workspace import pooled_empty
@@ -203,22 +203,28 @@ def _step_part(
     outer: OuterOptimizer,
 ) -> tuple[Tensor, Tensor, RuleState, AggregationInfo]:
     """Aggregate and step at some positions. Return parameters, momentum, rule state and info."""
-
-    def take(values_D: Tensor) -> Tensor:
-        return values_D.index_select(0, positions_P)
-
-    def put(old_D: Tensor, values_P: Tensor) -> Tensor:
-        new_D = pooled_empty(len(old_D), old_D).copy_(old_D)
-        evict_tensor(old_D)
-        new_D.numpy()[positions_P.numpy()] = values_P.numpy()
-        return new_D
-
-    history = {key: take(values_D) for key, values_D in state.rule_state.items()}
+    history = {key: values_D[positions_P] for key, values_D in state.rule_state.items()}
     gradient_P, history, info = rule.aggregate(rows_NP, f, history, mode="deterministic")
-    old = state.parameters_D, state.outer_momentum_D
-    parameters_D, momentum_D = map(put, old, outer.step(take(old[0]), take(old[1]), gradient_P))
-    rule_state = {key: put(state.rule_state[key], values_P) for key, values_P in history.items()}
+    rule_state = {key: _copy(state.rule_state[key]) for key in history}
+    for key, values_P in history.items():
+        rule_state[key][positions_P] = values_P
+    parameters_D, momentum_D = _copy(state.parameters_D), _copy(state.outer_momentum_D)
+    size = len(positions_P)
+    for span in spans(size, STEP_VALUES if type(outer) is OuterSGD else max(size, 1)):
+        at = positions_P[span]
+        parameters_D[at], momentum_D[at] = outer.step(
+            parameters_D[at], momentum_D[at], gradient_P[span]
+        )
     return parameters_D, momentum_D, rule_state, info
+
+
+def _copy(values_D: Tensor) -> Tensor:
+    """Copy a vector block by block, so that a mapped one is never resident as a whole."""
+    copy_D = pooled_empty(len(values_D), values_D)
+    for span in spans(len(values_D), STREAMED_VALUES):
+        copy_D[span] = values_D[span]
+        evict_tensor(values_D[span])
+    return copy_D
 
 
 def _select_moving(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from torchbft.bench.baselines import simulate
 from torchbft.cli import demo
 from torchbft.cli.finetuning import (
     LORA_DEFAULTS,
@@ -18,6 +19,7 @@ from torchbft.cli.finetuning import (
 )
 from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.primitives.telemetry import RoundEnded
+from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks.lora import CONTEXT, DEFAULT_TEXT, LoraFineTuning
 from torchbft.report.run_view import PeerView, RunView
@@ -41,6 +43,16 @@ def test_training_lowers_the_held_out_loss_and_moves_only_the_adapter(save_model
     assert evaluate(task, model)[0] < before
     moved = {name for name, weight in model.state_dict().items() if not weight.equal(start[name])}
     assert moved == {name for name in start if "lora_" in name}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", ["mask", "sparseloco"])
+def test_a_compressed_run_trains_and_stores_only_the_adapter(task, codec):
+    training = {"rounds": 8, "inner_steps": 2, "batch_size": 4}
+    run = local_run(2, aggregation={"codec": codec}, training=training)
+    result = simulate(task, run, evaluate_every=0)
+    assert result.losses[-1] < evaluate(task, task.build_model())[0]
+    assert all("lora_" in name for name in result.state.layout.slices)
 
 
 def test_models_share_the_base_weights_but_not_the_adapter(task):

@@ -12,6 +12,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, load_run
 from torchbft.pytorch.task import load_task, start_state
 from torchbft.storage import keystore
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.compression.presets import PRESETS
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]
@@ -205,6 +207,18 @@ def test_init_rejects_an_unknown_rule_or_codec(torchbft: Torchbft, tmp_path: Pat
     assert torchbft("init", tmp_path / "run.toml", "--name", "a", *options).code == 0
     aggregation = load_run(tmp_path / "run.toml").aggregation
     assert (aggregation.rule, aggregation.codec) == ("nnm+median", "int8")
+
+
+@pytest.mark.parametrize("codec", PRESETS)
+def test_init_spells_a_compressed_codec_out_and_sets_the_outer_optimizer(
+    torchbft: Torchbft, tmp_path: Path, codec: str
+) -> None:
+    file = tmp_path / "run.toml"
+    assert torchbft("init", file, "--name", "a", "--private", "--codec", codec).code == 0
+    run = load_run(file)
+    assert (run.aggregation.codec, run.outer) == (get_codec(codec).name, PRESETS[codec])
+    file.write_text(file.read_text().replace(run.aggregation.codec, codec))
+    torchbft("admit", file).assert_error("codec-not-spelled-out", run.aggregation.codec)
 
 
 def test_two_members_with_the_same_address_are_rejected(torchbft: Torchbft, tmp_path: Path) -> None:

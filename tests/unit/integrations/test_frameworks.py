@@ -8,8 +8,11 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import lightning
 import pytest
 import torch
+import transformers
+from msgspec.structs import replace
 
 from checks import raises
 from framework_members import (
@@ -18,7 +21,10 @@ from framework_members import (
     ROUNDS,
     STEPS,
     Member,
+    Module,
     Stream,
+    hf_trainer,
+    lightning_trainer,
     make_run,
     plain,
     tiny_gpt2,
@@ -28,7 +34,9 @@ from framework_members import (
 )
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.runspec import Aggregation
 from torchbft.pytorch.solo import SoloNode
+from torchbft.tensors.compression.presets import with_codec_preset
 
 Train = Callable[[Member], Member]
 callbacks = pytest.mark.parametrize("train", [with_trainer, with_lightning])
@@ -64,6 +72,27 @@ def test_a_framework_reaches_the_plain_loops_model(
     expected, losses = ([row["train_loss"] for row in each] for each in metrics)
     assert losses == pytest.approx(expected)
     assert not [record for record in caplog.records if record.name.startswith("torchbft")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_with_a_mask_an_epoch_ends_with_the_agreed_model(framework: str) -> None:
+    run = with_codec_preset(replace(make_run(), aggregation=Aggregation(codec="mask")))
+    member, ends = Member(run), []
+
+    def record(*_: Any, **__: Any) -> None:
+        ends.append(member.holds_agreed_model())
+
+    if framework == "trainer":
+        watch = type("Watch", (transformers.TrainerCallback,), {"on_epoch_end": record})
+        hf_trainer(member, others=[watch()]).train()
+    else:
+        watch = type("Watch", (lightning.Callback,), {"on_train_epoch_end": record})
+        lightning_trainer(member, others=[watch()]).fit(Module(member))
+    assert ends == [True] * ROUNDS
+    # A framework rounds differently, which can flip the sign that is sent for a value near zero.
+    is_same = member.weights().isclose(plain(Member(run)).weights(), atol=1e-5)
+    assert is_same.float().mean() > 0.99
 
 
 def test_the_comparison_notices_other_samples() -> None:

@@ -205,3 +205,29 @@ def test_a_residual_outlasts_a_round_without_gradients_but_not_freezing(points):
     update = member.work.codec.decode(member.work.finish().payload, member.state.layout)
     assert "3.weight" not in update.layout.slices
     assert update.parameters_D[update.layout.slices["0.weight"]].any()
+
+
+def test_a_residual_that_makes_training_diverge_is_dropped(points, tmp_path):
+    member = Member(run_of(MASK), points, tmp_path)
+    member.begin(0)
+    for layer in (1, 3):
+        member.model[layer].weight.data.copy_(1e30 * torch.randn_like(member.model[layer].weight))
+    member.work.finish()
+    member.work.settle(RoundOutcome(0, True, False, "", member.state))  # accepted with weight 0
+    assert member.train(1).fault
+    member.work.settle(member.decide(1, b"", accepted=False))
+    member.restart()
+    assert not member.train(2).fault
+
+
+@pytest.mark.parametrize("contribution", ["pseudo_gradient", "gradient"])
+@pytest.mark.parametrize("codec", [MASK, TOP_K])
+def test_a_model_with_batch_norm_learns(codec, contribution, points):
+    member = Member(run_of(codec, contribution=contribution), points, None)
+    x, y = points.tensors
+    before = functional.cross_entropy(member.model.eval()(x), y)
+    member.model.train()
+    for number in range(30):
+        member.work.settle(member.decide(number % 6, member.train(number % 6).payload))
+    assert functional.cross_entropy(member.model.eval()(x), y) < before / 2
+    assert member.model[1].num_batches_tracked == 30

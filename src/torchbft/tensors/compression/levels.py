@@ -172,4 +172,5 @@ def _fit(values_B: Array, edges_E: Array, outer_quarters: int | None, outer_B: A
         products_G += 2 * np.add.reduceat(steps_B, starts_G, dtype=np.int32)
         squares_G = counts_G + 8 * np.add.reduceat(outer_B, starts_G, dtype=np.int16)
     scales_G = (products_G / squares_G / factors_G).astype(np.float32)
-    return np.minimum((scales_G.view(np.uint32) + 0x8000) >> 16, _LARGEST_SCALE)
+    codes_G: Array = np.minimum((scales_G.view(np.uint32) + 0x8000) >> 16, _LARGEST_SCALE)
+    return codes_G

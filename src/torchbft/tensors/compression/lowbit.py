@@ -78,7 +78,7 @@ class LowBitCodec(BaseCodec):
         Raises:
             PreconditionError: A key is unknown or repeated, or a value is invalid.
         """
-        types = {field.name: type(field.default) for field in fields(cls)}
+        types: dict[str, Any] = {field.name: type(field.default) for field in fields(cls)}
         given: dict[str, Any] = {}
         for pair in name.partition(":")[2].split(",") if ":" in name else ():
             key, _, text = pair.partition("=")

@@ -102,7 +102,7 @@ class MaskCodec(LowBitCodec):
             indices_S = kernels.stripe_indices(stream, offsets, self.parts)
         else:
             offsets_S = np.frombuffer(stream.translate(offsets), np.uint8)
-            indices_S = np.arange(stripes + 1) * self.parts + offsets_S
+            indices_S = np.add(np.arange(stripes + 1) * self.parts, offsets_S)
         return indices_S[: stripes + (part < rest)]
 
     def section_bytes(self, layout: StateLayout, part: int) -> int:

@@ -126,7 +126,7 @@ def top_k(values_RC: Array, k: int) -> Array:
     magnitudes_RC = workspace("top-k", rows, width, dtype=np.int32)
     np.bitwise_and(values_RC.view(np.int32), 0x7FFFFFFF, out=magnitudes_RC)
     folds = max(width // (4 * k), 1)
-    folded = torch.from_numpy(magnitudes_RC)[:, : width - width % folds].unflatten(1, (folds, -1))
+    folded = torch.from_numpy(magnitudes_RC)[:, : width - width % folds].view(rows, folds, -1)
     bounds_R = np.sort(folded.amax(dim=1).numpy(), axis=1)[:, -k]
     found = np.flatnonzero(magnitudes_RC >= np.maximum(bounds_R, SMALLEST_MAGNITUDE)[:, None])
     if not len(found):
@@ -181,7 +181,7 @@ class SparseLoCoReader(LowBitReader):
             )
         dense = map(np.arange, (ends - sizes)[is_dense], ends[is_dense])
         self._positions_M = np.sort(np.concatenate([selected_K, *dense]), kind="stable")
-        return np.where(is_dense, sizes, counts).tolist()  # type: ignore[no-any-return]
+        return [*map(int, np.where(is_dense, sizes, counts))]
 
     def positions(self) -> Array:
         """Return the selected positions, and all positions of the dense tensors."""
