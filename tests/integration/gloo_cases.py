@@ -30,6 +30,8 @@ RANKS = 4
 DTYPES = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"]
 DTYPES += ["int64", "int32", "int8", "uint8", "bool"]
 OPS = ["SUM", "AVG", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR"]
+CASE_SECONDS = 180
+"""A case that takes longer hangs. Its stack is printed."""
 CASES = {}
 rank = int(os.environ.get("RANK", "0"))
 
@@ -433,6 +435,7 @@ def run_cases(backend, directory, names):
     dist.init_process_group(backend, store, timedelta(seconds=60), RANKS, rank)
     results = {}
     for name in names:
+        faulthandler.dump_traceback_later(CASE_SECONDS, exit=True)
         getattr(dist.group.WORLD, "_warned", set()).clear()
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")

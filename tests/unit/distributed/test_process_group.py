@@ -220,6 +220,30 @@ def test_the_padding_of_an_object_is_not_sent(each: Each) -> None:
     assert not any(padding.any() for padding in each(act))
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_ddp_gradients_are_robust_and_a_sum_in_a_hook_is_exact(
+    monkeypatch: pytest.MonkeyPatch, is_wrapped: bool
+) -> None:
+    modes, call, allreduce = [], ProcessGroupBFT.call, ProcessGroupBFT.allreduce
+
+    def record(group: ProcessGroupBFT, spec: CallSpec, *more: Any, **named: Any) -> Any:
+        modes.extend([spec.mode] if spec.op == "sum" else [])
+        return call(group, spec, *more, **named)
+
+    monkeypatch.setattr(ProcessGroupBFT, "call", record)
+    if is_wrapped:
+        monkeypatch.setattr(ProcessGroupBFT, "allreduce", lambda *given: allreduce(*given))
+    dist.init_process_group("torchbft", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+        loss = model(torch.ones(2))
+        loss.register_hook(dist.all_reduce)
+        loss.backward()
+    finally:
+        dist.destroy_process_group()
+    assert modes == ["unfiltered", "strict"]
+
+
 def test_a_subgroup_inherits_keys_and_trust_but_not_the_mode() -> None:
     key = SigningKey.derive(bytes(32), "0")
     options = GroupOptions("commitment", key=key, publics=[key.public], trusted_globals=[Fraction])
