@@ -82,6 +82,8 @@ class _Lease:
         self._block, self.__array_interface__ = block, block.__array_interface__
 
     def __del__(self) -> None:
+        if _free is None:  # the interpreter is exiting, and has cleared this module
+            return  # type: ignore[unreachable, unused-ignore]
         _free[id(self._block)] = self._block
         while sum(map(len, list(_free.values()))) > MAX_POOLED_BYTES:
             _free.pop(next(iter(list(_free))), None)

@@ -27,7 +27,7 @@ from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout, TensorSpec
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import Update
-from torchbft.tensors.workspace import lazy_zeros, pooled_bytes, pooled_empty
+from torchbft.tensors.workspace import lazy_zeros, pooled_bytes
 
 BLOCK_VALUES = 1 << 18
 """Values added and searched at a time, so that they are read from memory only once."""
@@ -148,27 +148,27 @@ class LowBitCodec(BaseCodec):
                 code="invalid-update",
                 hint="pass layout=state.layout to Update",
             )
-        total_D = pooled_empty(len(update_D), update_D)
+        total_D = pooled_bytes(4 * len(update_D)).view(np.float32)
         positions_M, values_M, counts, is_finite = self._gather(
-            before_D, update_D, total_D, layout, turn
+            _float32s(before_D), _float32s(update_D), total_D, layout, turn
         )
         cut = self.outer_quarters if self.bits > 1 else None
         levels = quantise(values_M, group_edges(counts), cut)
         if not is_finite:
             levels.codes_G[:] = NAN_SCALE
-        scales_G, unsent_D = levels.scales(), total_D.numpy()
+        scales_G = levels.scales()
         for span in spans(levels.count, BLOCK_VALUES // 4):
             sent_B = levels.values(scales_G, span)
-            unsent_D[positions_M[span]] = values_M[span] - sent_B
+            total_D[positions_M[span]] = values_M[span] - sent_B
             values_M[span] = sent_B
         section = self._section(positions_M, levels, layout, turn)
         head = wire.encode_head(self.header_fields, len(section), update)
         buffers = map(tensor_view, (update.float_buffers_B, update.int_buffers_I))
-        pending = PendingRemainder(before_D, update_D, torch.from_numpy(values_M), total_D)
+        pending = PendingRemainder(before_D, update_D, *map(torch.from_numpy, (values_M, total_D)))
         return b"".join((head, section, *buffers)), pending
 
     def _gather(
-        self, before_D: Tensor, update_D: Tensor, total_D: Tensor, layout: StateLayout, turn: int
+        self, before_D: Array, update_D: Array, total_D: Array, layout: StateLayout, turn: int
     ) -> tuple[Array, Array, list[int], bool]:
         """Compute ``total_D``, and return what to send of it.
 
@@ -185,21 +185,25 @@ class LowBitCodec(BaseCodec):
                 at = slice(place.start + span.start, place.start + span.stop)
                 total_B = total_D[at]
                 if not decayed_sum(before_D[at], self.decay, update_D[at], total_B):
-                    total_B, is_finite = torch.ones_like(total_B), False
-                found = self._select(total_B.numpy(), spec, span, turn)
+                    total_B, is_finite = np.ones_like(total_B), False
+                found = self._select(total_B, spec, span, turn)
                 sent = slice(end, end := end + len(found))
-                total_B.numpy().take(found, out=values_M[sent], mode="clip")  # "raise" buffers
+                total_B.take(found, out=values_M[sent], mode="clip")  # "raise" buffers
                 np.add(found, at.start, out=positions_M[sent])
             counts.append(end - first)
         return positions_M[:end], values_M[:end], counts, is_finite
 
 
-def decayed_sum(before_B: Tensor, decay: float, update_B: Tensor, out_B: Tensor) -> bool:
+def _float32s(values_D: Tensor) -> Array:
+    return np.require(values_D.numpy(), np.float32, "CAW")  # what the kernels need
+
+
+def decayed_sum(before_B: Array, decay: float, update_B: Array, out_B: Array) -> bool:
     """Write decay × before + update, in two float32 operations. Return whether it is finite."""
-    kernels, vectors = active(), (before_B, update_B, out_B)
-    if kernels is not None and all(x.is_contiguous() and x.dtype == torch.float32 for x in vectors):
-        return kernels.decayed_sum(before_B.numpy(), decay, update_B.numpy(), out_B.numpy())
-    return all_finite(torch.mul(before_B, decay, out=out_B).add_(update_B))
+    if (kernels := active()) is not None:
+        return kernels.decayed_sum(before_B, decay, update_B, out_B)
+    before, update, out = map(torch.from_numpy, (before_B, update_B, out_B))
+    return all_finite(torch.mul(before, decay, out=out).add_(update))
 
 
 def parameter_sizes(layout: StateLayout) -> list[int]:

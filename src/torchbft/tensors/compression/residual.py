@@ -67,11 +67,11 @@ class PendingResidual:
                 the work does not count twice.
         """
         if accepted:
-            return _finite(self._unsent())
+            return self._accepted()
         return _finite(self.before_D) if again else Residual(self.before_D).rejected(self.update_D)
 
-    def _unsent(self) -> Tensor:
-        return (self.before_D + self.update_D).sub_(self.sent_D)
+    def _accepted(self) -> Residual:
+        return _finite((self.before_D + self.update_D).sub_(self.sent_D))
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,8 +84,9 @@ class PendingRemainder(PendingResidual):
 
     unsent_D: Tensor
 
-    def _unsent(self) -> Tensor:
-        return self.unsent_D
+    def _accepted(self) -> Residual:
+        is_finite = all_finite(self.sent_D)  # NaN or Inf anywhere makes every sent value NaN
+        return Residual(self.unsent_D if is_finite else torch.zeros_like(self.unsent_D))
 
 
 def _finite(values_D: Tensor) -> Residual:

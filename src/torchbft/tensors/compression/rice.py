@@ -37,8 +37,9 @@ def encode(positions_K: Array, universe: int) -> bytes:
     shift, gaps_K = _shift(count, universe), np.diff(positions_K, prepend=-1) - 1
     ends_K = np.cumsum((gaps_K >> shift) + 1)
     bits_S = np.zeros(shift * count + int(ends_K[-1]), np.uint8)
+    narrow_K = gaps_K.astype(np.min_scalar_type((1 << shift) - 1))  # keeps the low bits
     for bit in range(shift):
-        bits_S[bit * count : (bit + 1) * count] = (gaps_K >> bit) & 1
+        bits_S[bit * count : (bit + 1) * count] = (narrow_K >> bit) & 1
     bits_S[ends_K + (shift * count - 1)] = 1
     return np.packbits(bits_S, bitorder="little").tobytes()
 
