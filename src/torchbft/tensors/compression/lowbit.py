@@ -195,7 +195,7 @@ class LowBitCodec(BaseCodec):
 
 
 def _float32s(values_D: Tensor) -> Array:
-    return np.require(values_D.numpy(), np.float32, "CAW")  # what the kernels need
+    return np.require(values_D.numpy(), np.float32, ("C", "A", "W"))  # what the kernels need
 
 
 def decayed_sum(before_B: Array, decay: float, update_B: Array, out_B: Array) -> bool:
