@@ -42,8 +42,9 @@ API = {
         "torchbft.tensors.compression": "get_codec",
     },
     "Collective calls": {
-        "torchbft": "all_reduce",
-        "torchbft.distributed.process_group": "GroupOptions Result",
+        "torchbft": "all_reduce robust_hook",
+        "torchbft.distributed.process_group": "GroupOptions Result UnprotectedSumWarning"
+        " DroppedGradientWarning",
     },
     "Inference": {"torchbft": "parallelize vote vote_among_ranks"},
     "Stored runs": {
