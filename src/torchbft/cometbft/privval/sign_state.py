@@ -37,10 +37,7 @@ FILE_BYTES = SLOTS * COPIES * SLOT_BYTES
 HEADER_BYTES = 4 + DIGEST_BYTES
 MAX_SIGNED_BYTES = 512
 """Limit on the signed message. A proposal with all fields set is 220 bytes."""
-_LOST_HINT = (
-    "this key could double-sign; ask the members to rotate it, or restore this file from a copy"
-    " that you are certain is the newest"
-)
+_LOST_HINT = "this key could double-sign, also with a restored backup; ask the members to rotate it"
 
 
 def state_path(home: Path, public: bytes) -> Path:

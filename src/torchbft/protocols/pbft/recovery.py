@@ -19,7 +19,7 @@ VotesByHeight = dict[Height, list[tuple[m.VoteRecord, bytes]]]
 
 def vote_log_halt(problem: str, *, code: str) -> HaltError:
     """Build the error for a vote log that cannot rule out double signing."""
-    hint = "restore the latest vote log, or have the members rotate this voting key"
+    hint = "have the members rotate this voting key; a log restored from a backup could double-sign"
     return HaltError(f"the vote log {problem}", where="votes", hint=hint, code=code)
 
 
