@@ -7,8 +7,12 @@ TOOLS := .tools
 LIBRARIES ?= $(TOOLS)/libraries
 KERNELS := $(wildcard src/torchbft/tensors/kernels/*.[ch])
 COMETBFT_VERSION := v0.40.0
+# Generated code runs on no protobuf older than its compiler's, so this is the lower bound's.
+PROTOC := grpcio-tools==1.63.0
+OLDEST := $(TOOLS)/oldest
+EXTRAS := $(addprefix --extra=,accelerate bench docs huggingface lightning lora tensorboard)
 
-.PHONY: demo test test-slow lint docs bench libraries minilm attacks cometbft proto clean
+.PHONY: demo test test-slow test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft proto clean
 
 demo: $(READY) ## seven processes, two of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force
@@ -18,6 +22,17 @@ test: $(READY) ## the quick tests; they need no network, Go or root
 
 test-slow: $(READY) cometbft ## all other tests: CometBFT, pretrained models, long sweeps
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow
+
+test-oldest: $(OLDEST)/.ready ## a wheel, with the oldest supported version of every dependency
+	rm -rf $(OLDEST)/dist
+	$(BIN)/uv build --quiet --python $(BIN)/python --out-dir $(OLDEST)/dist
+	$(BIN)/uv pip install --quiet --python $(OLDEST)/bin/python --no-deps --reinstall $(OLDEST)/dist/*.whl
+	$(OLDEST)/bin/python -m pytest tests/oldest/check_environment.py @tests/oldest/selection.txt
+
+oldest-pins: $(READY) ## regenerate tests/oldest/pins.txt after changing a lower bound
+	rm -f tests/oldest/pins.txt
+	$(BIN)/uv pip compile --quiet --python $(BIN)/python --resolution lowest-direct --no-header \
+		--no-annotate $(EXTRAS) pyproject.toml tests/oldest/tools.in -o tests/oldest/pins.txt
 
 docs: $(READY) ## regenerate the reference pages and build the site in build/site
 	$(BIN)/python docs/tools/generate_reference.py
@@ -47,7 +62,8 @@ attacks: $(READY) ## every attack, seeds 0 to 4 (long)
 	$(BIN)/python benchmarks/attacks.py --seeds 0-4 --json
 
 proto: $(READY) ## regenerate the Python code of CometBFT's messages
-	$(BIN)/python -m grpc_tools.protoc -I src --python_out=src --pyi_out=src \
+	$(BIN)/uv run --quiet --no-project --isolated --python $(PYTHON) --with $(PROTOC) --with 'setuptools<80' \
+		python -m grpc_tools.protoc -I src --python_out=src --pyi_out=src \
 		src/torchbft/cometbft/proto/*.proto
 
 cometbft: ## build the pinned CometBFT into .tools (needs Go)
@@ -58,6 +74,11 @@ $(READY): pyproject.toml constraints.txt $(KERNELS)
 	test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv==$$(sed -n 's/^uv==//p' constraints.txt)
 	UV_COMPILE_BYTECODE_TIMEOUT=600 $(BIN)/uv pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	touch $(READY)
+
+$(OLDEST)/.ready: tests/oldest/pins.txt | $(READY)
+	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(OLDEST)
+	$(BIN)/uv pip sync --quiet --python $(OLDEST)/bin/python tests/oldest/pins.txt
+	touch $@
 
 clean:
 	rm -rf $(VENV) $(TOOLS) runs build dist

@@ -41,6 +41,7 @@ nav:
       - reference/attacks.md
       - reference/peer-directory.md
       - reference/trace-and-metrics.md
+      - reference/platforms.md
       - reference/glossary.md
   - Protocol:
       - protocol/threat-model.md

@@ -111,7 +111,7 @@ def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, nam
 
 @pytest.mark.parametrize("name", ["demo", "up", "init"])
 def test_help_lists_the_values_that_an_option_takes(torchbft: Torchbft, name: str) -> None:
-    text = "".join(torchbft(name, "--help").out.split())
+    text = "".join(torchbft(name, "--help").out.split()).replace("TEXT", "<str>")  # older typer
     self_contained = [rule for rule in aggregation.known() if not aggregation.describe(rule).inputs]
     assert sorted(self_contained) == sorted((*RULES, *STAGES))
     values: dict[str, Sequence[str]] = {"--rule": self_contained, "--codec": CODEC_NAMES}

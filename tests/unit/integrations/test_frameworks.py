@@ -193,10 +193,10 @@ def test_another_batch_size_is_replaced_by_the_runs(
 @pytest.mark.slow
 @callbacks
 def test_smaller_batches_with_more_accumulation_are_kept(train: Train) -> None:
-    member = Member(model=tiny_gpt2(dropout=0), batch_size=BATCH // 2, accumulate=2)
+    member = Member(model=tiny_gpt2(dropout=0.0), batch_size=BATCH // 2, accumulate=2)
     sizes: list[int] = []
     member.model.lm_head.register_forward_hook(lambda _, __, out: sizes.append(len(out)))
-    assert_same_training(train(member), plain(Member(model=tiny_gpt2(dropout=0))))
+    assert_same_training(train(member), plain(Member(model=tiny_gpt2(dropout=0.0))))
     assert sizes == [BATCH // 2] * 2 * STEPS * ROUNDS
 
 

@@ -52,8 +52,8 @@ def test_a_datasets_table_with_unused_columns_trains(streaming: bool) -> None:
     table = datasets.Dataset.from_dict(columns)
     run = make_run(private=streaming)
     data = table.to_iterable_dataset() if streaming else table
-    member = with_trainer(Member(run, model=tiny_gpt2(dropout=0), data=data))
-    reference = plain(Member(run, model=tiny_gpt2(dropout=0)))
+    member = with_trainer(Member(run, model=tiny_gpt2(dropout=0.0), data=data))
+    reference = plain(Member(run, model=tiny_gpt2(dropout=0.0)))
     torch.testing.assert_close(member.weights(), reference.weights())
 
 

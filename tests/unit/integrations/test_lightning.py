@@ -114,7 +114,7 @@ def test_several_private_loaders_are_combined_as_usual() -> None:
         def training_step(self, batch: Any) -> torch.Tensor:
             return super().training_step(batch["text"])
 
-    member, reference = (Member(make_run(private=True), tiny_gpt2(dropout=0)) for _ in "ab")
+    member, reference = (Member(make_run(private=True), tiny_gpt2(dropout=0.0)) for _ in "ab")
     lightning_trainer(member).fit(Paired(member))
     assert torch.equal(member.weights(), plain(reference).weights())
 
