@@ -43,6 +43,6 @@ class Focus(VectorAttack):
         target_D[::STRIDE] = signs_T.to(target_D.device)
         honest_ND = view.honest_ND if self.knowledge is Knowledge.OMNISCIENT else None
         rows_ND = view.own_D[None] if honest_ND is None else honest_ND
-        norm = rows_ND.double().norm(dim=1).median()
+        norm = float(rows_ND.double().norm(dim=1).median())
         direction_D = normalized(normalized(mean_D) + self.strength * normalized(target_D))
         return (norm * direction_D).float()
