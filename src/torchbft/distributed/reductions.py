@@ -36,8 +36,8 @@ _OPS = {
 }
 _EXACT_SUM = (
     "torchbft: this float sum is exact, as on gloo, and therefore unprotected: one Byzantine rank"
-    " can choose its result. To average gradients robustly, use DistributedDataParallel,"
-    ' torchbft.all_reduce, or pg_options=GroupOptions(mode="strict")'
+    " can choose its result. A metric or a flag needs no change. To average gradients robustly,"
+    ' use DistributedDataParallel, torchbft.all_reduce, or pg_options=GroupOptions(mode="strict")'
 )
 _JOIN = (
     "torchbft: DDP.join() is unprotected: gradients are summed exactly once a rank has run out of"

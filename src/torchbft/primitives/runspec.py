@@ -506,7 +506,10 @@ def parse_run(text: str, *, where: str = "run file") -> RunSpec:
     try:
         run = decode_toml(text, RunSpec)
     except DecodeError as error:
-        hint = error.hint or "compare it with a new file: torchbft init other.toml --name NAME"
+        hint = "create one with: openssl rand -hex 32" if error.what.startswith("seed:") else ""
+        hint = (
+            hint or error.hint or "compare it with a new file: torchbft init other.toml --name NAME"
+        )
         raise ConfigError(str(error), where=where, hint=hint, code="run-file-invalid") from None
     run.check()
     return _with_signed_title(run)

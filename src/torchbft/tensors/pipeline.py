@@ -77,8 +77,9 @@ def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
 
 def _config_error(run: RunSpec, error: PreconditionError, hint: str) -> ConfigError:
     f = run.contributor_faults.f
+    sizes = f" (a round may have as few as {run.m_min} updates, with f={f})"
     return ConfigError(
-        f"{error.what} (a round may have as few as {run.m_min} updates, with f={f})",
+        error.what + (sizes if error.code == "rule-precondition" else ""),
         where=f"run file {run.name!r}, [aggregation]",
         code=error.code,
         hint=hint,
