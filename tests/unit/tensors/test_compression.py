@@ -335,8 +335,8 @@ def test_the_guides_example_runs() -> None:
 
 def test_the_guides_payload_sizes_match_the_codecs() -> None:
     rows = re.findall(r"^\| `(\S+)` \| ([\d.]+) \|", GUIDE.read_text(), re.MULTILINE)
-    assert len(rows) == 5
+    assert len(rows) == 6
     size = 1 << 24
-    for name, per_parameter in rows:
-        expected = get_codec(name).payload_bytes(layout_of(size)) / size
-        assert float(per_parameter) == pytest.approx(expected, abs=5e-4), name
+    for name, bits in rows:
+        expected = 8 * get_codec(name).payload_bytes(layout_of(size)) / size
+        assert float(bits) == round(expected, 2), name

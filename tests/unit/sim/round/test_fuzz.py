@@ -66,7 +66,7 @@ def test_a_run_with_abstentions_and_a_pause_stops_by_vote(
         pause=15.0,
         stop_share=1.0,
     )
-    monkeypatch.setattr(RoundScenario, "drawn", classmethod(lambda cls, *_: drawn))
+    monkeypatch.setattr(RoundScenario, "draw", classmethod(lambda cls, *_: drawn))
     result = run(0, 4, 1)
     assert (result.safety_violations, result.liveness_failures) == ([], [])
     assert result.stopped
@@ -175,6 +175,6 @@ def test_a_mutant_is_reported(
         train_seconds=0.1,
         train_spread=0.5,
     )
-    monkeypatch.setattr(RoundScenario, "drawn", classmethod(lambda cls, *drawn: harsh))
+    monkeypatch.setattr(RoundScenario, "draw", classmethod(lambda cls, *drawn: harsh))
     monkeypatch.setattr(fuzz._RoundFuzzer, "liveness_phase", lambda self: [])
     assert any(symptom in violations([seed]) for seed in range(8))
