@@ -39,6 +39,7 @@ RENAMED = {
     "torchbft.pytorch.task": {"rehearse": "dry_run", "seeded": "derive_seed"},
     "torchbft.tensors.aggregation.rule": {
         "Stage.need": "Stage.require",
+        "Stage.returned": "Stage.check_result",
     },
     "torchbft.tensors.exact": {"Apart": "RowList", "singles": "float32_blocks"},
     "torchbft.tensors.update": {"check": "update_error"},

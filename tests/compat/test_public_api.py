@@ -10,10 +10,13 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 import typer.main
 
-from torchbft import _aliases
+from checks import raises
+from torchbft import _aliases, robust
 from torchbft.cli.main import build
+from torchbft.primitives.errors import PreconditionError
 
 RELEASES = sorted((Path(__file__).parent / "data").glob("surface-*.json"))
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
@@ -88,3 +91,10 @@ def test_a_star_import_includes_released_names():
     names = {}
     exec("from torchbft.attacks import *", names)
     assert names["Leaves"] is names["EvidenceKind"]
+
+
+def test_released_helpers_of_rules_keep_their_names():
+    rule, result = robust.get("median"), torch.ones(2)
+    assert rule.returned(result, (2,), "a vector") is result
+    with raises(PreconditionError, "rule-precondition"):
+        rule.need(False, "n > 2f", n=2, f=1)

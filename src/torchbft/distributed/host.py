@@ -77,6 +77,11 @@ class CallResult:
     rows: Mapping[PeerId, Tensor] = field(default_factory=dict)
     reveals: Mapping[PeerId, bytes] = field(default_factory=dict)
 
+    @property
+    def openings(self) -> Mapping[PeerId, bytes]:
+        """The released name of ``reveals``."""
+        return self.reveals
+
 
 class CollectiveHost:
     """Executes collective calls for one member. Create and use it on a running event loop.

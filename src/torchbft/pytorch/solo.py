@@ -120,6 +120,7 @@ class LocalSwarm:
     Attributes:
         peers: The members' names.
         payloads: The submitted updates, by (round, member).
+        roots: The ``trace_root`` and ``local_root`` that came with each of them.
         reports: (round, member, loss, accuracy, training loss) for each evaluation.
         changed: Guards all state. Hold it while calling any method but ``link``.
     """
@@ -136,6 +137,7 @@ class LocalSwarm:
         self.run, self.peers = run, tuple(PeerId(m.name) for m in run.contributors)
         self.reports: list[tuple[int, PeerId, float, float | None, float | None]] = []
         self.payloads: dict[tuple[int, PeerId], bytes] = {}
+        self.roots: dict[tuple[int, PeerId], tuple[bytes, bytes]] = {}
         self.changed = threading.Condition()
         self.active = set(self.peers)
         self.abstentions: dict[tuple[int, PeerId], str] = {}
@@ -343,6 +345,7 @@ class LocalNode:
         """See ``NodeLink.submit``."""
         with self._swarm.changed:
             self._swarm.payloads[round, self.peer] = bytes(payload)
+            self._swarm.roots[round, self.peer] = (trace_root, local_root)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """See ``NodeLink.outcome``."""

@@ -207,8 +207,8 @@ class Stage(ABC):
 
     def check_result(
         self, result: Any, shape: tuple[int, ...], wanted: str, *, finite: bool = True
-    ) -> None:
-        """Raise ``MisuseError`` unless what a subclass computed has this shape and is finite.
+    ) -> Any:
+        """Return what a subclass computed. Raises ``MisuseError`` for a wrong shape, NaN or Inf.
 
         Finiteness is checked only for user-defined classes; tests cover the built-in ones.
         """
@@ -217,7 +217,7 @@ class Stage(ABC):
         elif finite and self._by_user and not (abs(result) < math.inf).all():  # array or tensor
             what, hint = "NaN or Inf", "look for a division by zero, such as when updates are equal"
         else:
-            return
+            return result
         raise MisuseError(
             f"{type(self).__name__} returned {what}", code="invalid-rule-result", hint=hint
         )
