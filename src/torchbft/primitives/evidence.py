@@ -55,9 +55,6 @@ PROVABLE_FAULTS = BANNING_FAULTS | {
 }
 """Faults for which a peer is *named*. Any other fault only makes it *suspected*."""
 
-MAX_EVIDENCE_BYTES = 16 * 1024
-"""Enough for two statements of 4 KiB and their context."""
-
 
 class Evidence(Wire, frozen=True):
     """Signed statements that prove a member's fault. The protocol that created them checks them."""
