@@ -11,6 +11,7 @@ from typing import Protocol
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop, EffectMachine
 from torchbft.net.payloads.plane import DataPlane
+from torchbft.node.jobs import JobQueue
 from torchbft.node.model_store import ModelStore
 from torchbft.node.telemetry.events import NodeNotice
 from torchbft.primitives.ids import PeerId
@@ -44,6 +45,7 @@ class NodeContext:
         effects: Delivers inputs to ``machine`` and runs work on the worker thread.
         emit: Publishes a telemetry event. Services can write telemetry but not read it, so it
             cannot influence training.
+        jobs: Runs side jobs in the trainer.
     """
 
     run: RunSpec
@@ -56,6 +58,7 @@ class NodeContext:
     payloads: PayloadStore
     model: ModelStore
     emit: Callable[[object], None]
+    jobs: JobQueue
 
     @property
     def state(self) -> LedgerState:

@@ -38,6 +38,7 @@ from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.ipc import IpcEndpoint
+from torchbft.node.jobs import JobQueue
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.node.model_service import ModelService
@@ -177,8 +178,9 @@ class PeerHost:
         )
         stack.push_async_callback(data.close)
         emit = TelemetrySubscriber(self._recorder, run, machine, control).handle
+        jobs = JobQueue(self._link, lambda: machine.application.state.current.number)
         node = NodeContext(
-            run, me, folder, machine, self._effects, control, data, store, model, emit
+            run, me, folder, machine, self._effects, control, data, store, model, emit, jobs
         )
         self._node = node
         self._membership = MembershipService(node, self._member)

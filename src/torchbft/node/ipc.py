@@ -138,6 +138,21 @@ class EndRun(wire.Wire, frozen=True, tag="over"):
     code: Text = ""
 
 
+class StartJob(wire.Wire, frozen=True, tag="job"):
+    """Node to trainer, at any time after ``BeginRun``: a side job. Blob: its request."""
+
+    kind: Text
+    age: wire.Count
+    """The rounds since the job was queued."""
+
+
+class JobDone(wire.Wire, frozen=True, tag="job-done"):
+    """Trainer to node: a side job has ended, or failed with ``error``. Blob: its result."""
+
+    kind: Text
+    error: Text
+
+
 IpcMessage = (
     TrainerHello
     | SubmitUpdate
@@ -151,6 +166,8 @@ IpcMessage = (
     | CloseRound
     | TrainerWarning
     | EndRun
+    | StartJob
+    | JobDone
 )
 
 

@@ -59,6 +59,7 @@ class TrainerSession:
             return
         if delivery is None:
             self._port.disconnected()
+            node.jobs.close()
             self._lock.allow_takeover()
             if not lifecycle.is_over:
                 node.notice(
@@ -80,6 +81,8 @@ class TrainerSession:
                 self._fingerprints.announce("data", message.digest)
             case ipc.Evaluation():
                 node.emit(message)
+            case ipc.JobDone():
+                node.jobs.on_done(message, delivery.take())
             case ipc.Leave() if not lifecycle.is_over:
                 lifecycle.stop("this peer left")
 
@@ -92,6 +95,7 @@ class TrainerSession:
                 if not node.run.task.start_root:
                     self._fingerprints.announce("model", node.model.current().root())
             self._port.begin()
+            node.jobs.open()
             self._model.publish_state()
             self._lifecycle.exit_when_idle()
 

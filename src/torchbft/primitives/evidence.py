@@ -25,6 +25,8 @@ class ContributionOutcome(StrEnum):
     """Revealed, but too few validators hold the payload."""
     ABSTAINED = "abstained"
     """The member signed that it has no update. This is not a fault."""
+    SUSPENDED = "suspended"
+    """Delivered, but left out of the aggregate because the member is suspended."""
 
 
 class Fault(StrEnum):

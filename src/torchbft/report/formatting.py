@@ -46,6 +46,7 @@ _STYLES: dict[str, CellStyle] = {
     Outcome.MISSING: CellStyle("W", "W", "warn", "missing", "too few validators got the update"),
     Outcome.MALFORMED: CellStyle("M", "M", "bad", "malformed", "f+1 validators cannot decode it"),
     Outcome.EQUIVOCATED: CellStyle("E", "E", "bad", "equivocated", "signed conflicting messages"),
+    Outcome.SUSPENDED: CellStyle("S", "S", "warn", "suspended", "left out of the aggregate"),
     Outcome.REJECTED_BY_RULE: CellStyle("R", "R", "low", "rejected by rule", "given weight 0"),
     VOID: CellStyle("∅", "v", "idle", "void round", "too few updates; the model was not changed"),
 }

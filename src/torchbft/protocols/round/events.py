@@ -124,6 +124,12 @@ class RunFinished:
     """The run is over: its last round is void or has a signed root."""
 
 
+class FeatureEvent:
+    """Base class of the events of optional features."""
+
+    __slots__ = ()
+
+
 Event = (
     RoundOpened
     | CommitmentsClosed
@@ -136,4 +142,5 @@ Event = (
     | MembershipChanged
     | RunStopped
     | RunFinished
+    | FeatureEvent
 )

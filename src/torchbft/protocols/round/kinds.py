@@ -23,12 +23,14 @@ from torchbft.protocols.round.events import Event, RootSigned
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.progress import stop_voters
 from torchbft.protocols.round.state import (
+    Feature,
     LedgerState,
     RoundMember,
     RoundPhase,
     RoundState,
     RoundVerdict,
     SignedRoot,
+    feature,
 )
 
 MAX_CHANGES = 8
@@ -129,6 +131,14 @@ def _after_window(vote: m.WindowTimeout, state: LedgerState) -> bool:
 
 
 # --- check ----------------------------------------------------------------------------------------
+
+
+def requires(
+    kind: type[Feature], check: Callable[[Any, LedgerState], str | None]
+) -> Callable[[Any, LedgerState], str | None]:
+    """Return a check that also rejects the statement unless the run enables a feature."""
+    disabled = f"the run file does not enable {kind.__struct_config__.tag}"
+    return lambda statement, state: check(statement, state) if feature(state, kind) else disabled
 
 
 def _ready_error(ready: m.Ready, state: LedgerState) -> str | None:

@@ -12,9 +12,10 @@ from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.events import MemberOutcome
 from torchbft.protocols.round.kinds import CONVICTABLE
-from torchbft.protocols.round.queries import abstainers, matching_reveals
+from torchbft.protocols.round.queries import abstainers, equivocators, matching_reveals
 from torchbft.protocols.round.state import (
     LedgerMember,
+    PayloadRef,
     RoundMember,
     RoundState,
     Slot,
@@ -108,6 +109,23 @@ def _payload_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
     return MemberOutcome(peer, ContributionOutcome.MALFORMED, "payload", OBSERVATIONS, evidence)
 
 
+def _suspension(current: RoundState, peer: PeerId) -> MemberOutcome | None:
+    if not current.accepted or any(item.author == peer for item in current.accepted):
+        return None
+    return MemberOutcome(peer, ContributionOutcome.SUSPENDED, "suspended")
+
+
+def delivered(decided: RoundState) -> tuple[PayloadRef, ...]:
+    """Return a round's accepted updates and those that a feature left out of the aggregate."""
+    excluded = equivocators(decided)
+    return tuple(
+        item
+        for item in decided.revealed
+        if item in decided.accepted
+        or (item.author not in excluded and is_attested(decided, item.author, m.PayloadStatus.HELD))
+    )
+
+
 def outcomes(
     current: RoundState, *, attested: bool, fixed: bool, records: Iterable[LedgerMember] = ()
 ) -> tuple[MemberOutcome, ...]:
@@ -128,6 +146,7 @@ def outcomes(
             _commit_failure(current, peer, peer in newcomers)
             or (_reveal_failure(current, peer) if current.reached_reveal else None)
             or (_payload_failure(current, peer) if attested else None)
+            or (_suspension(current, peer) if fixed else None)
         )
         if failure or fixed:
             found.append(failure or MemberOutcome(peer, ContributionOutcome.ACCEPTED, ""))

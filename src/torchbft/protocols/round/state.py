@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Set
+from contextlib import suppress
 from enum import StrEnum
 from functools import wraps
 from typing import Annotated, TypeVar
@@ -23,6 +24,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
+from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 
@@ -310,7 +312,7 @@ class GenesisConfig(Wire, frozen=True):
     def from_run(cls, run: RunSpec) -> GenesisConfig:
         """Return the genesis of a validated run file."""
         training = run.training
-        return GenesisConfig(
+        genesis = GenesisConfig(
             run_id=run.run_id,
             genesis_seed=bytes.fromhex(run.seed),
             members=tuple(
@@ -336,6 +338,8 @@ class GenesisConfig(Wire, frozen=True):
             assigned=run.data.mode == "assigned",
             rule=run.aggregation.rule,
         ).with_version(run.version)
+        features = features_of(run)
+        return FeaturedGenesis(**asdict(genesis), features=features) if features else genesis
 
     def config_error(self) -> str | None:
         """Return why no run can start from this genesis, or None."""
@@ -363,6 +367,24 @@ class VersionedGenesis(GenesisConfig, frozen=True):
     def version(self) -> int:
         """The version of the run file, which selects the ledger's rules."""
         return self.run_version
+
+
+Feature = AuditSettings
+"""The settings of an optional feature. To add one, see ``features``."""
+
+_F = TypeVar("_F", bound=Feature)
+
+
+class FeaturedGenesis(VersionedGenesis, frozen=True):
+    """The genesis of a run with optional features. Other runs keep the encoding without them."""
+
+    features: tuple[Feature, ...] = ()
+
+
+def features_of(run: RunSpec) -> tuple[Feature, ...]:
+    """Return the settings of the optional features that a run file enables."""
+    found: list[Feature] = []
+    return tuple(found)
 
 
 class SignedRoot(Wire, frozen=True):
@@ -475,7 +497,15 @@ class StopVoters(Wire, frozen=True, tag="stop"):
     names: tuple[Name, ...] = ()
 
 
-Extension = CountedRounds | StopVoters
+class SecretHashes(Wire, frozen=True, tag="secrets"):
+    """The hashes of the secrets for a round, by author, until they are opened. See ``draws``."""
+
+    is_pending: bool = False
+    round: Count = 0
+    hashes: tuple[tuple[Name, bytes], ...] = ()
+
+
+Extension = CountedRounds | StopVoters | SecretHashes
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 
 _E = TypeVar("_E", bound=Extension)
@@ -488,6 +518,19 @@ class ExtendedState(LedgerState, frozen=True):
     genesis: VersionedGenesis
     extensions: tuple[Extension, ...] = ()
     """At most one of each type, sorted by tag. One that was never set is left out."""
+
+
+class FeaturedState(ExtendedState, frozen=True):
+    """The ledger state of a run with optional features."""
+
+    genesis: FeaturedGenesis
+
+
+def feature(source: LedgerState | GenesisConfig, kind: type[_F]) -> _F | None:
+    """Return the settings of an optional feature, or None if the run does not enable it."""
+    genesis = source.genesis if isinstance(source, LedgerState) else source
+    held = genesis.features if isinstance(genesis, FeaturedGenesis) else ()
+    return next((one for one in held if isinstance(one, kind)), None)
 
 
 def extension(state: LedgerState, kind: type[_E]) -> _E:
@@ -575,6 +618,8 @@ def genesis_state(genesis: GenesisConfig) -> LedgerState:
     members = tuple(LedgerMember(**asdict(member)) for member in genesis.members)
     beacon = genesis_beacon(genesis.genesis_seed, genesis.run_id)
     state_class: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
+    if isinstance(genesis, FeaturedGenesis):
+        state_class = FeaturedState
     return state_class(
         genesis=genesis,
         phase=RoundPhase.READY,
@@ -612,10 +657,14 @@ def decode_genesis(data: bytes) -> GenesisConfig:
     Raises:
         DecodeError: If the bytes are not a genesis.
     """
-    try:
-        return decode(data, VersionedGenesis, limit=MAX_GENESIS_BYTES)
-    except DecodeError:
-        return decode(data, GenesisConfig, limit=MAX_GENESIS_BYTES)
+    return _decode_any(data, (FeaturedGenesis, VersionedGenesis, GenesisConfig), MAX_GENESIS_BYTES)
+
+
+def _decode_any(data: bytes, formats: tuple[type[_R], ...], limit: int) -> _R:
+    for newer in formats[:-1]:
+        with suppress(DecodeError):
+            return decode(data, newer, limit=limit)
+    return decode(data, formats[-1], limit=limit)
 
 
 def decode_state(data: bytes) -> LedgerState:
@@ -624,10 +673,7 @@ def decode_state(data: bytes) -> LedgerState:
     Raises:
         DecodeError: If the bytes are not a state, or its genesis or phase is invalid.
     """
-    try:
-        state: LedgerState = decode(data, ExtendedState, limit=MAX_STATE_BYTES)
-    except DecodeError:
-        state = decode(data, LedgerState, limit=MAX_STATE_BYTES)
+    state = _decode_any(data, (FeaturedState, ExtendedState, LedgerState), MAX_STATE_BYTES)
     if state.genesis.config_error() or state.phase not in set(RoundPhase):
         raise DecodeError("ledger state has an invalid genesis or phase")
     return state

@@ -30,9 +30,10 @@ from torchbft.primitives.abci import TxResult
 from torchbft.primitives.evidence import ContributionOutcome, Evidence
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import liveness, membership, progress
+from torchbft.protocols.round import features, liveness, membership, progress
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.assignment import Assignment, assign_samples, mix_beacon
+from torchbft.protocols.round.convictions import convict
 from torchbft.protocols.round.kinds import CarryOver, EvidenceChecks, Step, kind_of
 from torchbft.protocols.round.outcomes import TRANSFERABLE, equivocation, is_attested, outcomes
 from torchbft.protocols.round.queries import (
@@ -96,9 +97,13 @@ def apply_block(
     state, emitted = _convict(state)
     events += emitted
     step: Step | None = _tally_changes(progress.collect_stop_votes(state))
+    seen = 0
     while step is not None:
         state, emitted = step
         events += emitted
+        state, emitted = features.on_events(state, events[seen:])
+        events += emitted
+        seen = len(events)
         step = _try_stop(state) or _PHASE_RULES[RoundPhase(state.phase)](state)
     return AppliedBlock(state, tuple(results), tuple(events))
 
@@ -130,20 +135,9 @@ def _recorded_result(state: LedgerState, statement: m.Statement) -> TxResult:
 
 def _convict(state: LedgerState) -> Step:
     """Convict every member that the recorded statements prove to have signed twice."""
-    known = {member.name for member in state.members if member.convicted}
     upcoming = replace(state.current, number=state.current.number + 1, slots=state.early)
-    new: dict[str, Evidence] = {}
-    for round_ in (*state.rounds, upcoming):
-        for slot in round_.slots:
-            evidence = _evidence_in(round_, slot)
-            if evidence is not None and evidence.accused not in known:
-                new.setdefault(evidence.accused, evidence)
-    if not new:
-        return state, []
-    members = tuple(replace(x, convicted=True) if x.name in new else x for x in state.members)
-    current = replace(state.current, banned=tuple(sorted({*state.current.banned, *new})))
-    events: list[ev.Event] = [ev.Convicted(PeerId(name), proof) for name, proof in new.items()]
-    return replace(state, members=members, current=current), events
+    found = (_evidence_in(part, slot) for part in (*state.rounds, upcoming) for slot in part.slots)
+    return convict(state, (evidence for evidence in found if evidence is not None))
 
 
 def _evidence_in(round_: RoundState, slot: Slot) -> Evidence | None:
@@ -259,14 +253,14 @@ def _try_decide(state: LedgerState) -> Step | None:
     )
     if len(accepted) < current.m_min:
         return _void_for_shortage(state, len(accepted), "payloads held")
-    return _decide(state, accepted)
+    return _decide(state, accepted, features.without_left_out(state, accepted))
 
 
 def _try_finish(state: LedgerState) -> Step | None:
     last = state.previous if progress.is_stopped(state) else state.current
     if last is not None and last.verdict == RoundVerdict.VOID and last.accepted:
         return _revoke(state, last)
-    if last is not None and last.awaits_root:
+    if (last is not None and last.awaits_root) or features.is_busy(state):
         return None
     return replace(state, phase=RoundPhase.FINISHED), [ev.RunFinished()]
 
@@ -284,12 +278,15 @@ _PHASE_RULES: dict[RoundPhase, Callable[[LedgerState], Step | None]] = {
 # --- Ending a round -------------------------------------------------------------------------------
 
 
-def _decide(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
-    current, members_before = state.current, state.members
+def _decide(
+    state: LedgerState, held: tuple[PayloadRef, ...], accepted: tuple[PayloadRef, ...]
+) -> Step:
+    current, members_before = replace(state.current, accepted=accepted), state.members
     authors = {item.author for item in accepted}
+    excused = abstainers(current) | ({item.author for item in held} - authors)
     state = replace(
         state,
-        members=liveness.credit_round(members_before, authors, abstainers(current)),
+        members=liveness.credit_round(members_before, authors, excused),
         requeue=state.requeue + tuple(a for name, a in current.assignments if name not in authors),
         void_streak=0,
     )
@@ -297,7 +294,6 @@ def _decide(state: LedgerState, accepted: tuple[PayloadRef, ...]) -> Step:
     results = outcomes(current, attested=True, fixed=True, records=members_before)
     current = replace(
         current,
-        accepted=accepted,
         verdict=RoundVerdict.DECIDED,
         agreed=ledger_summary(state),
         members_before=members_before,

@@ -19,6 +19,7 @@ from torchbft.primitives.errors import (
     TorchbftError,
 )
 from torchbft.primitives.ids import PeerId
+from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.state import AgreedState
 
@@ -29,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class ProcessLink:
-    """Implements ``NodeLink`` and ``ControlLink`` over a socket and shared memory."""
+    """Implements ``NodeLink``, ``ControlLink`` and ``JobLink`` over a socket and shared memory."""
 
     def __init__(self, endpoint: ipc.IpcEndpoint) -> None:
         self._endpoint = endpoint
@@ -38,6 +39,7 @@ class ProcessLink:
         self._unread: deque[ipc.IpcDelivery | None] = deque()
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
+        self.jobs = JobRunner(self._finish_job)
 
     def start(self, initial: AgreedState) -> AgreedState:
         """See ``NodeLink.start``. Raises the node's own error if it could not join."""
@@ -66,6 +68,7 @@ class ProcessLink:
         self._state = _read_state(delivery, self._last_state())
         positions = np.frombuffer(delivery.take(1), "<i8").tolist() if opened.assigned else None
         peers = tuple(map(PeerId, opened.peers))
+        self.jobs.on_round()
         return RoundStart(
             opened.round, positions, self._state, peers, opened.seed, opened.last_accepted
         )
@@ -118,6 +121,7 @@ class ProcessLink:
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``."""
+        self.jobs.run_share()
         deadline = time.monotonic() + timeout
         while self._ended is None and not self._left:
             if not self._endpoint.has_message(deadline - time.monotonic()):
@@ -143,6 +147,7 @@ class ProcessLink:
         if self._left or self._ended is not None:
             return None
         while not self._unread:
+            self.jobs.run_until(lambda: self._endpoint.has_message(0))
             self._read()
         return self._unread.popleft()
 
@@ -150,8 +155,13 @@ class ProcessLink:
         delivery = self._endpoint.receive()
         if delivery is not None and isinstance(delivery.message, ipc.TrainerWarning):
             _log.warning("%s", delivery.message.text)
+        elif delivery is not None and isinstance(delivery.message, ipc.StartJob):
+            self.jobs.add(delivery.message.kind, delivery.take(), delivery.message.age)
         else:
             self._unread.append(delivery)
+
+    def _finish_job(self, kind: str, result: bytes, error: str) -> None:
+        self._send(ipc.JobDone(kind, error[: ipc.MAX_TEXT_CHARS]), result)
 
     def _send(self, message: ipc.IpcMessage, *blobs: bytes | memoryview) -> None:
         with contextlib.suppress(HaltError):  # the node has exited; the next receive reports it

@@ -1,0 +1,64 @@
+"""The hooks through which optional features extend the transition function.
+
+A feature runs only if the genesis lists its settings, so other runs keep their states and hashes.
+See ``docs/protocol/round.md``, "Optional features".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from torchbft.protocols.round.draws import follow_secrets
+from torchbft.protocols.round.events import Event
+from torchbft.protocols.round.kinds import Step
+from torchbft.protocols.round.state import Feature, LedgerState, PayloadRef, feature
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FeatureRules:
+    """How one feature takes part in the transition function. All hooks are pure.
+
+    Attributes:
+        on_events: Runs after a block's statements and after each phase rule, with the events since
+            its last call, including those of the features before it.
+        left_out: Returns the members whose updates should not be aggregated, worst first.
+        is_busy: Returns whether the run must not finish yet.
+    """
+
+    on_events: Callable[[LedgerState, Sequence[Event]], Step]
+    left_out: Callable[[LedgerState], Sequence[str]] = lambda state: ()
+    is_busy: Callable[[LedgerState], bool] = lambda state: False
+
+
+RULES: Mapping[type[Feature], FeatureRules] = {}
+"""The rules of each feature by the type of its settings, in the order in which they run."""
+
+
+def _enabled(state: LedgerState) -> list[FeatureRules]:
+    return [rules for kind, rules in RULES.items() if feature(state, kind) is not None]
+
+
+def on_events(state: LedgerState, events: Sequence[Event]) -> Step:
+    """Let every enabled feature react to new events, and return the events that they add."""
+    if not (enabled := _enabled(state)):
+        return state, []
+    state, added = follow_secrets(state, events)
+    for rules in enabled:
+        state, emitted = rules.on_events(state, [*events, *added])
+        added += emitted
+    return state, added
+
+
+def without_left_out(state: LedgerState, held: tuple[PayloadRef, ...]) -> tuple[PayloadRef, ...]:
+    """Drop the updates that a feature leaves out, as long as ``m_min`` updates remain."""
+    authors = {item.author for item in held}
+    names = (name for rules in _enabled(state) for name in rules.left_out(state))
+    wanted = [name for name in dict.fromkeys(names) if name in authors]
+    dropped = wanted[: len(held) - state.current.m_min]
+    return tuple(item for item in held if item.author not in dropped)
+
+
+def is_busy(state: LedgerState) -> bool:
+    """Return whether a feature keeps the run from finishing."""
+    return any(rules.is_busy(state) for rules in _enabled(state))

@@ -1,0 +1,75 @@
+"""Side jobs, from the node's queue through a real socket to the trainer's runner."""
+
+import asyncio
+import itertools
+
+import torch
+
+from torchbft.node import ipc
+from torchbft.node.jobs import JobQueue
+from torchbft.pytorch import jobs
+from torchbft.pytorch.jobs import JobRunner
+from torchbft.pytorch.links.ipc import ProcessLink
+
+
+def shout(request):
+    torch.manual_seed(1)
+    yield
+    if not request:
+        raise ValueError("nothing to shout")
+    return request.upper()
+
+
+def test_jobs_run_by_priority_and_failures_are_reported():
+    node, trainer = ipc.endpoint_pair()
+    link, queue, results = ProcessLink(trainer), JobQueue(node, lambda: 0), []
+    link.jobs.register("shout", shout)
+    for key, priority in ((b"late", 2), (b"soon", 0), (b"", 1), (b"never", 0), (b"soon", 0)):
+        queue.submit("shout", key, key, results.append, priority)
+    queue.cancel("shout", b"never")
+    queue.open()
+    before = torch.get_rng_state()
+    for _ in range(3):
+        link.poll()
+        link.jobs.run_until(lambda: False)
+        delivery = node.receive()
+        queue.on_done(delivery.message, delivery.take())
+    assert results == [b"SOON", None, b"LATE"]
+    assert not trainer.has_message(0)
+    assert torch.equal(torch.get_rng_state(), before)
+    node.close()
+    trainer.close()
+
+
+def test_without_a_trainer_every_job_fails():
+    async def result():
+        done = asyncio.get_running_loop().create_future()
+        JobQueue(None, lambda: 0).submit("shout", 0, b"a", done.set_result)
+        return await done
+
+    assert asyncio.run(result()) is None
+
+
+def test_only_an_overdue_job_takes_time_from_training(monkeypatch):
+    clock, steps = [0.0], []
+    monkeypatch.setattr(jobs.time, "monotonic", lambda: clock[0])
+
+    def endless(request):
+        for step in itertools.count():
+            clock[0] += 1
+            steps.append(step)
+            yield
+
+    def train_round():
+        runner.on_round()
+        for _ in range(100):
+            clock[0] += 1
+            runner.run_share()
+
+    runner = JobRunner(lambda *reply: None)
+    runner.register("endless", endless)
+    runner.add("endless", b"", 0)
+    train_round()
+    assert not steps
+    train_round()
+    assert 39 <= len(steps) <= 41
