@@ -78,6 +78,7 @@ def test_only_secrets_that_match_their_commitment_are_opened(featured):
     secrets = {name: world.secret(name, "audit", 0) for name in world.names}
     commitments = [m.parse(world.commit(name, 2)).statement for name in world.names]
     sent = {**secrets, "peer-3": bytes(32)}
+    world.block(world.rooted("peer-0", 1))
     world.block(*(world.sign(replace(c, audit_secret=sent[c.author])) for c in commitments))
     first, second = world.events_of(SecretsOpened)
     assert (first.round, first.secrets) == (0, ())
