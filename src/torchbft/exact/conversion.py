@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft.exact.mode import arithmetic, is_active
+from torchbft.exact.mode import arithmetic, require_arithmetic
 from torchbft.exact.optimizers import check_optimizer, replace_step
-from torchbft.exact.table import caller, tensor_error
-from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.exact.table import tensor_error
+from torchbft.primitives.errors import ConfigError
 
 _LAYERS = """
     Module ModuleDict ModuleList ParameterDict ParameterList Sequential Identity Flatten Unflatten
@@ -34,8 +34,8 @@ def convert(model: nn.Module, optimizer: Optimizer | None = None) -> None:
     """Convert a model and its optimizer to exact arithmetic, in place.
 
     Their classes, parameters and state dicts stay as they are. From then on the model can be
-    trained only inside ``arithmetic``. Without gradients it enters ``arithmetic`` by itself, and so
-    does ``optimizer.step``. Converting again is harmless.
+    trained only inside ``arithmetic``. Without gradients it enters ``arithmetic`` by itself.
+    Converting again is harmless.
 
     Args:
         model: A float32 model on the CPU.
@@ -93,22 +93,10 @@ def _check_layer(module: nn.Module, name: str) -> None:
 
 def _forward(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     if torch.is_grad_enabled():
-        _require_arithmetic("forward")
+        require_arithmetic("the forward pass of a converted model")
     with arithmetic():
         return forward(*args, **kwargs)
 
 
-@torch.utils.hooks.unserializable_hook
 def _check_backward(_: Tensor) -> None:
-    _require_arithmetic("backward")
-
-
-def _require_arithmetic(direction: str) -> None:
-    if not is_active():
-        raise MisuseError(
-            f"the {direction} pass of a converted model ran outside exact.arithmetic()",
-            where=caller(),
-            hint="put the forward pass, the loss and backward() in `with exact.arithmetic():`,"
-            " or evaluate under torch.no_grad()",
-            code="outside-exact-arithmetic",
-        )
+    require_arithmetic("the backward pass of a converted model")

@@ -16,6 +16,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from torchbft.exact.operators import Handler, find_handler, reject
+from torchbft.exact.table import caller
+from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.exact import refuse_flushed_subnormals
 
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
@@ -25,7 +27,7 @@ _handlers: dict[int, Handler] = {}
 _thread = threading.local()
 
 
-class _ExactMode(TorchDispatchMode):
+class _ExactMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         """Opt out of a wrapper that slows down every operator."""
@@ -52,12 +54,24 @@ def is_active() -> bool:
     return getattr(_thread, "is_active", False)
 
 
+def require_arithmetic(action: str) -> None:
+    """Raise MisuseError unless this thread is inside ``arithmetic``."""
+    if not is_active():
+        raise MisuseError(
+            f"{action} ran outside exact.arithmetic()",
+            where=caller(),
+            hint="put the whole step, from the forward pass to optimizer.step(), in"
+            " `with exact.arithmetic():`; evaluate under torch.no_grad()",
+            code="outside-exact-arithmetic",
+        )
+
+
 @contextmanager
 def arithmetic() -> Iterator[None]:
     """Make the PyTorch operations of this thread bitwise reproducible on every CPU.
 
-    Put the forward pass, the loss, ``backward`` and gradient clipping inside. Building a model
-    inside makes its initial weights reproducible too. Blocks may be nested.
+    Put the whole training step inside, from the forward pass to ``optimizer.step``. Building a
+    model inside makes its initial weights reproducible too. Blocks may be nested.
 
     Raises:
         ConfigError: An operation inside has no reproducible implementation, or gets a tensor that

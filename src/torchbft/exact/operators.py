@@ -14,15 +14,15 @@ import torch
 from torch import Tensor
 
 from torchbft.exact import pointwise, products, reductions, sampling
-from torchbft.exact.table import Kernel, caller, operation_error, tensor_error
+from torchbft.exact.table import INTEGER_DTYPES, Kernel, caller, operation_error, tensor_error
 
 Handler = Callable[..., Any]
 """Takes an operator's arguments and returns its result."""
 
 _VIEWS = """
-    alias as_strided detach diagonal expand lift_fresh permute select slice split split_with_sizes
-    squeeze t transpose unbind unfold unsafe_split unsqueeze view _reshape_alias _unsafe_view
-    _local_scalar_dense is_same_size
+    alias as_strided detach diagonal expand lift_fresh permute select set slice split
+    split_with_sizes squeeze t transpose unbind unfold unsafe_split unsqueeze view _reshape_alias
+    _unsafe_view _local_scalar_dense is_same_size
 """
 _COPIES = """
     cat clone constant_pad_nd copy embedding eye fill flip full full_like gather index index_select
@@ -69,8 +69,7 @@ KERNELS: dict[str, Kernel] = {
 _FUNCTIONAL_NAMES = {"normal_": "normal_functional"}
 """In-place operators whose functional form is not simply the name without the underscore."""
 _FUNCTIONAL_OVERLOADS = {"pow_.Scalar": "Tensor_Scalar", "pow_.Tensor": "Tensor_Tensor"}
-_INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
-_DTYPES = frozenset((torch.float32, torch.float64, *_INTEGERS))
+_DTYPES = INTEGER_DTYPES | {torch.float32, torch.float64}
 
 
 def find_handler(op: Any) -> Handler | None:
@@ -139,9 +138,6 @@ def _run_in_place(
 def _run_by_dtype(op: Any, for_floats: Handler, *args: Any, **kwargs: Any) -> Any:
     for value in (*args, *kwargs.values()):
         dtype = value.dtype if isinstance(value, Tensor) else value
-        is_inexact = isinstance(dtype, torch.dtype) and (
-            dtype.is_floating_point or dtype.is_complex
-        )
-        if is_inexact or isinstance(value, float | complex):
+        if isinstance(dtype, float | complex | torch.dtype) and dtype not in INTEGER_DTYPES:
             return for_floats(*args, **kwargs)
     return _run_unchanged(op, *args, **kwargs)

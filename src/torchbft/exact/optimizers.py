@@ -17,7 +17,7 @@ from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adam, AdamW, Optimizer
 from torch.utils._mode_utils import no_dispatch
 
-from torchbft.exact.mode import arithmetic
+from torchbft.exact.mode import require_arithmetic
 from torchbft.exact.table import to_array
 from torchbft.primitives.errors import ConfigError
 from torchbft.tensors.exact import Array, sqrt
@@ -41,13 +41,13 @@ def check_optimizer(optimizer: Optimizer) -> None:
 
 
 def replace_step(optimizer: Optimizer) -> None:
-    """Make ``optimizer.step`` reproducible. Its hooks and closure run in exact arithmetic too."""
+    """Make ``optimizer.step`` reproducible, keeping its hooks."""
     with_hooks = Optimizer.profile_hook_step(_step)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        require_arithmetic("the step of a converted optimizer")
         vars(self)["_opt_called"] = True
-        with arithmetic():
-            return with_hooks(self, *args, **kwargs)
+        return with_hooks(self, *args, **kwargs)
 
     # With _opt_called, this replaces the wrapper through which a scheduler checks the call order.
     vars(step)["_wrapped_by_lr_sched"] = True

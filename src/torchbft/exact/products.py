@@ -1,7 +1,7 @@
 """Matrix products, convolutions, attention and scattered sums, in fixed point.
 
 Each operand is rounded to a power-of-two grid so coarse that every partial sum is an integer below
-2⁵³ grid steps. torch's float64 kernels then make no rounding error, whatever their order of
+2⁵³ grid steps. A float64 kernel then makes no rounding error, whatever its order of
 summation, and the result is rounded once, to float32. See ``tensors.exact.scaling``.
 
 Shape suffixes: L queries, S keys, E features. Batch and head dimensions come first, and are
@@ -11,7 +11,7 @@ omitted.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from torchbft.exact.reductions import softmax, total
 from torchbft.exact.table import KernelTable, caller, operation_error, tensor_error, to_array
-from torchbft.tensors.exact import LARGEST_SINGLE, Array
+from torchbft.tensors.exact import LARGEST_SINGLE, Array, spans
 
 KERNELS = KernelTable()
 
@@ -32,19 +32,22 @@ _SUMMAND_BITS = 51
 """The same for float64."""
 _MIN_EXPONENT = -120
 """Keeps the rounding constant of a tiny operand a normal float32."""
+_SMALL_PRODUCT = 1 << 18
+"""Up to this many multiplications per matrix, NumPy is faster than torch and starts no threads."""
+_CACHED_SCORES = 1 << 15
 
 
-def to_grid(x: Array, bits: int) -> Tensor:
+def to_grid(x: Array, bits: int) -> Array:
     """Round float32 values to a grid on which the largest is at most 2^bits steps.
 
     Returns:
-        A float64 tensor. It is all NaN if any value is NaN or infinite.
+        The values in float64. They are all NaN if any value is NaN or infinite.
     """
     if x.dtype != np.float32:
         raise tensor_error(torch.from_numpy(x), caller())
     largest = max(float(x.max()), -float(x.min())) if x.size else 0.0
     if not math.isfinite(largest):
-        return torch.full(x.shape, math.nan, dtype=torch.float64)
+        return np.full(x.shape, np.nan)
     step = math.ldexp(1, max(math.frexp(largest)[1], _MIN_EXPONENT) - bits)
     if bits <= _FACTOR_BITS and largest < LARGEST_SINGLE:
         rounder: Any = np.float32(step * (3 << _FACTOR_BITS))
@@ -52,7 +55,7 @@ def to_grid(x: Array, bits: int) -> Tensor:
         x, rounder = x.astype(np.float64), np.float64(step * (3 << _SUMMAND_BITS))
     rounded = x + rounder
     rounded -= rounder
-    return torch.from_numpy(np.asarray(rounded, np.float64))
+    return np.asarray(rounded, np.float64)
 
 
 def factor_bits(terms: int) -> int:
@@ -61,34 +64,57 @@ def factor_bits(terms: int) -> int:
 
 
 def _factors(terms: int, *tensors: Tensor) -> list[Tensor]:
-    return [to_grid(to_array(tensor), factor_bits(terms)) for tensor in tensors]
+    return [torch.from_numpy(to_grid(to_array(x), factor_bits(terms))) for x in tensors]
 
 
 def _summands(terms: int, tensor: Tensor) -> Tensor:
-    return to_grid(to_array(tensor), min(_SUMMAND_BITS, _EXACT_BITS - (terms - 1).bit_length()))
+    bits = min(_SUMMAND_BITS, _EXACT_BITS - (terms - 1).bit_length())
+    return torch.from_numpy(to_grid(to_array(tensor), bits))
 
 
-def _rounded(exact: Tensor) -> Tensor:
-    """Round to float32. Adding 0 removes the sign of a zero, which depends on the BLAS library."""
-    result = exact.float()
-    values = result.numpy()
-    values += np.float32(0)
+def _to_float32(exact: Array) -> Array:
+    """Adding 0 removes the sign of a zero, which depends on the BLAS library."""
+    result = exact.astype(np.float32)
+    result += np.float32(0)
     return result
 
 
-@KERNELS.on_tensors("mm.default", "bmm.default", "mv", "dot")
-def _product(op: Any, left: Tensor, right: Tensor) -> Tensor:
-    return _rounded(op(*_factors(left.shape[-1], left, right)))
+def _rounded(exact: Tensor) -> Tensor:
+    return torch.from_numpy(_to_float32(exact.numpy()))
 
 
-@KERNELS.on_tensors("addmm.default", "baddbmm.default")
+def _matmul(left: Array, right: Array) -> Array:
+    """Multiply matrices, or batches of them, that are on their grids."""
+    if math.prod(left.shape[-2:]) * right.shape[-1] <= _SMALL_PRODUCT:
+        return _to_float32(left @ right)
+    return _to_float32((torch.from_numpy(left) @ torch.from_numpy(right)).numpy())
+
+
+@KERNELS.on_arrays("mm.default", "bmm.default")
+def _product(left: Array, right: Array) -> Array:
+    if (*left.shape[:-2], left.shape[-1]) != right.shape[:-1]:
+        raise RuntimeError(
+            f"shapes {list(left.shape)} and {list(right.shape)} cannot be multiplied"
+        )
+    bits = factor_bits(left.shape[-1])
+    return _matmul(to_grid(left, bits), to_grid(right, bits))
+
+
+@KERNELS.on_tensors("mv", "dot")
+def _vector_product(op: Any, left: Tensor, right: Tensor) -> Tensor:
+    return _rounded(op(*_factors(right.numel(), left, right)))
+
+
+@KERNELS.on_arrays("addmm.default", "baddbmm.default")
 def _biased_product(
-    _: Any, bias: Tensor, left: Tensor, right: Tensor, beta: float = 1, alpha: float = 1
-) -> Tensor:
-    result = _product(torch.mm if left.ndim == 2 else torch.bmm, left, right)
+    bias: Array, left: Array, right: Array, beta: float = 1, alpha: float = 1
+) -> Array:
+    result = _product(left, right)
     if alpha != 1:
-        result.mul_(alpha)
-    return result if beta == 0 else result.add_(bias if beta == 1 else bias * beta)
+        result *= alpha
+    if beta != 0:
+        result += bias if beta == 1 else bias * np.float32(beta)
+    return result
 
 
 @KERNELS.on_tensors("convolution")
@@ -114,74 +140,92 @@ def _convolution_backward(
     return for_x, for_weight, torch.from_numpy(for_bias.reshape(-1))
 
 
-def _per_query_head(x: Tensor, query: Tensor) -> Tensor:
+def _per_query_head(x: Array, query: Array) -> Array:
     """Repeat the keys or values that a group of query heads shares."""
     group = query.shape[1] // x.shape[1]
-    return x if group == 1 else x.repeat_interleave(group, 1)
+    return x if group == 1 else x.repeat(group, 1)
 
 
-def _scale(query: Tensor, scale: float | None) -> float:
-    return 1 / math.sqrt(query.shape[-1]) if scale is None else scale
+def _transposed(x: Array) -> Array:
+    return x.swapaxes(-1, -2)
 
 
-@KERNELS.on_tensors("_scaled_dot_product_flash_attention_for_cpu")
+def _scale(query: Array, scale: float | None) -> np.float32:
+    return np.float32(1 / math.sqrt(query.shape[-1]) if scale is None else scale)
+
+
+def _batches(query: Array, key: Array) -> Iterator[slice]:
+    """Split the batch so that the scores of each part stay in the cache."""
+    scores = math.prod(query.shape[1:3]) * key.shape[2]
+    return spans(len(query), max(1, _CACHED_SCORES // max(scores, 1)))
+
+
+@KERNELS.on_arrays("_scaled_dot_product_flash_attention_for_cpu")
 def _attention(
-    _: Any,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
+    query: Array,
+    key: Array,
+    value: Array,
     dropout: float = 0,
     is_causal: bool = False,
-    attn_mask: Tensor | None = None,
+    attn_mask: Array | None = None,
     scale: float | None = None,
-) -> tuple[Tensor, Tensor]:
+) -> tuple[Array, Array]:
     """Return the weights in place of the log-sum-exp, which only the backward kernel reads.
 
-    With dropout, torch splits attention into other operators instead of calling this one.
+    They are transposed, so that sums over S are vectorized over L. With dropout, torch splits
+    attention into other operators instead of calling this one.
     """
     if dropout:
         raise operation_error("dropout in the fused attention operator")
-    key, value = _per_query_head(key, query), _per_query_head(value, query)
-    scaled = query * _scale(query, scale)
-    scores_SL = _product(torch.matmul, key, scaled.mT).numpy()  # sums over S vectorize over L
-    if attn_mask is not None:
-        scores_SL += to_array(attn_mask).swapaxes(-1, -2)
+    output_LE = np.empty_like(query)
+    weights_SL = np.empty((*query.shape[:2], key.shape[2], query.shape[2]), np.float32)
+    masks_SL = [] if attn_mask is None else [_transposed(attn_mask)]
     if is_causal:
-        scores_SL += np.tril(np.full(scores_SL.shape[-2:], -np.inf, np.float32), -1)
-    weights_SL = torch.from_numpy(softmax(scores_SL, -2, safe=True))
-    return torch.empty_like(query).copy_(_product(torch.matmul, weights_SL.mT, value)), weights_SL
-
-
-@KERNELS.on_tensors("_scaled_dot_product_flash_attention_for_cpu_backward")
-def _attention_backward(
-    _: Any,
-    grad: Tensor,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    output: Tensor,
-    weights_SL: Tensor,
-    *unused: Any,
-    attn_mask: Tensor | None = None,
-    scale: float | None = None,
-) -> tuple[Tensor, ...]:
-    terms = max(*weights_SL.shape[-2:], query.shape[-1])
-    grad_LE, query_LE, key_SE, value_SE, fixed_SL = _factors(
-        terms, grad, query, _per_query_head(key, query), _per_query_head(value, query), weights_SL
+        masks_SL.append(np.tril(np.full(weights_SL.shape[2:], -np.inf, np.float32), -1))
+    bits = factor_bits(max(key.shape[2:]))
+    query_LE, key_SE, value_SE = (
+        _per_query_head(to_grid(x, bits), query) for x in (query * _scale(query, scale), key, value)
     )
-    scores_SL = _rounded(value_SE @ grad_LE.mT).numpy()
-    scores_SL -= total(to_array(grad) * to_array(output), -1).swapaxes(-1, -2)
-    scores_SL *= to_array(weights_SL)
-    for_scores_SL = to_grid(scores_SL, factor_bits(terms))
-    for_query = _rounded(for_scores_SL.mT @ key_SE).mul_(_scale(query, scale))
-    shared = [
-        _rounded(for_scores_SL @ query_LE).mul_(_scale(query, scale)),
-        _rounded(fixed_SL @ grad_LE),
-    ]
-    if key.shape[1] != query.shape[1]:
-        groups = [each.unflatten(1, (key.shape[1], -1)).numpy() for each in shared]
-        shared = [torch.from_numpy(total(group, 2)).squeeze(2) for group in groups]
-    return for_query, *shared
+    for part in _batches(query, key):
+        scores_SL = _matmul(key_SE[part], _transposed(query_LE[part]))
+        for mask_SL in masks_SL:
+            scores_SL += np.broadcast_to(mask_SL, weights_SL.shape)[part]
+        weights_SL[part] = softmax(scores_SL, -2, safe=True)
+        output_LE[part] = _matmul(_transposed(to_grid(weights_SL[part], bits)), value_SE[part])
+    return output_LE, weights_SL
+
+
+@KERNELS.on_arrays("_scaled_dot_product_flash_attention_for_cpu_backward")
+def _attention_backward(
+    grad: Array,
+    query: Array,
+    key: Array,
+    value: Array,
+    output: Array,
+    weights_SL: Array,
+    *unused: Any,
+    attn_mask: Array | None = None,
+    scale: float | None = None,
+) -> tuple[Array, ...]:
+    bits = factor_bits(max(*key.shape[2:], query.shape[2]))
+    grad_LE, query_LE, key_SE, value_SE = (
+        _per_query_head(to_grid(x, bits), query) for x in (grad, query, key, value)
+    )
+    expected_1L = _transposed(total(grad * output, -1))
+    for_query = np.empty_like(query)
+    for_key, for_value = (np.empty_like(key_SE, np.float32) for _ in range(2))
+    for part in _batches(query, key):
+        scores_SL = _matmul(value_SE[part], _transposed(grad_LE[part]))
+        scores_SL -= expected_1L[part]
+        scores_SL *= weights_SL[part]
+        scores_SL = to_grid(scores_SL, bits)
+        for_query[part] = _matmul(_transposed(scores_SL), key_SE[part]) * _scale(query, scale)
+        for_key[part] = _matmul(scores_SL, query_LE[part]) * _scale(query, scale)
+        for_value[part] = _matmul(to_grid(weights_SL[part], bits), grad_LE[part])
+    if key.shape[1] == query.shape[1]:
+        return for_query, for_key, for_value
+    groups = (x.reshape(*key.shape[:2], -1, *key.shape[2:]) for x in (for_key, for_value))
+    return for_query, *(total(group, 2).squeeze(2) for group in groups)
 
 
 @KERNELS.on_tensors("embedding_dense_backward")

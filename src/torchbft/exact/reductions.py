@@ -72,6 +72,21 @@ def _mean(x: Array, dims: Any = None, keepdim: bool = False, dtype: Any = None) 
     return summed / np.float32(x.size // max(summed.size, 1))
 
 
+@KERNELS.on_arrays("var.correction")
+def _variance(
+    x: Array, dims: Any = None, correction: float | None = None, keepdim: bool = False
+) -> Any:
+    deviations = x - _mean(x, dims, True)
+    summed = _sum(deviations * deviations, dims, keepdim)
+    freedom = x.size // max(summed.size, 1) - (1 if correction is None else correction)
+    return summed / np.float32(max(freedom, 0))
+
+
+@KERNELS.on_arrays("std.correction")
+def _deviation(*args: Any, **kwargs: Any) -> Any:
+    return sqrt(_variance(*args, **kwargs))
+
+
 @KERNELS.on_arrays("linalg_vector_norm")
 def _norm(
     x: Array, order: float = 2, dims: Any = None, keepdim: bool = False, dtype: Any = None

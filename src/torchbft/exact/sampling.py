@@ -63,3 +63,10 @@ def _random_tensor(op: Any, like: Any, generator: Any = None, **options: Any) ->
     x = (torch.empty_like if isinstance(like, Tensor) else torch.empty)(like, **options)
     draw = _normal if op.__name__.startswith("randn") else _uniform
     return draw(op, x, generator=generator)
+
+
+@KERNELS.on_tensors("normal.float_float")
+def _normal_tensor(
+    op: Any, mean: float, std: float, shape: Any, generator: Any = None, **options: Any
+) -> Tensor:
+    return _normal(op, torch.empty(shape, **options), mean, std, generator)

@@ -16,6 +16,10 @@ from torchbft.tensors.exact import Array
 Kernel = Callable[..., Any]
 """Takes the ATen operator, and then that operator's arguments."""
 
+INTEGER_DTYPES = frozenset(
+    (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
+)
+
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
@@ -52,7 +56,7 @@ class KernelTable(dict[str, Kernel]):
 def to_array(tensor: Tensor) -> Array:
     """Return a NumPy view of a CPU tensor of float32, integers or booleans."""
     dtype = tensor.dtype
-    if not tensor.is_cpu or (dtype != torch.float32 and dtype.is_floating_point):
+    if not tensor.is_cpu or (dtype != torch.float32 and dtype not in INTEGER_DTYPES):
         raise tensor_error(tensor, caller())
     return tensor.numpy(force=True)
 

@@ -1,0 +1,63 @@
+"""Exact arithmetic gives one hash on every CPU path, where float32 gives several."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+import exact_cases
+from torchbft import exact
+
+FROZEN = {(1, "2.15"): "821387a919138511"}
+"""By ``exact.VERSION`` and torch release. A change of any bit needs a new version."""
+
+CPU_PATHS = [
+    {
+        "ATEN_CPU_CAPABILITY": "default",
+        "MKL_CBWR": "COMPATIBLE",
+        "ONEDNN_MAX_CPU_ISA": "SSE41",
+        "OPENBLAS_CORETYPE": "Nehalem",
+        "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4 AVX512_ICL AVX512_SPR",
+        "GLIBC_TUNABLES": "glibc.cpu.hwcaps=-AVX2,-FMA,-AVX512F",
+    },
+    {
+        "ATEN_CPU_CAPABILITY": "avx2",
+        "MKL_CBWR": "AVX2",
+        "ONEDNN_MAX_CPU_ISA": "AVX2",
+        "OPENBLAS_CORETYPE": "Haswell",
+        "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR",
+    },
+    {"ATEN_CPU_CAPABILITY": "avx512"},
+]
+
+
+def test_results_are_frozen():
+    key = exact.VERSION, ".".join(torch.__version__.split(".")[:2])
+    assert exact.VERSION in {version for version, _ in FROZEN}
+    if key not in FROZEN:
+        pytest.skip(f"no hash is recorded for torch {key[1]}")
+    joined = "".join(exact_cases.hashes(True).values()).encode()
+    assert exact_cases.digest([torch.tensor(list(joined))]) == FROZEN[key]
+
+
+@pytest.mark.slow
+def test_every_vector_width_and_thread_count_gives_the_same_bits():
+    supported = {"AVX2": 2, "AVX512": 3}.get(torch.backends.cpu.get_cpu_capability())
+    if supported is None:
+        pytest.skip("needs an x86 CPU with AVX2")
+    runs = []
+    for settings in CPU_PATHS[:supported]:
+        environment = os.environ | settings | {"OMP_NUM_THREADS": "2", "OMP_WAIT_POLICY": "passive"}
+        command = [sys.executable, exact_cases.__file__]
+        report = json.loads(subprocess.check_output(command, env=environment, timeout=600))
+        assert report["capability"].lower() == settings["ATEN_CPU_CAPABILITY"]
+        runs += report["runs"]
+
+    def varying(kind):
+        return {name for name in runs[0][kind] if len({run[kind][name] for run in runs}) > 1}
+
+    assert varying("exact") == set()
+    assert varying("float32") >= set(exact_cases.MODELS)
