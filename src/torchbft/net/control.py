@@ -4,6 +4,9 @@ Both members dial: the one with the lower name immediately, the other after a de
 connections succeed, both ends keep the one dialed by the lower name. A restarted peer announces a
 new instance number, and its new connection replaces the stale one.
 
+Only neighbours (``Endpoint.is_neighbour``) stay connected and receive broadcasts. A message for any
+other member opens a temporary connection, through a relay if that member has no address.
+
 Delivery is best effort, because the protocol machines retransmit. ``send`` never blocks. Each peer
 has a bounded queue that drops messages when it is full or they are stale. A peer that exceeds its
 rate limits is not read from until it is back within them.
@@ -33,9 +36,10 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import MAX_CONTROL_BYTES, WIRE_VERSION, Bytes32, Wire, decode, encode
 
-HELLO, MESSAGE, PING, BYE = 0, 1, 2, 3
+HELLO, MESSAGE, PING, BYE, CALL = 0, 1, 2, 3, 4
+"""Frame kinds. ``CALL`` asks a member that only dials out to call back; see ``tunnel.py``."""
 MAX_HELLO_BYTES = MAX_BYE_BYTES = 256
-LIMITS = {HELLO: MAX_HELLO_BYTES, MESSAGE: MAX_CONTROL_BYTES, PING: 0, BYE: MAX_BYE_BYTES}
+LIMITS = {HELLO: MAX_HELLO_BYTES, MESSAGE: MAX_CONTROL_BYTES, PING: 0, BYE: MAX_BYE_BYTES, CALL: 0}
 
 QUEUE_MESSAGES = 4096
 """Queue length per peer: many blocks' worth of votes from 64 members."""
@@ -59,7 +63,8 @@ BYTES_PER_SECOND, BYTES_BURST = 16e6, 64e6
 CPU_SHARES, CPU_BURST = 2.0, 5.0
 """CPU seconds per second for handling messages, split equally among the members, and the burst per
 member. A forged signature costs as much to verify as a valid one, so within the limits above f
-Byzantine peers could saturate several cores. This leaves a third of one core for honest peers."""
+Byzantine peers could saturate several cores. This leaves a third of one core for honest peers.
+Validators also send blocks, so theirs is split among the validators only."""
 
 HEARTBEAT_SECONDS = 2.0
 IDLE_SECONDS = 10.0
@@ -76,6 +81,10 @@ COOLDOWN_SECONDS = 5.0
 
 CLOSE_SECONDS = 1.0
 """Wait for a graceful close before aborting."""
+
+TEMPORARY_SECONDS = 30.0
+"""Lifetime of a connection between members that are not neighbours. The next one uses another
+relay, so this is the longest that a Byzantine relay can delay messages."""
 
 LINKS_PER_PEER = 4
 """One dial per direction, before and after a restart. Beyond that, the oldest is closed."""
@@ -96,6 +105,11 @@ class _Outbox:
     def __init__(self) -> None:
         self._frames: deque[tuple[float, bytes]] = deque()
         self._bytes = 0
+
+    def is_empty(self, now: float) -> bool:
+        """Return whether no frame is left that is worth sending."""
+        self._expire(now)
+        return not self._frames
 
     def put(self, data: bytes, now: float) -> None:
         """Queue a frame, or drop it if the queue is full."""
@@ -143,6 +157,7 @@ class _ControlLink(MeteredLink):
         self._channel, self.dialed = channel, dialed
         self._decoder = FrameDecoder(LIMITS)
         self._buffer = memoryview(bytearray(READ_BYTES))
+        self.is_temporary = not channel.endpoint.is_neighbour(peer)
         self.hello: Hello | None = None
         self.writable = True
         self.created_at = self.last_read = self.last_write = self._loop.time()
@@ -202,6 +217,8 @@ class _ControlLink(MeteredLink):
         elif kind == MESSAGE:
             # Authentic even if this is a duplicate connection that is about to be closed.
             self._channel._on_message(self.peer, body)
+        elif kind == CALL:
+            self._channel.endpoint.tunnels.on_call(self.peer)
         elif kind == BYE:
             reason = body.decode("utf-8", "replace") or "the peer closed the connection"
             self._channel._drop(self, reason)
@@ -243,8 +260,8 @@ class ControlChannel:
     Args:
         endpoint: Provides the roster and the connections.
         on_message: Called with ``(peer, message)``.
-        on_peer: Called with ``(peer, connected)``. A restart is reported as a disconnect followed
-            by a connect, so that the caller can resend what the peer lost.
+        on_peer: Called with ``(neighbour, connected)``. A restart is reported as a disconnect
+            followed by a connect, so that the caller can resend what the peer lost.
         on_fault: Called with ``(peer, fault or None, reason)`` when an authenticated peer violates
             the channel's protocol.
     """
@@ -266,37 +283,46 @@ class ControlChannel:
         self._links: set[_ControlLink] = set()
         self._unflushed: dict[PeerId, None] = {}
         self._dialers: dict[PeerId, asyncio.Task[None]] = {}
+        self._temporary_dialers: dict[PeerId, asyncio.Task[None]] = {}
         self._last_errors: dict[PeerId, str] = {}
         self._cpu_budgets: dict[PeerId, TokenBucket] = {}
         self._closing = False
         self._sweeper = self._loop.call_later(HEARTBEAT_SECONDS, self._sweep)
         endpoint.serve(CONTROL, partial(self._new_link, dialed=False))
+        endpoint.tunnels.connected = self.connected
+        endpoint.tunnels.request_call = lambda peer: self._live[peer].write(frame(CALL))
 
     def connect_all(self) -> None:
-        """Maintain a connection to every member of the roster until ``close``.
+        """Maintain a connection to every neighbour until ``close``.
 
         Call it again after the roster changes, to add new members and drop former ones.
         """
-        peers = set(self._others())
+        peers, roster = set(self._neighbours()), self.endpoint.roster
         self._cpu_budgets.clear()  # the shares depend on the number of members
         for peer in set(self._dialers) - peers:
             self._dialers.pop(peer).cancel()
             self._peers[peer].outbox = _Outbox()
             self._last_errors.pop(peer, None)
         for link in list(self._links):
-            if link.peer not in peers:
+            if link.peer not in roster:
                 link.close("the peer left the roster", "you are no longer in the roster")
+            elif link.is_temporary == (link.peer in peers):
+                self._drop(link, "the roster changed", "the roster changed")
         for peer in sorted(peers - set(self._dialers)):
             self._dialers[peer] = self._loop.create_task(self._keep_connected(peer))
 
     def send(self, peer: PeerId, message: bytes) -> None:
         """Queue a message for one member. Never blocks; a full queue drops the message."""
         self._enqueue(peer, _message_frame(message))
+        is_distant = peer in self.endpoint.roster and not self.endpoint.is_neighbour(peer)
+        if is_distant and peer != self.endpoint.me and peer not in self._temporary_dialers:
+            task = self._temporary_dialers[peer] = self._loop.create_task(self._deliver(peer))
+            task.add_done_callback(partial(self._temporary_dialers.pop, peer))
 
     def broadcast(self, message: bytes) -> None:
-        """Queue a message for every other member."""
+        """Queue a message for every neighbour. That includes all validators."""
         data = _message_frame(message)
-        for peer in self._others():
+        for peer in self._neighbours():
             self._enqueue(peer, data)
 
     def flush_all(self) -> None:
@@ -311,26 +337,30 @@ class ControlChannel:
         Returns:
             The seconds until the peer is back within its share. It is not read from until then.
         """
-        share = CPU_SHARES / len(self.endpoint.roster)
-        budget = self._cpu_budgets.setdefault(peer, TokenBucket(share, CPU_BURST))
-        return budget.spend(seconds, self._loop.time())
+        if peer not in self._cpu_budgets:
+            roster = self.endpoint.roster
+            votes = peer in roster and roster[peer].validator
+            among = sum(contact.validator for contact in roster.values()) if votes else len(roster)
+            self._cpu_budgets[peer] = TokenBucket(CPU_SHARES / among, CPU_BURST)
+        return self._cpu_budgets[peer].spend(seconds, self._loop.time())
 
     def connected(self) -> set[PeerId]:
-        """Return the members with a live connection."""
-        return set(self._live)
+        """Return the neighbours with a live connection."""
+        return {peer for peer, link in self._live.items() if not link.is_temporary}
 
     def status(self) -> dict[PeerId, str]:
-        """Return ``"connected"``, or the reason why not, for every other member."""
+        """Return ``"connected"``, or the reason why not, for every neighbour."""
         reasons = self._last_errors | dict.fromkeys(self._live, "connected")
-        return {peer: reasons.get(peer, "not tried yet") for peer in self._others()}
+        return {peer: reasons.get(peer, "not tried yet") for peer in self._neighbours()}
 
     async def close(self) -> None:
         """Notify the peers and close all connections. Idempotent."""
         self._closing = True
         self._sweeper.cancel()
-        for dialer in self._dialers.values():
+        dialers = [*self._dialers.values(), *self._temporary_dialers.values()]
+        for dialer in dialers:
             dialer.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await asyncio.gather(*dialers, return_exceptions=True)
         self._dialers.clear()
         links = list(self._links)
         for link in links:
@@ -340,8 +370,8 @@ class ControlChannel:
             if not link.closed.is_set():
                 link.abort("shutting down")
 
-    def _others(self) -> list[PeerId]:
-        return [peer for peer in self.endpoint.roster if peer != self.endpoint.me]
+    def _neighbours(self) -> list[PeerId]:
+        return list(filter(self.endpoint.is_neighbour, self.endpoint.roster))
 
     def _enqueue(self, peer: PeerId, data: bytes) -> None:
         if self._closing or peer not in self.endpoint.roster:
@@ -398,7 +428,8 @@ class ControlChannel:
         self._live[link.peer] = link
         self._last_errors.pop(link.peer, None)
         self._peers[link.peer].connected.set()
-        self._on_peer(link.peer, True)
+        if not link.is_temporary:
+            self._on_peer(link.peer, True)
         self._flush(link.peer)
 
     def _drop(self, link: _ControlLink, reason: str, farewell: str = "") -> None:
@@ -407,7 +438,8 @@ class ControlChannel:
             del self._live[link.peer]
             self._last_errors[link.peer] = reason
             self._peers[link.peer].connected.clear()
-            self._on_peer(link.peer, False)
+            if not link.is_temporary:
+                self._on_peer(link.peer, False)
         link.close(reason, farewell)
 
     def _penalize(self, link: _ControlLink, fault: Fault | None, reason: str) -> None:
@@ -444,6 +476,15 @@ class ControlChannel:
                 await _wait(state.connected, max(cooldown, backoff * random.uniform(0.75, 1.25)))
                 backoff = min(2 * backoff, MAX_BACKOFF)
 
+    async def _deliver(self, peer: PeerId) -> None:
+        """Dial a member that is not a neighbour, for as long as messages are waiting for it."""
+        backoff, state = MIN_BACKOFF, self._peers[peer]
+        while not (self._closing or state.outbox.is_empty(self._loop.time())):
+            if peer not in self._live:
+                await self._dial(peer)
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, MAX_BACKOFF)
+
     async def _dial(self, peer: PeerId) -> None:
         """Dial once, and wait until the peer is live or the connection is gone."""
         try:
@@ -465,6 +506,8 @@ class ControlChannel:
         for link in list(self._links):
             if now - link.last_read > IDLE_SECONDS:
                 link.abort(f"the peer was silent for {IDLE_SECONDS:g} s")
+            elif link.is_temporary and link.dialed and now - link.created_at > TEMPORARY_SECONDS:
+                self._drop(link, "expired", "expired")
             elif now - link.last_write >= HEARTBEAT_SECONDS and link.writable:
                 link.write(frame(PING))
         self._sweeper = self._loop.call_later(HEARTBEAT_SECONDS, self._sweep)

@@ -1,11 +1,12 @@
 """A peer's single port: accepts and dials connections, and authenticates them.
 
-The dialer sends a preamble (``preamble.py``) that selects one of four services:
+The dialer sends a preamble (``preamble.py``) that selects a service:
 
 - ``CONTROL``: mutual TLS for the whole connection.
 - ``PAYLOADS``: mutual TLS to exchange keys, then AES-GCM records (``aead.py``).
 - ``PAYLOADS_CLEAR``: a signed challenge, then plaintext (``challenge.py``).
 - A signed clock reading (``clock_skew.py``).
+- A call-back from, or a tunnel to, a member that only dials out (``tunnel.py``).
 
 A service sees a connection only after the remote peer has proved that it is a member. Until then
 the connection is subject to the limits in ``admission.py`` and to a timeout.
@@ -33,9 +34,11 @@ from torchbft.net.ports import format_address, listening_sockets
 from torchbft.net.preamble import PREAMBLE_BYTES, PreambleReader, encode_preamble
 from torchbft.net.tasks import TaskSet
 from torchbft.net.tls import client_context, raw_public, server_context
+from torchbft.net.tunnel import ANSWER, TUNNEL, Tunnels
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.topology import are_neighbours
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +75,7 @@ class Contact:
     host: str
     port: int
     public: bytes
+    validator: bool = True
 
 
 class UnreachableError(TorchbftError):
@@ -141,6 +145,7 @@ class Endpoint:
         self._sockets: list[socket.socket] = []
         self._limiter, self._handshakes = HandshakeLimiter(), TaskSet()
         self._contexts: dict[str | None, ssl.SSLContext] = {}
+        self.tunnels = Tunnels(self._dial_with_challenge, self._start_handshake, self._relays)
         self.update_roster(roster)
 
     def update_roster(self, roster: Mapping[PeerId, Contact]) -> None:
@@ -155,6 +160,16 @@ class Endpoint:
         self._preambles = PreambleReader(self._key.public, frozenset(names))
         self._contexts.clear()
 
+    def is_neighbour(self, peer: PeerId) -> bool:
+        """Return whether a member keeps a connection with this peer. Others connect on demand."""
+        own, other = self.roster[self.me], self.roster.get(peer)
+        if other is None or peer == self.me:
+            return False
+        return are_neighbours(own, other, len(self.roster))
+
+    def _relays(self) -> list[PeerId]:
+        return [name for name, contact in self.roster.items() if contact.validator and contact.host]
+
     def serve(self, service: str, factory: ProtocolFactory) -> None:
         """Register the factory for inbound connections to a service."""
         self._services[service] = factory
@@ -166,6 +181,7 @@ class Endpoint:
             asyncio.get_running_loop().remove_reader(sock.fileno())
             sock.close()
         self._sockets.clear()
+        await self.tunnels.tasks.cancel()
         await self._handshakes.cancel()
 
     def _tls_context(self, service: str | None = None) -> ssl.SSLContext:
@@ -225,18 +241,27 @@ class Endpoint:
                 loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listener)
                 return
             sock.setblocking(False)
-            self._limiter.add(self._handshakes.spawn(self._admit(sock, address[0])))
+            self._start_handshake(sock, address[0])
+
+    def _start_handshake(self, sock: socket.socket, host: str) -> None:
+        self._limiter.add(self._handshakes.spawn(self._admit(sock, host)))
 
     async def _admit(self, sock: socket.socket, host: str) -> None:
         """Authenticate an accepted connection and pass it to its service, or close it."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 public, service = self._preambles.read(await recv_exactly(sock, PREAMBLE_BYTES))
-                self._limiter.claim(public, host)
+                # Others can request call-backs, and must not use up this member's rate limit.
+                if service != ANSWER or not self.tunnels.is_calling(self._names[public]):
+                    self._limiter.claim(public, host)
                 if service == _SERVICE_NUMBERS[PAYLOADS_CLEAR]:
                     await self._admit_plaintext(sock, host)
                 elif service == _SERVICE_NUMBERS[PAYLOADS]:
                     await self._admit_encrypted(sock, host)
+                elif service in (ANSWER, TUNNEL):
+                    keys = (self._key, self.run_id, self._publics)
+                    peer = await challenge.check_as_listener(sock, self.me, *keys)
+                    await self.tunnels.admit(sock, peer, service)
                 elif service == clock_skew.SERVICE:
                     await clock_skew.send_time(sock, self.me, self._key, self.run_id)
                 else:
@@ -301,11 +326,17 @@ class Endpoint:
             UnreachableError: With one line that gives the address and the cause.
         """
         contact = self.roster.get(peer)
-        if contact is None or not contact.host:
+        is_absent = self.is_neighbour(peer) and peer not in self.tunnels.connected()
+        if contact is None or (not contact.host and is_absent):
             raise UnreachableError(f"{peer} has no address and must dial us", code="no-address")
         sock: socket.socket | None = None
         try:
-            sock = await self._connect(contact)
+            if contact.host:
+                sock = await self._connect(contact)
+            elif self.is_neighbour(peer):
+                sock = await self.tunnels.call(peer)
+            else:
+                sock = await self.tunnels.through_relay(peer)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 return await self._authenticate(sock, peer, contact.public, service, factory)
         except BaseException as error:
@@ -317,7 +348,25 @@ class Endpoint:
             if sock is not None and isinstance(error, ConnectionError | ssl.SSLEOFError):
                 cause = f"handshake rejected: is this {peer}, and is our key in its roster?"
             where = f"{peer} at {format_address(contact.host, contact.port)}"
-            raise UnreachableError(cause, where=where) from error
+            raise UnreachableError(cause, where=where if contact.host else peer) from error
+
+    async def _dial_with_challenge(self, peer: PeerId, service: int) -> socket.socket:
+        """Return an authenticated plaintext socket to a member that has an address."""
+        contact = self.roster.get(peer)
+        if contact is None or not contact.host:
+            raise OSError(f"{peer} has no address")
+        sock, key = await self._connect(contact), self._key
+        try:
+            async with asyncio.timeout(HANDSHAKE_SECONDS):
+                preamble = encode_preamble(key, contact.public, service)
+                await asyncio.get_running_loop().sock_sendall(sock, preamble)
+                await challenge.prove_as_dialer(
+                    sock, self.me, key, self.run_id, peer, contact.public
+                )
+        except BaseException:
+            sock.close()
+            raise
+        return sock
 
     async def _connect(self, contact: Contact) -> socket.socket:
         """Return a socket connected to the first of the host's addresses that responds."""

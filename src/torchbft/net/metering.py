@@ -20,6 +20,9 @@ _COUNTERS = struct.Struct("=128xQ64xQ")
 """``tcpi_bytes_received`` and ``tcpi_bytes_sent`` in Linux's ``struct tcp_info``, which only grows
 at its end. Kernels before 4.19 return a shorter struct and are treated as unsupported."""
 
+DEAD_SECONDS = 10
+"""The kernel closes a connection whose data or keepalives go unacknowledged for this long."""
+
 
 class Plane(StrEnum):
     """The two classes of traffic: protocol messages and bulk data."""
@@ -103,6 +106,17 @@ def set_congestion_control(sock: socket.socket, name: str) -> bool:
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_CONGESTION, name.encode())
             return True
     return False
+
+
+def enable_keepalive(sock: socket.socket) -> None:
+    """Have the kernel detect a peer that vanished silently, where the platform supports it."""
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
+    options = {idle: DEAD_SECONDS // 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in {**options, "TCP_USER_TIMEOUT": 1000 * DEAD_SECONDS}.items():
+        if hasattr(socket, name):
+            with suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 class TokenBucket:

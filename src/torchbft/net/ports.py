@@ -16,8 +16,8 @@ from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError
 
-BACKLOG = 256
-"""The kernel's accept queue. It holds twice the connections of 64 members reconnecting at once."""
+BACKLOG = 1024
+"""The kernel's accept queue. It holds the connections of 320 members reconnecting at once."""
 
 WILDCARD_HOSTS = ("", "*")
 PORT_TRIES = 8

@@ -45,8 +45,8 @@ _NOT_AFTER = datetime(9999, 12, 31, tzinfo=UTC)
 out.
 """
 
-CACHED_CERTIFICATES = 256
-"""Four rosters of 64 members."""
+CACHED_CERTIFICATES = 1024
+"""Three times the largest roster."""
 
 
 def _name(text: str) -> x509.Name:

@@ -31,12 +31,12 @@ def contacts(
     previous = state.previous.members if state.previous is not None else ()
     leaving = {member.name for member in previous} | {own.name}
     roster = {
-        PeerId(m.name): Contact(m.host, m.port, m.identity)
+        PeerId(m.name): Contact(m.host, m.port, m.identity, m.validator)
         for m in state.members
         if not m.left or m.name in leaving
     }
     for m in (*unknown_members(state, extra, own), own):
-        roster[PeerId(m.name)] = Contact(m.host, m.port, bytes.fromhex(m.identity))
+        roster[PeerId(m.name)] = Contact(m.host, m.port, bytes.fromhex(m.identity), m.validator)
     return roster
 
 

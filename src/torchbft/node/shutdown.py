@@ -72,7 +72,8 @@ class GracefulShutdown:
         done = {PeerId(member.name) for member in state.members if member.left} | self._finished
         if self._restarted_after_end:
             done |= {PeerId(item.author) for item in state.current.accepted}
-        return sorted({*self._node.control.endpoint.roster} - done - {self._node.me})
+        endpoint = self._node.control.endpoint
+        return sorted(filter(endpoint.is_neighbour, endpoint.roster.keys() - done))
 
     def _max_seconds(self) -> float:
         """Return how long to wait for lagging members, which may need the last round's payloads."""

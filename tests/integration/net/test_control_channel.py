@@ -722,6 +722,7 @@ def test_a_wildcard_address_accepts_ipv4_and_ipv6_on_one_port(listen: str) -> No
         roster = {PeerId(n): Contact("", 0, key_of(n).public) for n in "abc"}
         a = Member("a", roster)
         port = await a.endpoint.listen(listen, 0)
+        a.endpoint.update_roster(roster | {a.name: Contact("::1", port, key_of("a").public)})
         members = {"a": a}
         for name, host in (("b", "127.0.0.1"), ("c", "::1")):
             theirs = {**roster, PeerId("a"): Contact(host, port, key_of("a").public)}

@@ -28,9 +28,9 @@ def test_a_node_waits_for_a_contributor_that_has_not_confirmed_the_final_state(
         accepted = [SimpleNamespace(author=name, payload_length=8) for name in (A, B, C)]
         round_ = SimpleNamespace(accepted=accepted)
         state = SimpleNamespace(phase=RoundPhase.ROOT, current=round_, members=())
-        control: Any = SimpleNamespace(
-            endpoint=SimpleNamespace(roster={A: 0, B: 0, C: 0}), broadcast=lambda message: None
-        )
+        roster = {A: 0, B: 0, C: 0, "distant": 0}
+        endpoint = SimpleNamespace(roster=roster, is_neighbour={B, C}.__contains__)
+        control: Any = SimpleNamespace(endpoint=endpoint, broadcast=lambda message: None)
 
         def emit(event: StatusChanged) -> None:
             late.append(event.fields["late"])

@@ -10,9 +10,7 @@ them. Reading pauses while ``SEGMENT_BUFFERS`` segments await verification.
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -27,7 +25,7 @@ from torchbft.net.aead import (
 from torchbft.net.framing import HEADER, OversizedError, check_header
 from torchbft.net.link import MeteredLink
 from torchbft.net.messages import DATA, MESSAGE_TYPES, SEGMENT_BYTES, START, Start, chunk_count
-from torchbft.net.metering import Meter, PeerQuota, Plane
+from torchbft.net.metering import Meter, PeerQuota, Plane, enable_keepalive
 from torchbft.net.payloads.buffer_pool import BufferPool
 from torchbft.net.payloads.upload import PIECE_BYTES, UploadQueue
 from torchbft.primitives.digests import CHUNK_BYTES
@@ -41,9 +39,6 @@ SEGMENT_BUFFERS = 2
 
 READ_AHEAD_BYTES = 4096
 """Read size between segments. It covers a small payload's offer, digests and first bytes."""
-
-DEAD_SECONDS = 10
-"""The kernel closes a connection whose data or keepalives go unacknowledged for this long."""
 
 TAMPERED = "data was modified in transit"
 """Close reason when decryption fails. Anyone on the path can cause that, so no peer is blamed."""
@@ -148,7 +143,7 @@ class PayloadLink(MeteredLink):
         # and the sending side reuses its buffers.
         self.transport.set_write_buffer_limits(high=0, low=0)
         self.uploads = UploadQueue(self, self._owner.buffers, self._keys and self._keys.sending)
-        _enable_keepalive(transport.get_extra_info("socket"))
+        enable_keepalive(transport.get_extra_info("socket"))
         self._owner.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -312,14 +307,3 @@ class PayloadLink(MeteredLink):
             self._acquire_buffer()
             self._process()
             self._resume()
-
-
-def _enable_keepalive(sock: socket.socket) -> None:
-    """Have the kernel detect a peer that vanished silently, where the platform supports it."""
-    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
-    options = {idle: DEAD_SECONDS // 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in {**options, "TCP_USER_TIMEOUT": 1000 * DEAD_SECONDS}.items():
-        if hasattr(socket, name):
-            with suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -7,19 +7,24 @@ round deadlines belong to the protocol.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 from torchbft.net.endpoint import UnreachableError
 from torchbft.net.messages import SEGMENT_BYTES, Refuse
 from torchbft.net.payloads.connection import PayloadLink
 from torchbft.net.payloads.download import Download
 from torchbft.net.payloads.link_pool import LinkPool
-from torchbft.net.payloads.source_selection import STALL_SECONDS
+from torchbft.net.payloads.source_selection import FLOOR_RATE, STALL_SECONDS
+from torchbft.net.payloads.window import FetchWindow
 from torchbft.primitives.ids import PeerId
 from torchbft.storage.payloads import PayloadStore
 
 BEST_RATE_DECAY = 0.95
 """Applied to the best observed rate after each large fetch. The estimate follows a slower network
 within some rounds, but a single slow or Byzantine holder cannot pull it down."""
+
+SLOW_SECONDS = 60.0
+"""How long other downloads avoid a holder that was replaced, if they have a choice."""
 
 
 class Fetcher:
@@ -28,21 +33,34 @@ class Fetcher:
     def __init__(self, store: PayloadStore, links: LinkPool) -> None:
         self._store, self._links = store, links
         self._now = asyncio.get_running_loop().time
-        self._best_rate = 0.0
+        self._best_rate, self._window = 0.0, FetchWindow()
+        self._in_use: Counter[PeerId] = Counter()
+        self._slow_until: dict[PeerId, float] = {}
 
     async def run(self, download: Download) -> None:
         """Try holders until the payload is stored, starting with a push that is in progress."""
         while not await self._supervise(download):
             await download.settled.wait()
-            connected = {peer for peer, links in self._links.by_peer.items() if links}
-            peer = download.sources.choose(self._now(), connected)
+            # Anyone can offer a state, so such a download must not keep payloads waiting.
+            size = 0 if download.is_transient else download.length - download.offset
+            async with self._window.reserve(size):
+                peer = download.sources.choose(self._now(), self._preferred())
+                if peer is not None and not self._store.has(download.root):
+                    await self._request(download, peer)
+                if await self._supervise(download):
+                    return
             if peer is None:
                 await asyncio.sleep(download.sources.retry_delay(self._now()))
-            else:
-                await self._request(download, peer)
+
+    def _preferred(self) -> set[PeerId]:
+        """Return the holders to try first: connected, not in use and not recently too slow."""
+        now, links = self._now(), self._links.by_peer
+        idle = (peer for peer in links if links[peer] and not self._in_use[peer])
+        return {peer for peer in idle if self._slow_until.get(peer, 0.0) <= now}
 
     async def _request(self, download: Download, peer: PeerId) -> None:
         """Start an attempt with a holder, unless another attempt starts while connecting."""
+        self._in_use[peer] += 1
         try:
             # Not asyncio.wait_for, which can swallow a cancellation.
             async with asyncio.timeout(download.sources.trial_seconds(peer)):
@@ -50,6 +68,8 @@ class Fetcher:
         except (UnreachableError, TimeoutError):
             download.sources.record_attempt(peer, 0.0, self._now())
             return
+        finally:
+            self._in_use[peer] -= 1
         await download.settled.wait()
         if download.is_idle and not link.reason and not self._store.has(download.root):
             download.start_attempt(link)
@@ -61,6 +81,8 @@ class Fetcher:
             return self._store.has(download.root)
         rate, started_at, size = 0.0, self._now(), download.length - download.offset
         moved, moved_at = link.bytes_moved, started_at
+        self._in_use[link.peer] += 1
+        attempt.add_done_callback(lambda _: self._in_use.subtract([link.peer]))
         while not attempt.done():
             rate = await self._run_trial(download, attempt, link)
             if link.bytes_moved != moved or download.has_all_bytes:
@@ -86,7 +108,7 @@ class Fetcher:
             Bytes per second, or 0 if the attempt ended by itself.
         """
         sources = download.sources
-        started_at, before = self._now(), download.progress()
+        started_at, before, read = self._now(), download.progress(), link.bytes_read
         await asyncio.wait({attempt}, timeout=min(sources.trial_seconds(link.peer), STALL_SECONDS))
         if attempt.done() or download.has_all_bytes:
             return 0.0
@@ -94,6 +116,10 @@ class Fetcher:
         rate = (download.progress() - before) / (now - started_at)
         remaining = download.length - download.bytes_received()
         if sources.should_switch(link.peer, rate, remaining, now, self._best_rate):
+            self._slow_until[link.peer] = now + SLOW_SECONDS
             download.end_attempt()
             link.send(Refuse(download.root, "switching to another holder"))
+        is_trickling = link.bytes_read - read < FLOOR_RATE * (now - started_at)
+        if is_trickling and not self._links.is_neighbour(link.peer):
+            link.abort("too slow")  # its relay may be at fault, and the next link uses another
         return rate

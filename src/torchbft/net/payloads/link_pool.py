@@ -23,6 +23,9 @@ LINKS_PER_PEER = 4
 COOLDOWN_SECONDS = 5.0
 """How long a peer stays disconnected after violating the protocol."""
 
+IDLE_SECONDS = 30.0
+"""An unused link to a member that is not a neighbour is closed, since it may occupy a relay."""
+
 
 class LinkPool:
     """Accepts, dials and tracks the ``PayloadLink`` objects of one data plane.
@@ -44,6 +47,7 @@ class LinkPool:
     ) -> None:
         self._endpoint, self._service = endpoint, service
         self.on_message, self._on_lost, self.on_fault = on_message, on_lost, on_fault
+        self.is_neighbour = endpoint.is_neighbour
         self.meter, self.buffers = endpoint.meter, BufferPool()
         self.limits: dict[int, int] = {}
         self.quotas: dict[PeerId, PeerQuota] = {}
@@ -74,6 +78,8 @@ class LinkPool:
         links.append(link)
         if len(links) > LINKS_PER_PEER:
             links[0].abort("too many connections")
+        if not self.is_neighbour(link.peer):
+            self.tasks.spawn(_close_when_idle(link))
 
     def remove(self, link: PayloadLink) -> None:
         """Unregister a link whose connection ended."""
@@ -109,3 +115,12 @@ class LinkPool:
         del self._dials[peer]
         if not dial.cancelled():
             dial.exception()  # mark it as retrieved: all waiters may have been cancelled
+
+
+async def _close_when_idle(link: PayloadLink) -> None:
+    moved = -1
+    while moved != link.bytes_moved:
+        moved = link.bytes_moved
+        await asyncio.sleep(IDLE_SECONDS)
+    if not link.reason:
+        link.abort("idle")

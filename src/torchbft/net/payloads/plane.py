@@ -58,6 +58,9 @@ class DataPlane:
         on_fault: Called with ``(peer, fault, reason)`` when an authenticated peer violates the
             protocol. This is not evidence that would convince a third party.
         on_disk_error: Called when the disk fails. The transfer is retried.
+
+    Attributes:
+        retain_from: If set, the payloads and transfers of this and later rounds are not dropped.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class DataPlane:
         self._me, self._store = endpoint.me, store
         self._on_stored, self._on_disk_error = on_stored, on_disk_error
         self._loop = asyncio.get_running_loop()
+        self.retain_from: Round | None = None
         service = PAYLOADS if encrypt else PAYLOADS_CLEAR
         self.links = LinkPool(endpoint, service, self._on_message, self._on_link_lost, on_fault)
         self.links.limits = frame_limits(max_payload)
@@ -93,6 +97,8 @@ class DataPlane:
         """
         if self.receiver.round is None or round > self.receiver.round:
             self.receiver.round = self.server.round = round
+            if self.retain_from is not None:
+                round = min(round, Round(self.retain_from + 1))
             self._cancel(lambda label: label.round < round - ROUNDS_BEHIND)
             self.links.tasks.spawn(self._evict(round))
 
@@ -161,6 +167,12 @@ class DataPlane:
     def cancel(self, round: Round, author: PeerId | None = None) -> None:
         """Cancel the pushes and downloads of a round, or only those of one author in it."""
         self._cancel(lambda label: label.round == round and author in (None, label.author))
+
+    def abandon(self, root: bytes, length: int) -> None:
+        """Cancel the download of a transient payload."""
+        download = self.receiver.downloads.get((root, length))
+        if download is not None and download.is_transient:
+            self.receiver.drop(download)
 
     def disconnect(self, peer: PeerId) -> None:
         """Abort all connections to a peer, for example after it left the roster."""

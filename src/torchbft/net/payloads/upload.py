@@ -28,11 +28,11 @@ from torchbft.primitives.wire import Wire, encode
 PIECE_BYTES = 4 * CHUNK_BYTES
 """Bytes processed at once, so that plaintext and ciphertext both stay in a core's cache."""
 
-MAX_QUEUED_UPLOADS = 64
-"""Per connection: one round of 64 members."""
+MAX_QUEUED_UPLOADS = 256
+"""Per connection: one round of 256 contributors."""
 
 MAX_QUEUED_MESSAGES = 1024
-"""Per connection: many rounds' worth of offers and replies for 64 members."""
+"""Per connection: the requests and replies of several rounds with 256 contributors."""
 
 
 @dataclass(slots=True)
