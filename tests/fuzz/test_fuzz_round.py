@@ -13,7 +13,7 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
-from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
+from torchbft.primitives.wire import encode
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
@@ -159,7 +159,7 @@ def test_deeply_nested_and_oversized_bytes_are_rejected() -> None:
         bytes(10**6),
     ):
         survives(data)
-    assert "more than" in tx_error(bytes(MAX_ITEM_BYTES + 1), WORLD.state)
+    assert "more than" in tx_error(bytes(m.MAX_STATEMENT_BYTES + 1), WORLD.state)
 
 
 def test_evidence_checks_never_raise() -> None:

@@ -23,10 +23,11 @@ from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.cli.pinning import OTHER_START_ROOT, check_pinned_task
 from torchbft.cli.user_code import user_code_errors
-from torchbft.net.ports import bind_host, check_port
+from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
+from torchbft.primitives.topology import are_neighbours
 from torchbft.pytorch.runnable import builtin_task, check_runnable, repin_command, run_warnings
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
@@ -107,7 +108,7 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
     yield CheckResult("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
     yield _attempt("signatures", lambda: _check_signatures(run))
     yield from (settings := _check_settings(run))
-    others = run.members
+    others, me = run.members, None
     try:
         own_name, directory = find_member(run_file, name)
         me = member_entry(run, directory, own_name)
@@ -116,9 +117,15 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
     else:
         others = tuple(member for member in run.members if member.name != me.name)
         yield from _check_member(run, me, directory)
+        others = tuple(other for other in others if are_neighbours(me, other, len(run.members)))
     if (task := task or builtin_task(run)) and all(each.state != FAIL for each in settings):
         yield _check_task(run, task)
-    yield from check_reachability(others, run.ledger.kind)
+    dials_ledger = me is None or not me.is_behind_nat
+    yield from (
+        reached := check_reachability(others, run.ledger.kind if dials_ledger else "embedded")
+    )
+    if me is not None:
+        yield _check_network(run, me, reached)
     yield from _check_machine(run_file.parent)
 
 
@@ -233,7 +240,8 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
         hint = "each member runs: torchbft members run.toml admit REQUEST"
         yield CheckResult("roster", WARN, detail, hint)
     yield _attempt("keys", check_keys)
-    yield _check_own_port(me.host, me.port, directory)
+    if not me.is_behind_nat:
+        yield _check_own_port(me.host, me.port, directory)
     if run.ledger.kind == "cometbft" and me.validator:
         yield from _check_cometbft(run, me, directory)
     for path in filter(Path.exists, (directory / name for name in LOGS)):
@@ -299,11 +307,29 @@ def check_reachability(
     others: tuple[Member, ...], engine: EngineName = "embedded"
 ) -> list[CheckResult]:
     """Connect in parallel to each other member's node and, if it has one, its CometBFT port."""
+    others = tuple(member for member in others if not member.is_behind_nat)
     probes = [(f"reach {member.name}", member.host, member.port) for member in others]
     if engine == "cometbft":
         probes += [(f"reach {m.name}'s CometBFT", *m.ledger_address) for m in others if m.validator]
     with ThreadPoolExecutor(max_workers=max(1, len(probes))) as pool:
         return list(pool.map(lambda probe: _connect(*probe), probes))
+
+
+def _check_network(run: RunSpec, me: Member, reached: list[CheckResult]) -> CheckResult:
+    """Report whether this member accepts connections, or else whether it has enough relays."""
+    if not me.is_behind_nat:
+        detail = f"listens: the other members dial {me.host}:{me.port}"
+        hint = "if they cannot, run torchbft init --name NAME --behind-nat and request again"
+        return CheckResult("network", OK, detail, "" if is_loopback(me.host) else hint)
+    answered = {result.check for result in reached if result.state == OK}
+    relays = [member for member in run.validators if f"reach {member.name}" in answered]
+    power, needed = sum(member.power for member in relays), run.validator_faults.one_honest
+    detail = (
+        f"behind NAT: dials out only, and reaches {len(relays)} of {len(run.validators)} validators"
+        f" as relays (voting power {power}, at least {needed} needed)"
+    )
+    hint = "allow outbound TCP to the validators' ports, or check again once they have started"
+    return _result("network", power >= needed, detail, WARN, hint)
 
 
 def _connect(check: str, host: str, port: int) -> CheckResult:

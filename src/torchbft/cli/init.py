@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import unicodedata
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
@@ -33,6 +34,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
+    MAX_CONTRIBUTORS,
     NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
     Data,
@@ -46,12 +48,12 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
-from torchbft.pytorch.runnable import check_readable
+from torchbft.pytorch.runnable import DEFAULT_RULE_MEMBERS, LARGE_RUN_RULE, check_readable
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
-    *("codec", "ledger", "disk_budget", "archive"),
+    *("codec", "ledger", "disk_budget", "archive", "members"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -106,6 +108,19 @@ def init(
     archive: Annotated[
         bool, typer.Option("--archive", help="Keep all updates, so verify can replay every round.")
     ] = False,
+    behind_nat: Annotated[
+        bool,
+        typer.Option("--behind-nat", help="Open no port, and only dial out. Implies --no-vote."),
+    ] = False,
+    members: Annotated[
+        int,
+        typer.Option(
+            help="Expected number of contributors. Above 15, the default rule is"
+            f" {LARGE_RUN_RULE}.",
+            min=1,
+            max=MAX_CONTRIBUTORS,
+        ),
+    ] = 1,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -122,6 +137,9 @@ def init(
     storage = _storage_settings(disk_budget, archive)
     existing = load_run(run_file) if run_file.exists() else None
     fields: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
+    if behind_nat:
+        _check_behind_nat(context, existing)
+        fields, vote = {"host": "", "port": 0}, False
     trial = PeerKeys.generate()  # so that nothing is written before all options are checked
     member = new_member(name, trial.identity, trial.voting, validator=vote, **fields)
     if (run := existing) is not None:
@@ -144,6 +162,9 @@ def init(
             from torchbft.tensors.compression.presets import with_codec_preset
 
             draft = with_codec_preset(draft)
+        is_default = draft.aggregation.rule == DEFAULT_RULE and not _given(context, ["rule"])
+        if members > DEFAULT_RULE_MEMBERS and is_default:
+            draft = replace(draft, aggregation=replace(draft.aggregation, rule=LARGE_RUN_RULE))
         run, is_runnable = _complete_run(draft, task)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
@@ -195,14 +216,35 @@ def _check_entry(run: RunSpec, member: Member) -> None:
     check_readable(replace(run, members=(replace(member, validator=True),), f=-1))
 
 
-def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> None:
-    """Raise ConfigError for options that would be ignored because the run file exists."""
-    options = ", ".join(
+def _given(context: typer.Context, names: Iterable[str]) -> str:
+    """Return those of the options that are on the command line, as a comma-separated list."""
+    return ", ".join(
         f"--{name.replace('_', '-')}"
-        for name in RUN_OPTIONS
+        for name in names
         if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT"
     )
-    if options:
+
+
+def _check_behind_nat(context: typer.Context, existing: RunSpec | None) -> None:
+    names = ("host", "port", "ledger_port", *(["vote"] if context.params["vote"] else []))
+    if options := _given(context, names):
+        raise ConfigError(
+            f"a member behind NAT has no address and no vote, so {options} would have no effect",
+            code="conflicting-options",
+            hint=f"omit {options}, or forward the ports and omit --behind-nat",
+        )
+    if existing is None:
+        raise ConfigError(
+            "the first member of a run is a validator, and needs an address",
+            code="no-address",
+            where="--behind-nat",
+            hint="let a member with an open port create the run, and copy its run file here",
+        )
+
+
+def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> None:
+    """Raise ConfigError for options that would be ignored because the run file exists."""
+    if options := _given(context, RUN_OPTIONS):
         raise ConfigError(
             f"run {run.name!r} already exists, so {options} would have no effect",
             code="run-exists",

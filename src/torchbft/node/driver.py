@@ -219,7 +219,9 @@ class PeerHost:
 
     async def _start(self, stack: AsyncExitStack) -> None:
         node, member, loop = self._node, self._member, asyncio.get_running_loop()
-        await node.control.endpoint.listen(*(self._listen or (bind_host(member.host), member.port)))
+        address = self._listen or (bind_host(member.host), member.port)
+        if not member.is_behind_nat:
+            await node.control.endpoint.listen(*address)
         node.control.connect_all()
         loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
         loop.add_signal_handler(ADMIN_SIGNAL, self._on_admin_signal)

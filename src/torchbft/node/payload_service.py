@@ -10,8 +10,8 @@ from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.events import RevealsClosed
 from torchbft.protocols.round.state import PayloadRef
 
-MAX_VERDICTS = 512
-"""Cached verdicts: twice those of 64 members in the four rounds around the current one."""
+MAX_VERDICTS = 2048
+"""Cached verdicts: twice those of 256 contributors in the four rounds around the current one."""
 
 
 class PayloadService:
@@ -28,9 +28,9 @@ class PayloadService:
 
     def offer(self, effect: rounds.OfferPayload) -> None:
         """Push this member's payload to the recipients that the effect names, by default all."""
-        me = self._node.me
-        to = effect.to or [name for name in self._node.control.endpoint.roster if name != me]
-        self._data.push(effect.payload_root, to, (effect.round, me))
+        endpoint = self._node.control.endpoint
+        to = effect.to or filter(endpoint.is_neighbour, endpoint.roster)
+        self._data.push(effect.payload_root, to, (effect.round, self._node.me))
 
     def fetch(self, effect: rounds.FetchPayload) -> None:
         """Download a payload that was revealed on the ledger, unless it is already stored."""
@@ -40,7 +40,8 @@ class PayloadService:
         elif effect.length > self._data.max_payload:
             self._node.effects.feed(rounds.PayloadRejected(round_, author, root, "oversized"))
         else:
-            self._data.fetch(root, effect.length, effect.holders, (round_, author))
+            near = list(filter(self._node.control.endpoint.is_neighbour, effect.holders))
+            self._data.fetch(root, effect.length, near or effect.holders, (round_, author))
 
     def validate(self, root: bytes) -> None:
         """Validate a stored payload, and report the verdict for every member that revealed it."""

@@ -35,13 +35,16 @@ DEFAULT_PAYLOAD_BUDGET = 4 * 2**30
 """Bytes of payloads that each member of a version 2 run keeps unless the run file says otherwise.
 The verifier judges stored runs by it, so it never changes."""
 MAX_MEMBERS = 64
-"""The root signatures of a quorum must fit in one ledger statement of ``wire.MAX_ITEM_BYTES``."""
-MAX_RUN_FILE_BYTES = 256 * 1024
+"""The limit on validators, whose root signatures must fit in one ledger statement. In a version 1
+run it is also the limit on all members."""
+MAX_CONTRIBUTORS = 256
+MAX_ROSTER = MAX_MEMBERS + MAX_CONTRIBUTORS
+MAX_RUN_FILE_BYTES = 512 * 1024
 MAX_SAMPLES = 2**40
 """The limit on a dataset's size, and on one member's samples in a round."""
 MAX_PASSES = 1024
 """The limit on one member's passes over the dataset in a round. Each pass adds 50 bytes to the
-ledger state, which holds up to three rounds' assignments for 64 members.
+ledger state, which holds up to three rounds' assignments for every contributor.
 """
 SIGN_DOMAIN = "run/countersign"
 VOTING_DOMAIN = "run/voting-key"
@@ -112,7 +115,7 @@ class Aggregation(_Table, frozen=True):
     """The aggregation rule, after any pre-aggregations, joined with ``+``."""
     codec: RecipeName = "float32"
     """The encoding of updates. ``torchbft init --help`` lists the codecs."""
-    m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_MEMBERS)] = 0
+    m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTRIBUTORS)] = 0
     """The fewest accepted updates with which a round counts, at most n − f. 0 means n − f."""
 
 
@@ -200,7 +203,7 @@ class Member(_Table, frozen=True):
     voting_certificate: Hex64
     """The identity key's signature on the voting key."""
     host: str = "127.0.0.1"
-    """The host name or IP address that other members dial."""
+    """The host name or IP address that other members dial. Empty, with port 0, behind NAT."""
     port: Annotated[int, msgspec.Meta(ge=0, le=MAX_PORT)] = 0
     """The node's TCP port."""
     ledger_port: Annotated[int, msgspec.Meta(ge=0, le=MAX_PORT)] = 0
@@ -213,6 +216,11 @@ class Member(_Table, frozen=True):
     """Whether the member's updates are aggregated."""
     power: Positive = 1
     """The member's voting power in consensus. It does not weight its updates."""
+
+    @property
+    def is_behind_nat(self) -> bool:
+        """Whether the member only dials out."""
+        return not self.host and not self.port
 
     @property
     def ledger_address(self) -> tuple[str, int]:
@@ -236,10 +244,10 @@ class RunSpec(_Table, frozen=True):
     """The run's title. Its accents may be saved composed or decomposed."""
     seed: Hex32
     """32 random bytes that seed the initial model and the first sample assignment."""
-    members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
+    members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MAX_ROSTER)]
     version: wire.Count = RUN_FILE_VERSION
     """The format version. ``init`` writes the latest."""
-    f: Annotated[int, msgspec.Meta(ge=-1, le=MAX_MEMBERS)] = -1
+    f: Annotated[int, msgspec.Meta(ge=-1, le=MAX_CONTRIBUTORS)] = -1
     """The number of Byzantine contributors to tolerate. −1 means the maximum, ⌊(n−1)/3⌋."""
     task: Task = Task()
     data: Data = Data()
@@ -317,12 +325,14 @@ class RunSpec(_Table, frozen=True):
         names = [member.name for member in self.members]
         if not _SPACES_AND_JOINERS.sub("", self.name).isprintable():
             raise _invalid(f"name {self.name[:40]!r} has unprintable characters", code="run-name")
-        if len(names) > MAX_MEMBERS:
+        sizes = len(names), len(self.contributors), len(self.validators)
+        if error := roster_size_error(self.version, *sizes):
             raise ConfigError(
-                f"a run may have at most {MAX_MEMBERS} members, got {len(names)}",
+                error,
                 where="run file",
                 code="too-many-members",
-                hint="admit fewer; several machines of one site can act as one member through DDP",
+                hint="members beyond 64 must use torchbft init --no-vote, in a version 2 run;"
+                " several machines of one site can act as one member through DDP",
             )
         if names != sorted(set(names)):
             raise _invalid("member names must be distinct and sorted", code="member-order")
@@ -368,8 +378,9 @@ class RunSpec(_Table, frozen=True):
                 )
         if len({member.ledger_id for member in self.members}) < len(self.members):
             raise _invalid("two members share a ledger_id", code="ledger-id")
-        places = [(member.host, member.port) for member in self.members]
-        places += [member.ledger_address for member in self.members]
+        listening = [member for member in self.members if not member.is_behind_nat]
+        places = [(member.host, member.port) for member in listening]
+        places += [member.ledger_address for member in listening]
         for host, port in places:
             if port and places.count((host, port)) > 1:
                 raise _invalid(
@@ -446,6 +457,19 @@ class RunSpec(_Table, frozen=True):
         others = tuple(item for item in self.signatures if item.member != name)
         ordered = tuple(sorted((*others, mine), key=lambda item: item.member))
         return msgspec.structs.replace(self, signatures=ordered)
+
+
+def roster_size_error(version: int, members: int, contributors: int, validators: int) -> str | None:
+    """Return which limit on the size of a run these counts exceed, or None."""
+    limits = (
+        ("validators", validators, MAX_MEMBERS),
+        ("contributors", contributors, MAX_CONTRIBUTORS),
+        ("members", members, MAX_MEMBERS if version == RUN_FILE_VERSION else MAX_ROSTER),
+    )
+    for role, count, limit in limits:
+        if count > limit:
+            return f"a run may have at most {limit} {role}, got {count}"
+    return None
 
 
 def voting_body(name: str, voting: bytes, *, epoch: int) -> bytes:

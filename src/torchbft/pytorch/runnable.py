@@ -23,6 +23,10 @@ NEEDS_MORE_MEMBERS = ("m-min-too-large", "rule-precondition")
 FLOAT32_MAX = 3.4e38
 SMALL_PAYLOAD_BYTES = 4096
 """A payload limit below this may not even fit the header."""
+DEFAULT_RULE_MEMBERS = 15
+"""The most contributors for which the default rule's bound is proven."""
+LARGE_RUN_RULE = "arc+nnm+trimmed_mean"
+"""The rule for larger runs. Its bound holds for any number of contributors."""
 
 
 def check_runnable(run: RunSpec) -> None:
@@ -198,13 +202,21 @@ def repin_command(run: RunSpec) -> str:
 
 def run_warnings(run: RunSpec) -> list[str]:
     """Return the settings that allow the run to start, but are probably mistakes."""
-    local = [m.name for m in run.members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
-    if len(local) == len(run.members):
+    warnings, count = [], len(run.contributors)
+    members = [m for m in run.members if m.validator or not m.is_behind_nat]
+    local = [m.name for m in members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
+    if len(local) == len(members):
         local = []
-    hidden = [m.name for m in run.members if m.name in local or not (m.host and m.port)]
-    if not hidden or len(run.members) == 1:
-        return []
-    return [
-        f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the port"
-        " is 0; request again after torchbft init --name NAME --host HOST --port PORT"
-    ]
+    hidden = [m.name for m in members if m.name in local or not (m.host and m.port)]
+    if hidden and len(run.members) > 1:
+        warnings.append(
+            f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the"
+            " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"
+        )
+    if count > DEFAULT_RULE_MEMBERS and run.aggregation.rule == Aggregation().rule:
+        warnings.append(
+            f"the rule {run.aggregation.rule} has no proven bound above {DEFAULT_RULE_MEMBERS}"
+            f' contributors, and this run has {count}; set rule = "{LARGE_RUN_RULE}" under'
+            " [aggregation] and sign again"
+        )
+    return warnings

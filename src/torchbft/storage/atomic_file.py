@@ -14,8 +14,8 @@ from torchbft.primitives.errors import StorageError
 from torchbft.storage.fsync import replace_file, storage_error
 
 MAGIC = b"torchbft-value/1"
-MAX_VALUE_BYTES = 32 * 1024 * 1024
-"""Largest file that is read. The ledger state of 64 members takes 16 MiB."""
+MAX_VALUE_BYTES = 128 * 1024 * 1024
+"""Largest file that is read. The ledger state takes up to 64 MiB."""
 
 
 def save_value(path: Path, value: bytes) -> None:

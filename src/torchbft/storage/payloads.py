@@ -49,8 +49,8 @@ ROUNDS_NEEDED = 2
 """The current and the previous round are never pruned. The ledger asks for no older payloads, and
 every older round is signed or void: a round's commit window waits for the previous root."""
 
-DIGEST_LISTS = 64
-"""Chunk digest lists kept in memory: one round of a large run. 32 bytes per 64 KiB of payload."""
+DIGEST_LISTS = 512
+"""Chunk digest lists kept in memory: two large rounds. 32 bytes per 64 KiB of payload."""
 
 READ_BYTES = 1024 * 1024
 """Block size for hashing and sending a payload: a multiple of the chunk size that fits a CPU cache.

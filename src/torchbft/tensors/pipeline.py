@@ -7,7 +7,7 @@ from functools import cache
 
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.faults import FaultModel
-from torchbft.primitives.runspec import MAX_MEMBERS, RunSpec
+from torchbft.primitives.runspec import MAX_CONTRIBUTORS, RunSpec
 from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
@@ -96,10 +96,10 @@ def min_updates_by_f(rule: str) -> tuple[int, ...]:
         known = aggregation.get(rule)
     except PreconditionError:
         return ()
-    sizes = range(1, MAX_MEMBERS + 1)
-    most = FaultModel(MAX_MEMBERS).f
+    sizes = range(1, MAX_CONTRIBUTORS + 1)
+    most = FaultModel(MAX_CONTRIBUTORS).f
     return tuple(
-        next((n for n in sizes if known.withstands(n=n, f=f)), MAX_MEMBERS + 1)
+        next((n for n in sizes if known.withstands(n=n, f=f)), MAX_CONTRIBUTORS + 1)
         for f in range(most + 1)
     )
 

@@ -189,7 +189,7 @@ def test_files_that_cannot_be_read(tmp_path) -> None:
     path.write_bytes(b"name = 'caf\xe9'")
     with raises(ConfigError, "run-file-unreadable"):
         load_run(path)
-    path.write_bytes(b"#" * 300_000)
+    path.write_bytes(b"#" * 600_000)
     with raises(ConfigError, "oversized"):
         load_run(path)
 

@@ -62,8 +62,8 @@ MAX_PENDING_PER_AUTHOR = 64
 """Mempool limit per author: 3 rounds × 8 slots × 2 statements, and some evidence. CometBFT does not
 report which peer sent a transaction, so the limit applies to the signer."""
 
-MAX_PENDING = 4096
-"""Mempool limit in total: 64 authors at their limit."""
+MAX_PENDING = 8192
+"""Mempool limit in total: more than 85 Byzantine contributors and 21 validators at their limit."""
 
 MAX_INVALID_EVIDENCE = 4
 """How much invalid evidence per author is verified between two blocks. Rejecting a signature under

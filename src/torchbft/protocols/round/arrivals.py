@@ -6,8 +6,8 @@ from torchbft.protocols.round.interface import PayloadRejected, PayloadStored
 from torchbft.protocols.round.messages import ABSTAIN_SLOT, ParsedTx, PayloadStatus
 from torchbft.protocols.round.state import MAX_TXS_PER_SLOT, LedgerState, PayloadRef
 
-MAX_HELD_SLOTS = 4096
-"""The most slots whose transactions are held: 64 members × 2 rounds × 7 slots × 2, rounded up."""
+MAX_HELD_SLOTS = 8192
+"""The most slots whose transactions are held: 320 members × 3 rounds × 8 slots, rounded up."""
 
 
 class ArrivalLog:
@@ -17,15 +17,15 @@ class ArrivalLog:
     """
 
     def __init__(self) -> None:
-        self._times: dict[tuple[int, str, str], float] = {}
+        self._times: dict[tuple[int, str], dict[str, float]] = {}
         self._txs: dict[tuple[int, str, str], tuple[bytes, ...]] = {}
         self._payloads: dict[tuple[int, str, bytes], int] = {}
 
     def record(self, number: int, kind: str, author: str, now: float) -> None:
         """Record a first arrival. An abstention also counts as an arrival in the commit window."""
-        self._times.setdefault((number, kind, author), now)
+        self._times.setdefault((number, kind), {}).setdefault(author, now)
         if kind == ABSTAIN_SLOT:
-            self._times.setdefault((number, "commit", author), now)
+            self.record(number, "commit", author, now)
 
     def record_ledger(self, state: LedgerState, now: float) -> None:
         """Record the statements on the ledger, some of which this peer may not have received."""
@@ -51,12 +51,18 @@ class ArrivalLog:
 
     def time_of(self, number: int, kind: str, author: str) -> float | None:
         """Return when something first arrived, or None if it has not."""
-        return self._times.get((number, kind, author))
+        return self._times.get((number, kind), {}).get(author)
 
     def delays(self, number: int, kind: str, start: float) -> list[float]:
         """Return the seconds from ``start`` to each arrival of a kind, 0 for earlier ones."""
-        times = [at for (r, k, _), at in self._times.items() if r == number and k == kind]
-        return [max(at - start, 0.0) for at in times]
+        times = self._times.get((number, kind), {}).values()
+        return [at - start if at > start else 0.0 for at in times]
+
+    def commitments(self, number: int) -> dict[str, float]:
+        """Return when each commitment of a round arrived, by author. Abstentions are left out."""
+        abstained = self._times.get((number, ABSTAIN_SLOT), {})
+        times = self._times.get((number, "commit"), {})
+        return {author: at for author, at in times.items() if author not in abstained}
 
     def txs(self, number: int, kind: str, author: str) -> tuple[bytes, ...]:
         """Return the transactions held for a slot."""

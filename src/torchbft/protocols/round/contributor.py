@@ -9,6 +9,7 @@ from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.progress import stop_voters
 from torchbft.protocols.round.queries import committed_authors, matching_reveals, reveal_of
+from torchbft.protocols.round.relays import push_targets
 from torchbft.protocols.round.state import LedgerState, RoundPhase
 
 
@@ -75,7 +76,9 @@ class Contributor:
         reveal = self._own_reveal(current.number) if ctx.me in committed_authors(current) else None
         if reveal is None or not ctx.once("offer", current.number):
             return []
-        return [io.OfferPayload(Round(reveal.round), reveal.payload_root, reveal.payload_length)]
+        length = reveal.payload_length
+        to = push_targets(state, ctx.me, length)
+        return [io.OfferPayload(Round(reveal.round), reveal.payload_root, length, to)]
 
     def vote_stop(self, state: LedgerState) -> list[Effect]:
         """Sign a stop vote in each round until one is on the ledger.

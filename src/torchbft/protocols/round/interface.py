@@ -166,7 +166,7 @@ class OfferPayload:
     payload_root: bytes
     length: int
     to: tuple[PeerId, ...] = ()
-    """The recipients, or empty for all. Only attacks restrict them."""
+    """The recipients, or empty for all neighbours."""
 
 
 @dataclass(frozen=True, slots=True)

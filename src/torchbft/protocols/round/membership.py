@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.faults import FaultModel
-from torchbft.primitives.runspec import MAX_MEMBERS
+from torchbft.primitives.runspec import roster_size_error
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.changes import Admit, Change, Remove, describe_change, is_certified
@@ -33,7 +33,7 @@ from torchbft.protocols.round.state import (
     next_round_members,
 )
 
-MAX_NAMES = 256
+MAX_NAMES, MAX_NAMES_V1 = 1280, 256
 """The most members that a run may ever have had: four times the largest membership."""
 
 MAX_RETIRED_KEYS = 1024
@@ -130,16 +130,17 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
     if error := _precondition_error(roster, change, state.genesis.run_id):
         return error
     new = _apply_change(roster, change, state.current.number)
-    if len(new.members) > MAX_NAMES or len(new.retired) > MAX_RETIRED_KEYS:
-        return (
-            f"a run may use {MAX_NAMES} names and retire {MAX_RETIRED_KEYS} keys; start a new one"
-        )
+    version = state.genesis.version
+    names = min(MAX_NAMES, MAX_NAMES_V1) if version == 1 else MAX_NAMES
+    if len(new.members) > names or len(new.retired) > MAX_RETIRED_KEYS:
+        return f"a run may use {names} names and retire {MAX_RETIRED_KEYS} keys; start a new one"
     members = next_round_members(new.members)
-    if len(members) > MAX_MEMBERS:
-        return f"a run has at most {MAX_MEMBERS} members"
+    contributors = sum(member.contributor for member in members)
+    validators = sum(member.validator for member in members)
+    if error := roster_size_error(version, len(members), contributors, validators):
+        return error
     if not any(m.validator and not m.convicted for m in new.members):
         return "no validator would be left"
-    contributors = sum(member.contributor for member in members)
     if not contributors:
         return "no contributor would be left"
     return bounds(state.genesis, contributors).error or new

@@ -23,7 +23,7 @@ from torchbft.primitives.digests import DOMAIN_PREFIX, sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.keys import SigningKey, verify
-from torchbft.primitives.runspec import MAX_MEMBERS
+from torchbft.primitives.runspec import MAX_ROSTER
 from torchbft.primitives.wire import (
     MAX_ITEM_BYTES,
     WIRE_VERSION,
@@ -42,13 +42,17 @@ SIGN_DOMAIN = "round/statement"
 MAX_REASON_BYTES = 120
 """The limit for a human-readable reason: one short line."""
 
-PARSE_CACHE = 2048
-"""The number of decoded transactions cached (at most 8 MiB). Each is read about three times."""
+MAX_STATEMENT_BYTES = MAX_ITEM_BYTES + 512
+"""The size limit of a transaction from version 2 on. With weighted votes a quorum can need nearly
+every validator, and this fits a certificate with all 64 signatures."""
+
+PARSE_CACHE = 8192
+"""The number of decoded transactions cached: those of three rounds of the largest run."""
 
 Secret = Annotated[bytes, msgspec.Meta(max_length=32)]
 """32 secret bytes, or empty if the author has no secret to reveal."""
 Reason = Annotated[str, msgspec.Meta(max_length=MAX_REASON_BYTES)]
-Bitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS // 8)]
+Bitmap = Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_ROSTER // 8)]
 """One bit per member of the round, sorted by name. Bit 0 is the lowest bit of the first byte."""
 
 Window = Literal["commit", "open"]
@@ -114,7 +118,7 @@ class Reveal(_Header, frozen=True, tag="open"):
 class Attestation(_Header, frozen=True, tag="attest"):
     """A validator reports a ``PayloadStatus`` for each member of the round, sorted by name."""
 
-    statuses: Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_MEMBERS)]
+    statuses: Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_ROSTER)]
 
 
 class WindowTimeout(_Header, frozen=True, tag="close"):
@@ -204,7 +208,7 @@ Statement = (
 class SignedStatement(Wire, frozen=True):
     """A transaction: an encoded ``Statement`` and its author's signature."""
 
-    statement: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
+    statement: Annotated[bytes, msgspec.Meta(max_length=MAX_STATEMENT_BYTES)]
     signature: Bytes64
 
 
@@ -244,8 +248,8 @@ def parse(tx: bytes) -> ParsedTx:
     Raises:
         DecodeError: If the bytes are not a canonical statement. Nothing else is raised.
     """
-    signed = decode(tx, SignedStatement)
-    statement = cast(Statement, decode(signed.statement, Statement))  # type: ignore[arg-type]
+    signed, limit = decode(tx, SignedStatement, limit=MAX_STATEMENT_BYTES), MAX_STATEMENT_BYTES
+    statement = cast(Statement, decode(signed.statement, Statement, limit=limit))  # type: ignore[arg-type]
     if statement.version != WIRE_VERSION:
         raise DecodeError(f"statement has version {statement.version}, expected {WIRE_VERSION}")
     return ParsedTx(statement, signed.statement, signed.signature, statement.slot)

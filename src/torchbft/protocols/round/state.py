@@ -13,6 +13,7 @@ from collections.abc import Callable, Set
 from contextlib import suppress
 from enum import StrEnum
 from functools import wraps
+from operator import attrgetter
 from typing import Annotated, TypeVar
 
 from msgspec import Meta
@@ -28,11 +29,11 @@ from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 
-MAX_STATE_BYTES = 16 * 1024 * 1024
-"""Enough for 64 members × 3 rounds × 7 slots × 2 statements of 4 KiB."""
+MAX_STATE_BYTES = 64 * 1024 * 1024
+"""Enough for 320 members × 3 rounds × 7 slots × 2 statements of the largest size."""
 
-MAX_GENESIS_BYTES = 64 * 1024
-"""Enough for 64 members of about 120 bytes each, with a wide margin."""
+MAX_GENESIS_BYTES = 256 * 1024
+"""Enough for 320 members with the longest names and addresses."""
 
 MAX_TXS_PER_SLOT = 2
 """Two different statements in a slot prove equivocation. A third would be spam."""
@@ -197,7 +198,7 @@ class RoundState(Wire, frozen=True):
 
     def member(self, name: str) -> RoundMember | None:
         """Return the member of this round with that name, if any."""
-        return next((member for member in self.members if member.name == name), None)
+        return find_member(self.members, name)
 
     def members_at(self, bitmap: bytes) -> list[RoundMember]:
         """Return the members that a bitmap selects, or none if it does not fit this round."""
@@ -235,7 +236,7 @@ class RoundState(Wire, frozen=True):
     @property
     def validators(self) -> tuple[RoundMember, ...]:
         """The members that vote."""
-        return tuple(member for member in self.members if member.validator)
+        return _validators(self)
 
     @property
     def voting(self) -> FaultModel:
@@ -477,7 +478,7 @@ class LedgerState(Wire, frozen=True):
 
     def member(self, name: str) -> LedgerMember | None:
         """Return the record of a present or former member."""
-        return next((member for member in self.members if member.name == name), None)
+        return find_member(self.members, name)
 
     def keys_of(self, name: str) -> tuple[tuple[bytes, int, int | None], ...]:
         """Return each voting key that a member has or had, with its first and last round."""
@@ -510,6 +511,8 @@ Extension = CountedRounds | StopVoters | SecretHashes
 
 _E = TypeVar("_E", bound=Extension)
 _R = TypeVar("_R")
+_M = TypeVar("_M", RoundMember, LedgerMember)
+_NAME, _PLACE = attrgetter("name"), attrgetter("kind", "author")
 
 
 class ExtendedState(LedgerState, frozen=True):
@@ -554,10 +557,14 @@ def state_digest(encoded: bytes) -> bytes:
 
 def find_slot(slots: tuple[Slot, ...], kind: str, author: str) -> Slot | None:
     """Return an author's slot of that name, if it is filled."""
-    for slot in slots:  # Hot path: a plain loop is faster than a generator.
-        if slot.author == author and slot.kind == kind:
-            return slot
-    return None
+    at = bisect_left(slots, (kind, author), key=_PLACE)
+    return slots[at] if at < len(slots) and _PLACE(slots[at]) == (kind, author) else None
+
+
+def find_member(members: tuple[_M, ...], name: str) -> _M | None:
+    """Return the member with that name, if any."""
+    at = bisect_left(members, name, key=_NAME)
+    return members[at] if at < len(members) and members[at].name == name else None
 
 
 def with_tx(
@@ -568,7 +575,7 @@ def with_tx(
     if old is not None:
         new = replace(old, txs=(*old.txs, tx))
         return tuple(new if slot is old else slot for slot in slots)
-    at = bisect_left(slots, (kind, author), key=lambda slot: (slot.kind, slot.author))
+    at = bisect_left(slots, (kind, author), key=_PLACE)
     return (*slots[:at], Slot(kind, author, late, (tx,)), *slots[at:])
 
 
@@ -589,6 +596,11 @@ def cache_by_identity(function: Callable[[RoundState], _R]) -> Callable[[RoundSt
         return value
 
     return cached
+
+
+@cache_by_identity
+def _validators(current: RoundState) -> tuple[RoundMember, ...]:
+    return tuple(member for member in current.members if member.validator)
 
 
 @cache_by_identity

@@ -8,6 +8,7 @@ from torchbft.protocols.round import interface as io
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.messages import PayloadStatus
 from torchbft.protocols.round.outcomes import payload_holders
+from torchbft.protocols.round.relays import is_relayed
 from torchbft.protocols.round.results import RoundResults
 from torchbft.protocols.round.root_certifier import RootCertifier
 from torchbft.protocols.round.state import LedgerState, RoundState, RoundVerdict, SignedRoot
@@ -88,7 +89,9 @@ class StateFollower:
         effects: list[Effect] = []
         for item in missing:
             if ctx.once("fetch-accepted", number, item.author):
-                holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
+                relayed = is_relayed(state, decided, item.author, item.payload_length)
+                spared = (ctx.me, item.author) if relayed else (ctx.me,)
+                holders = tuple(x for x in payload_holders(decided, item.author) if x not in spared)
                 effects.append(io.FetchPayload.of(number, item, holders))
         newest, quorum_at = self._roots.newest_root(state), self._roots.quorum_at
         if newest is None or newest.round < number or quorum_at is None:

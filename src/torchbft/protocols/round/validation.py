@@ -14,12 +14,13 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.wire import MAX_ITEM_BYTES
 from torchbft.protocols.round.kinds import CONVICTABLE, EvidenceChecks, Role, kind_of
-from torchbft.protocols.round.messages import ParsedTx, Statement, parse
+from torchbft.protocols.round.messages import MAX_STATEMENT_BYTES, ParsedTx, Statement, parse
 from torchbft.protocols.round.state import (
     MAX_TXS_PER_SLOT,
     LedgerState,
     RoundMember,
     RoundPhase,
+    find_member,
     find_slot,
 )
 
@@ -56,8 +57,9 @@ def tx_error(tx: bytes, state: LedgerState, checks: EvidenceChecks = ROUND_CHECK
 
     Deterministic, and never raises.
     """
-    if len(tx) > MAX_ITEM_BYTES:
-        return f"transaction has {len(tx)} bytes, more than the limit of {MAX_ITEM_BYTES}"
+    limit = MAX_ITEM_BYTES if state.genesis.version == 1 else MAX_STATEMENT_BYTES
+    if len(tx) > limit:
+        return f"transaction has {len(tx)} bytes, more than the limit of {limit}"
     try:
         parsed = parse(tx)
     except DecodeError as error:
@@ -66,7 +68,7 @@ def tx_error(tx: bytes, state: LedgerState, checks: EvidenceChecks = ROUND_CHECK
     members = state.members_of(statement.round)
     if reason := _header_error(statement, state, bool(members)):
         return reason
-    author = next((member for member in members if member.name == statement.author), None)
+    author = find_member(members, statement.author)
     if author is None:
         return f"{statement.author} is not a member in round {statement.round}"
     return (

@@ -8,10 +8,10 @@ window also follows the arrivals of its own round. See ``docs/protocol/round.md`
 from __future__ import annotations
 
 from torchbft.primitives.effects import Effect
-from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.interface import FetchPayload
+from torchbft.protocols.round.relays import fetch_sources
 from torchbft.protocols.round.state import LedgerState, RoundPhase, RoundState, RoundVerdict
 
 STRAGGLER_FACTOR = 1.5
@@ -84,9 +84,10 @@ class WindowVoter:
             return []
         status = {item.author: ctx.arrivals.status(number, item) for item in current.revealed}
         missing = [x for x in current.revealed if status[x.author] == m.PayloadStatus.MISSING]
-        others = tuple(PeerId(member.name) for member in current.members if member.name != ctx.me)
         effects: list[Effect] = [
-            FetchPayload.of(number, item, others)
+            FetchPayload.of(
+                number, item, fetch_sources(state, ctx.me, item.author, item.payload_length)
+            )
             for item in missing
             if ctx.once("fetch", number, item.author)
         ]

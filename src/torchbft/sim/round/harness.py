@@ -27,6 +27,7 @@ from torchbft.primitives.runspec import (
     new_member,
     voted_body,
 )
+from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import (
@@ -144,13 +145,27 @@ def simulated_run(
     timing: Timing | None = None,
     ledger: Ledger | None = None,
     version: int = 1,
+    validators: int | None = None,
+    committee_trains: bool = True,
 ) -> RunSpec:
-    """Return a run in which all the named peers validate and contribute."""
+    """Return a run of the named peers, of which the first ``validators`` vote, by default all."""
+    names = sorted(names)
+    committee = set(names[:validators])
+    members = (
+        new_member(
+            name,
+            identity_of(name),
+            key_of(name),
+            validator=name in committee,
+            contributor=committee_trains or name not in committee,
+        )
+        for name in names
+    )
     run = RunSpec(
         version=version,
         name="simulated",
         seed="07" * 32,
-        members=tuple(new_member(name, identity_of(name), key_of(name)) for name in sorted(names)),
+        members=tuple(members),
         data=Data(samples=10_000),
         training=Training(rounds=rounds),
         timing=timing or Timing(),
@@ -228,6 +243,8 @@ class RoundHarness(ClusterObserver):
             watcher=self,
             sync_seconds=sync_seconds,
         )
+        self._members = {member.name: member for member in run.members}
+        self.cluster.are_neighbours = self._are_neighbours
         self.plane = SimulatedDataPlane(self.cluster, self._on_stored, self._serves)
         self.models = {
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
@@ -265,6 +282,10 @@ class RoundHarness(ClusterObserver):
             self.accusations,
             self.items,
         ]
+
+    def _are_neighbours(self, one: PeerId, other: PeerId) -> bool:
+        first, second = self._members.get(one), self._members.get(other)
+        return first is None or second is None or are_neighbours(first, second, len(self.names))
 
     def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
         secret = sha256("sim/secret", name.encode())

@@ -138,6 +138,8 @@ class Cluster:
         self.messages = 0
         self.on_crash: Callable[[PeerId], None] = lambda peer: None
         """Called whenever a peer goes down."""
+        self.are_neighbours: Callable[[PeerId, PeerId], bool] = lambda one, other: True
+        """Whether a broadcast of one peer reaches another."""
 
     @property
     def trace_hash(self) -> str:
@@ -238,7 +240,7 @@ class Cluster:
             self._transmit(node.name, effect.to, effect.message, delay)
         elif isinstance(effect, Broadcast):
             for peer in self.nodes:
-                if peer != node.name:
+                if peer != node.name and self.are_neighbours(node.name, peer):
                     self._transmit(node.name, peer, effect.message, delay)
         else:
             for after, event in self._on_effect(node.name, effect, self.clock.now):
