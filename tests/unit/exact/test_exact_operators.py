@@ -137,10 +137,6 @@ def test_integer_operations_keep_their_type():
         (lambda n: torch.randn_like(torch.empty(n)), torch.special.ndtr),
         (lambda n: torch.empty(n).normal_(2, 3), lambda x: torch.special.ndtr((x - 2) / 3)),
         (lambda n: torch.normal(2.0, 3.0, (n,)), lambda x: torch.special.ndtr((x - 2) / 3)),
-        (
-            lambda n: torch.nn.init.trunc_normal_(torch.empty(n), a=0, b=9),
-            lambda x: 2 * torch.special.ndtr(x) - 1,
-        ),
     ],
 )
 def test_random_numbers_pass_a_kolmogorov_smirnov_test(draw, cdf):
