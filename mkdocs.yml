@@ -39,6 +39,7 @@ nav:
       - reference/errors.md
       - reference/rules.md
       - reference/attacks.md
+      - reference/exact.md
       - reference/peer-directory.md
       - reference/trace-and-metrics.md
       - reference/platforms.md

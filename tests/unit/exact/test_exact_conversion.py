@@ -1,7 +1,9 @@
 """Converted models and optimizers: what stays the same, and what is rejected."""
 
 import copy
+import re
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -112,6 +114,13 @@ def test_gradient_clipping_matches_float64(clip, foreach):
         clip(found, foreach=foreach)
     clip(expected)
     torch.testing.assert_close([a.grad for a in found], [b.grad.float() for b in expected])
+
+
+def test_the_loop_in_the_reference_page_learns():
+    page = (Path(__file__).parents[3] / "docs/reference/exact.md").read_text()
+    names = {}
+    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], names)
+    assert names["loss"] < 0.2  # guessing gives 0.69
 
 
 def test_a_step_replays_from_the_state_dicts():

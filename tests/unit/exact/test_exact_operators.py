@@ -31,6 +31,13 @@ def test_values_and_gradients_match_float64(name):
     assert largest_error(found, expected) < TOLERANCE
 
 
+def test_erf_is_accurate_in_absolute_terms():
+    x = torch.linspace(-6, 6, 40_000)
+    with exact.arithmetic():
+        found = x.erf()
+    torch.testing.assert_close(found.double(), x.double().erf(), rtol=0, atol=1e-6)
+
+
 def test_the_comparison_notices_the_other_gelu():
     inputs = inputs_for("gelu")
     expected = run_operation("gelu_tanh", [x.double() for x in inputs])
