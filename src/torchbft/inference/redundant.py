@@ -155,6 +155,7 @@ def vote_among_ranks(
     k: int | None = None,
     room: int = ROOM_BYTES,
     deterministic: bool = False,
+    last: Collection[str] = (),
 ) -> VoteResult:
     """Agree on one answer among ranks of which f < n/3 are Byzantine.
 
@@ -178,6 +179,7 @@ def vote_among_ranks(
             result then holds signed ``evidence`` against each outlier. Do not set it for
             floating-point models or the text that they generate: rounding breaks ties, so honest
             ranks would be accused.
+        last: More ranks to ask last. They must be equal at all ranks.
 
     Returns:
         The decision, as for ``vote``. It is the same at all honest ranks.
@@ -217,7 +219,7 @@ def vote_among_ranks(
         answer,
         room=room,
         exact=deterministic,
-        last=bft.outliers,
+        last={*bft.outliers, *map(PeerId, last)},
     )
     decided = _run_vote(bft, vote)
     bft.outliers |= {*decided.outliers}

@@ -1,13 +1,15 @@
 """Verified tensor-parallel inference among n ranks, of which f < n/3 may be Byzantine.
 
-Every rank holds the whole model and runs the same forward pass, but computes only its own attention
-heads of the sharded layers (``sharding``). The rank that computes a shard is its *author*. The next
-f ranks are its *checkers*: the author of an incorrect shard is Byzantine, so one of them is honest.
+Every rank runs the same forward pass, but computes only its own attention heads of the sharded
+layers (``sharding``), and needs no other weights of them in memory. The rank that computes a shard
+is its *author*. The next f ranks are its *checkers*: the author of an incorrect shard is Byzantine,
+so one of them is honest.
 
 A call proceeds as follows:
 
 1. Upon a row layer, all-gather the partial sums and add them in rank order. Include a digest of the
-   *activations*, the outputs of the column layers since the previous row layer.
+   *activations*, the outputs of the column layers since the previous row layer, and any new
+   entries of the key-value cache (``kv_cache``).
 2. Upon the end of the pass, fetch the activations of the authors to check. Replay the model for
    their heads with their results in place of the large products, and test each product with
    Freivalds' check. The verdict on each author is RIGHT, WRONG or MISSING.
@@ -28,9 +30,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, wraps
 from threading import BrokenBarrierError
 from typing import Any, Protocol
 from weakref import proxy
@@ -39,11 +41,12 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map
 
 from torchbft.distributed.process_group import get_process_group
+from torchbft.inference.tensor_parallel import kv_cache
+from torchbft.inference.tensor_parallel.sharding import DEFAULT_PLAN as DEFAULT_PLAN
 from torchbft.inference.tensor_parallel.sharding import (
-    DEFAULT_PLAN,
     Column,
     Plan,
     ShardedLayer,
@@ -79,6 +82,8 @@ Fixed-point products stay far below it, and a model whose heads interact is far 
 RIGHT, WRONG, MISSING = range(3)
 """A checker's verdict on an author."""
 
+WRONG_PART, FALSE_ACCUSATION = "returned a wrong part", "made a false accusation"
+"""Reasons for exclusion that delays cannot cause."""
 
 Awaited = Callable[[], Tensor | None]
 """Waits for a requested tensor, and returns None if it does not arrive."""
@@ -244,6 +249,7 @@ class _Segment:
         activations: ``own``, flattened and concatenated.
         rows: What each rank sent at the row layer that ends the segment.
         received: The activations of other ranks.
+        cached: This rank's new cache entries, if the segment is attention with a cache.
     """
 
     own: list[_SavedTensor] = field(default_factory=list)
@@ -251,6 +257,13 @@ class _Segment:
     activations: Tensor = field(default_factory=lambda: torch.empty(0))
     rows: dict[int, NamedTensors] = field(default_factory=dict)
     received: dict[int, Tensor] = field(default_factory=dict)
+    cached: Tensor | None = None
+
+    def entries(self, authors: Sequence[int], sharding: Sharding) -> Tensor:
+        """Return the cache entries that some authors sent, without their padding."""
+        sent = [self.rows[a]["cache"].unflatten(0, (sharding.max_heads, -1)) for a in authors]
+        heads = [len(sharding.heads_of(author)) for author in authors]
+        return torch.cat([each[:n].flatten(0, 1) for each, n in zip(sent, heads, strict=True)])
 
     def padded(self, max_heads: int) -> Tensor:
         """Return the activations, padded with zeros to the size of ``max_heads`` heads."""
@@ -271,6 +284,8 @@ class _Pass:
     segments: list[_Segment] = field(default_factory=list)
     segment: _Segment | None = None
     """The open segment between a column and a row layer, where the ranks' values differ."""
+    stored: dict[int, tuple[_Segment | Tensor, int]] = field(default_factory=dict)
+    """By cache layer: its segment, or its entries if it is not sharded, and the width of a key."""
 
     def recorded_steps(self) -> Iterator[Any]:
         """Yield the recorded steps. A request for more means that the pass failed there."""
@@ -284,7 +299,23 @@ class _Pass:
         self.steps.append((_SavedTensor(x), self.segment, self.segment.units))
         self.segment.own.append(_SavedTensor(sent))
         self.segment.units += sent.numel() // len(self.heads)
-        return layer.weight.to_float(sent)
+        return layer.to_float(sent)
+
+    def store(self, index: int, keys: Tensor, values: Tensor) -> Any:
+        """Record this rank's new cache entries. A ``kv_cache.Intercept``."""
+        entries = kv_cache.pack(keys, values)
+        self.stored[index] = self.segment or entries, keys.shape[-1]
+        if self.segment is None:
+            return (), keys, values
+        self.segment.cached = entries
+        return self.heads, keys, values
+
+    def extend(self, cache: Any) -> None:
+        """Append the new entries of all heads to ``cache``."""
+        for index, (entries, key_width) in self.stored.items():
+            if isinstance(entries, _Segment):
+                entries = entries.entries(self.sharding.workers, self.sharding)
+            cache.update(*kv_cache.unpack(entries, key_width), index)
 
     def row(self, layer: ShardedLayer, x: Tensor) -> Tensor:
         """Compute this rank's partial sum, all-gather the others', and return the total."""
@@ -300,13 +331,17 @@ class _Pass:
             segment.activations = torch.cat([saved.get().reshape(-1) for saved in segment.own])
             pieces["digest"] = self.peers.show(segment.activations)
         pieces["partial"] = layer.part(self.heads).multiply(x)
+        if (entries := segment.cached) is not None:
+            size = len(entries) // len(self.heads) * self.sharding.max_heads
+            pieces["cache"] = pieces["partial"].new_zeros(size, *entries.shape[1:])
+            pieces["cache"][: len(entries)] = entries
         segment.rows, self.segment = self.gather(pieces), None
         self.segments.append(segment)
         first, *others = self.sharding.workers
         total = segment.rows[first]["partial"].clone()
         for worker in others:
             total += segment.rows[worker]["partial"]
-        result = layer.weight.to_float(total)
+        result = layer.to_float(total)
         self.steps.append((segment.rows, _SavedTensor(result)))
         return result
 
@@ -338,7 +373,7 @@ class _Pass:
     def gather_activations(self) -> set[int]:
         """All-gather all activations. Return the authors that contradict their own digests."""
         own = [segment.padded(self.sharding.max_heads) for segment in self.segments]
-        rows, authors = self.gather({"tape": torch.cat(own)}), self.sharding.workers
+        rows, authors = self.gather({"tape": torch.cat(own)}), self.sharding.live
         return {a for a in authors if not self._receive(a, rows[a]["tape"], padded=True)}
 
     def unsharded(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -361,7 +396,8 @@ class _Replay:
     sharding: Sharding
     steps: Iterator[Any]
     accepts: _ProductCheck
-    in_segment: bool = False
+    cache_tolerance: float
+    segment: _Segment | None = None
     pending: list[tuple[ShardedLayer, Tensor, Tensor]] = field(default_factory=list)
 
     def column(self, layer: ShardedLayer, _: Tensor) -> Tensor:
@@ -375,16 +411,29 @@ class _Replay:
         if self.pending and self.pending[0][1] is not x:
             self._check_pending()
         self.pending.append((layer, x, sent))
-        self.in_segment = True
-        return layer.weight.to_float(sent)
+        self.segment = segment
+        return layer.to_float(sent)
+
+    @property
+    def heads(self) -> tuple[int, ...]:
+        """The heads of all authors."""
+        return tuple(head for author in self.authors for head in self.sharding.heads_of(author))
+
+    def store(self, index: int, keys: Tensor, values: Tensor) -> Any:
+        """Check the authors' new cache entries, and use them. A ``kv_cache.Intercept``."""
+        if self.segment is None:
+            return (), keys, values
+        claimed = self.segment.entries(self.authors, self.sharding)
+        if not kv_cache.is_close(claimed, kv_cache.pack(keys, values), self.cache_tolerance):
+            raise _WrongProduct("in the key-value cache")
+        return self.heads, *kv_cache.unpack(claimed, keys.shape[-1])
 
     def _check_pending(self) -> None:
         """Check the pending products of one input, such as query, key and value, together."""
         if self.pending:
             layers, (x, *_), sent = zip(*self.pending, strict=True)
-            heads = [head for author in self.authors for head in self.sharding.heads_of(author)]
             self.pending = []
-            if not self.accepts(layers, tuple(heads), x, sent):
+            if not self.accepts(layers, self.heads, x, sent):
                 raise _WrongProduct("in a column layer")
 
     def _read(
@@ -408,12 +457,12 @@ class _Replay:
             if not self.accepts((layer,), heads, part, (rows[author]["partial"],)):
                 raise _WrongProduct("in a row layer")
             start += width
-        self.in_segment = False
+        self.segment = None
         return result.get()  # type: ignore[no-any-return]
 
     def unsharded(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run any other layer inside a segment; outside one, reuse the recorded result."""
-        return original(*args, **kwargs) if self.in_segment else next(self.steps)
+        return original(*args, **kwargs) if self.segment else next(self.steps)
 
 
 class TensorParallelRank:
@@ -429,6 +478,7 @@ class TensorParallelRank:
 
     Attributes:
         excluded: The reason for each excluded rank; the same at all honest ranks.
+        unsharded: A copy of the model that shares its tensors.
     """
 
     def __init__(
@@ -436,7 +486,7 @@ class TensorParallelRank:
         module: nn.Module,
         peers: Peers,
         *,
-        plan: Plan = DEFAULT_PLAN,
+        plan: Plan | None = None,
         heads: int = 0,
         exact: bool = False,
         checked: bool = True,
@@ -444,8 +494,9 @@ class TensorParallelRank:
         self._peers, self._f = peers, FaultModel(peers.size).f
         self._heads, self._checked = heads or count_heads(module), checked and self._f > 0
         self._module = _shallow_copy(module)
-        self._unsharded: nn.Module | None = _shallow_copy(module)
-        self._layers = shard_layers(self._module, plan, self._heads, exact=exact)
+        self.unsharded, self._is_compared, self._exact = _shallow_copy(module), False, exact
+        self._layers = shard_layers(self.unsharded, plan, self._heads, exact=exact)
+        self._cache_argument = kv_cache.cache_argument(module)
         self._weights = [(weight, _version(weight)) for weight in self._module.parameters()]
         self._secret = np.random.default_rng()  # seeded with 128 bits of OS entropy
         self.running: _Pass | _Replay
@@ -465,18 +516,16 @@ class TensorParallelRank:
         for name, layer in self._module.named_modules():
             if name in self._layers:
                 layer.forward = partial(_forward_sharded, rank, self._layers[name])
+                parent = self._module.get_submodule(name.rpartition(".")[0])
+                if hasattr(parent, "split_size") and self._layers[name].kind == Column(fused=3):
+                    layer.register_forward_hook(partial(_set_split_size, proxy(parent)))
             elif next(layer.parameters(), None) is not None and not [*layer.children()]:
                 layer.forward = partial(_forward_unsharded, rank, layer.forward)
 
     @torch.no_grad()
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Return the model's verified output. Raises as ``Parallel.forward`` does."""
-        if kwargs.get("past_key_values") is not None:
-            raise PreconditionError(
-                "past_key_values is not supported: verification would update the cache twice",
-                hint="pass the whole sequence each time, with use_cache=False",
-                code="kv-cache-unsupported",
-            )
+        cache, kwargs = kv_cache.split_cache(self._module, self._cache_argument, args, kwargs)
         if any(_version(weight) != version for weight, version in self._weights):
             raise PreconditionError(
                 "the model's weights have changed since it was sharded",
@@ -491,21 +540,42 @@ class TensorParallelRank:
             )
         while len(self.excluded) <= self._f:
             try:
-                output = self._attempt(partial(self._module, *args, **kwargs))
+                verified = self._attempt(partial(self._forward, args, kwargs, cache))
             except _RanksMissing:
                 continue
             finally:
                 vars(self).pop("running", None)  # frees the pass's recorded tensors
-            if output is not None:
-                self._compare_with_unsharded(output, args, kwargs)
-                return output[0]
+            if verified is not None:
+                output, record = verified
+                self._compare_with_unsharded(output, args, kwargs, cache)
+                record.extend(cache)
+                return output
         raise HaltError(
             f"more than {self._f} of {self._peers.size} peers failed: {self.excluded}",
             code="too-many-faults",
         )
 
-    def _attempt(self, forward: Callable[[], Any]) -> tuple[Any] | None:
-        """Run and verify one pass. Return (output,), or None if a shard was incorrect."""
+    def weight_bytes(self) -> int:
+        """Return the memory of this rank's shards and secret vectors."""
+        held = [(*layer.parts.values(), *layer.checks.values()) for layer in self._layers.values()]
+        values = tree_leaves([vars(each) for group in held for each in group])
+        return sum(value.nbytes for value in values if isinstance(value, Tensor))
+
+    def agree_on_seed(self) -> int:
+        """Return a seed that depends on the global generators of all ranks."""
+        rows, _ = self._peers.gather({"seed": torch.randint(2**62, (1,))})
+        return sum(int(row["seed"]) for row in rows.values()) % 2**62
+
+    def _forward(self, args: Any, kwargs: Any, cache: Any) -> Any:
+        """Run the model for the running pass or replay, without modifying ``cache``."""
+        if cache is None:
+            return self._module(*args, **kwargs)
+        view = kv_cache.head_view(cache, self._heads, self.running.store)
+        output = self._module(*args, **kwargs, **{self._cache_argument: view})
+        return tree_map(lambda x: cache if x is view else x, output, is_leaf=lambda x: x is view)
+
+    def _attempt(self, forward: Callable[[], Any]) -> tuple[Any, _Pass] | None:
+        """Run and verify one pass. Return its output and record, or None if it was incorrect."""
         live = tuple(rank for rank in range(self._peers.size) if rank not in self.excluded)
         sharding = Sharding(live, self._heads, self._f, self._disputes)
         heads, gather = sharding.heads_of(self._peers.rank), partial(self._gather, live)
@@ -521,7 +591,7 @@ class TensorParallelRank:
             return None
         if failure is not None:
             raise failure
-        return (output,)
+        return output, record
 
     def _gather(self, live: tuple[int, ...], pieces: NamedTensors) -> dict[int, NamedTensors]:
         rows, reasons = self._peers.gather(pieces)
@@ -553,7 +623,7 @@ class TensorParallelRank:
             self._use_barrier = False  # a rank delayed it for no reason, and could do so again
             return True
         mismatched = record.gather_activations()
-        is_correct = partial(self._replay, record, forward, _recompute)
+        is_correct = partial(self._replay, record, forward, _recompute, kv_cache.CONFIRMED)
         finding = torch.zeros(self._peers.size, dtype=torch.uint8)
         for author in sorted(suspects):
             finding[author] = author in mismatched or not is_correct(author)
@@ -564,10 +634,16 @@ class TensorParallelRank:
         return not guilty
 
     def _replay(
-        self, record: _Pass, forward: Callable[[], Any], check: _ProductCheck, *authors: int
+        self,
+        record: _Pass,
+        forward: Callable[[], Any],
+        check: _ProductCheck,
+        cache_tolerance: float,
+        *authors: int,
     ) -> bool:
         """Replay the pass for the heads of ``authors``; return whether their products pass."""
-        self.running = replay = _Replay(authors, record.sharding, record.recorded_steps(), check)
+        steps, tolerance = record.recorded_steps(), 0.0 if self._exact else cache_tolerance
+        self.running = replay = _Replay(authors, record.sharding, steps, check, tolerance)
         try:
             with suppress(_ReplayEnded):
                 call_user_code(forward)
@@ -575,12 +651,12 @@ class TensorParallelRank:
             return False
         except UserCodeError:
             # Inside a segment, these authors' values caused it. Otherwise the pass failed too.
-            return not replay.in_segment
+            return replay.segment is None
         return True
 
     def _verdict(self, record: _Pass, forward: Callable[[], Any]) -> Tensor:
         """Return this rank's verdict on each rank: RIGHT, WRONG or MISSING."""
-        is_correct = partial(self._replay, record, forward, self._freivalds)
+        is_correct = partial(self._replay, record, forward, self._freivalds, kv_cache.SUSPICIOUS)
         missing = record.fetch_activations()
         authors = [a for a in record.sharding.checked_by(self._peers.rank) if a not in missing]
         verdict = torch.full((self._peers.size,), RIGHT, dtype=torch.uint8)
@@ -592,10 +668,10 @@ class TensorParallelRank:
 
     def _exclude_faulty(self, claims: dict[int, dict[int, int]], guilty: set[int]) -> None:
         """Exclude guilty authors, false accusers, and ranks with more than f disputes."""
-        reasons = dict.fromkeys(guilty, "returned a wrong part")
+        reasons = dict.fromkeys(guilty, WRONG_PART)
         for rank, verdicts in claims.items():
             if WRONG in verdicts.values() and not guilty & {*verdicts}:
-                reasons.setdefault(rank, "made a false accusation")
+                reasons.setdefault(rank, FALSE_ACCUSATION)
             unproven = {author for author in verdicts if verdicts[author] not in (RIGHT, WRONG)}
             self._disputes |= {frozenset((rank, author)) for author in unproven - guilty}
         for rank in range(self._peers.size):
@@ -616,12 +692,13 @@ class TensorParallelRank:
         y = torch.cat([*ys], -1) if others else ys[0]
         return not bool(first.check(heads, self._secret, others).suspicious(x, y).any())
 
-    def _compare_with_unsharded(self, output: tuple[Any], args: Any, kwargs: Any) -> None:
+    def _compare_with_unsharded(self, output: Any, args: Any, kwargs: Any, cache: Any) -> None:
         """On the first call, check that sharding has not changed the model's output."""
-        if self._unsharded is None:
+        if self._is_compared:
             return
-        reference = tree_leaves(self._unsharded(*args, **kwargs))
-        for expected, actual in zip(reference, tree_leaves(output[0]), strict=True):
+        forked = {} if cache is None else {self._cache_argument: kv_cache.fork(cache)}
+        reference = tree_leaves(self.unsharded(*args, **kwargs, **forked))
+        for expected, actual in zip(reference, tree_leaves(output), strict=True):
             if not isinstance(expected, Tensor) or not expected.numel():
                 continue
             tolerance = SAME_MODEL * float(expected.double().nan_to_num().abs().max())
@@ -634,7 +711,7 @@ class TensorParallelRank:
                     hint="between a column layer and the next row layer, heads must not interact",
                     code="heads-not-independent",
                 )
-        self._unsharded = None
+        self._is_compared = True
 
 
 def _forward_sharded(rank: TensorParallelRank, layer: ShardedLayer, x: Tensor) -> Tensor:
@@ -643,6 +720,11 @@ def _forward_sharded(rank: TensorParallelRank, layer: ShardedLayer, x: Tensor) -
 
 def _forward_unsharded(rank: TensorParallelRank, forward: Any, /, *args: Any, **kwargs: Any) -> Any:
     return rank.running.unsharded(forward, *args, **kwargs)
+
+
+def _set_split_size(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
+    """GPT-2 splits query, key and value by a stored width, which must be that of the shard."""
+    attention.split_size = output.chunk(3, -1)[0].shape[-1]
 
 
 def _shallow_copy(module: nn.Module) -> nn.Module:
@@ -657,7 +739,7 @@ def _recompute(
     layers: Sequence[ShardedLayer], heads: tuple[int, ...], x: Tensor, ys: Sequence[Tensor]
 ) -> bool:
     """Test products by computing them again. A ``_ProductCheck``."""
-    return all(layer.part(heads).is_product(x, y) for layer, y in zip(layers, ys, strict=True))
+    return all(layer.shard(heads).is_product(x, y) for layer, y in zip(layers, ys, strict=True))
 
 
 class Parallel(nn.Module):
@@ -680,6 +762,44 @@ class Parallel(nn.Module):
         """The reason for each rank that has been excluded."""
         return dict(self._members[self._output_rank].excluded)
 
+    @property
+    def config(self) -> Any:
+        """The configuration of a ``transformers`` model."""
+        return self._members[0].unsharded.config
+
+    @property
+    def weight_bytes(self) -> int:
+        """The memory of one rank's shards and secret vectors. It loads them in the first call."""
+        return max(member.weight_bytes() for member in self._members)
+
+    def generate(self, *args: Any, seed: int | None = None, **kwargs: Any) -> Any:
+        """Run a ``transformers`` model's ``generate``, verifying every forward pass.
+
+        Args:
+            *args: As for the model's ``generate``; the same at every rank.
+            seed: Seeds sampling. By default the ranks of a process group agree on a random one, and
+                ranks in threads use the global generator.
+            **kwargs: As for the model's ``generate``.
+
+        Raises:
+            PreconditionError: The model cannot generate, or as for ``forward``.
+        """
+        model: Any = copy(self._members[0].unsharded)
+        if not hasattr(model, "generate") or model.config.is_encoder_decoder:
+            raise PreconditionError(
+                f"{type(model).__name__} is not a causal language model",
+                hint="load it with AutoModelForCausalLM",
+                code="cannot-generate",
+            )
+        original = self._members[0].unsharded.forward  # generate reads its signature
+        model.forward = wraps(original)(lambda *args, **kwargs: self(*args, **kwargs))
+        if seed is None and self._threads is None:
+            seed = self._members[0].agree_on_seed()
+        with torch.random.fork_rng(devices=[], enabled=seed is not None):
+            if seed is not None:
+                torch.default_generator.manual_seed(seed)
+            return model.generate(*args, **kwargs)
+
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Run the model in eval mode without gradients, and return its verified output.
 
@@ -688,14 +808,18 @@ class Parallel(nn.Module):
 
         Raises:
             HaltError: More than f ranks were excluded.
-            PreconditionError: The weights have changed, a KV cache was passed, matmul precision is
-                reduced, or the model cannot be sharded by heads.
+            PreconditionError: The weights have changed, a key-value cache is not supported, matmul
+                precision is reduced, or the model cannot be sharded by heads.
         """
         if self._threads is None:
             return self._members[0](*args, **kwargs)
         self._threads.reset()
+        caches = [name for name in kv_cache.NAMES if name in kwargs]
+        own = [kwargs | {n: kv_cache.fork(kwargs[n]) for n in caches} for _ in self._members]
+        own[self._output_rank] = kwargs  # only one rank appends to the caller's cache
         with ThreadPoolExecutor(len(self._members)) as pool:
-            jobs = [pool.submit(self._run_rank, member, args, kwargs) for member in self._members]
+            calls = zip(self._members, own, strict=True)
+            jobs = [pool.submit(self._run_rank, member, args, each) for member, each in calls]
         errors = [error for job in jobs if (error := job.exception())]
         for error in sorted(errors, key=lambda error: isinstance(error, BrokenBarrierError)):
             raise error
@@ -715,7 +839,7 @@ def parallelize(
     peers: int | ThreadGroup | dist.ProcessGroup | None = None,
     *,
     heads: int = 0,
-    plan: Plan = DEFAULT_PLAN,
+    plan: Plan | None = None,
     exact: bool = False,
     checked: bool = True,
     lies: Mapping[int, Tamper] | None = None,
@@ -723,8 +847,9 @@ def parallelize(
     """Shard a transformer's linear layers across n ranks, of which f < n/3 may be Byzantine.
 
     Each rank computes its own attention heads, and f other ranks verify the result. A rank that is
-    wrong or late is excluded, and the pass is repeated without it. Every rank holds the whole
-    model, so this saves no memory. With three ranks or fewer, nothing is verified.
+    wrong or late is excluded, and the pass is repeated without it. With three ranks or fewer,
+    nothing is verified. To keep only a rank's own shards in memory, load the model with
+    ``torchbft.inference.checkpoint.load_model``.
 
     Args:
         module: A float32 model, the same at every rank. It is not modified, and its weights must
@@ -733,17 +858,18 @@ def parallelize(
             or a ``ThreadGroup``, runs that many ranks in threads of this process.
         heads: The number of attention heads; by default from ``module.config``.
         plan: Which layers to split and how, as a mapping from name patterns to ``Column()`` or
-            ``Row()``. The default covers BERT, Llama and OPT.
+            ``Row()``. The default is the plan of a ``transformers`` model that has one, such as the
+            Llama family, and otherwise covers BERT, DistilBERT, GPT-2 and OPT.
         exact: Use fixed-point matmuls. The output is bitwise identical for any number of ranks, and
             an incorrect product passes with probability below 2**-59. Several times slower.
         checked: Verify other ranks' products (Freivalds). False trusts all ranks.
         lies: Makes ranks Byzantine, for experiments. Maps a rank to a function from (kind, tensor)
             to the tensor to send instead, or None to send nothing. The kind ``"partial"`` is a
-            partial sum, and ``"tape"`` is the activations.
+            partial sum, ``"tape"`` the activations, and ``"cache"`` new keys and values.
 
     Returns:
-        A module for inference. Its ``excluded`` property lists the excluded ranks, and its forward
-        pass raises ``HaltError`` once there are more than f.
+        A module for inference, with the model's ``config`` and ``generate``. Its ``excluded``
+        property lists the excluded ranks, and a call raises ``HaltError`` if there are more than f.
 
     Raises:
         PreconditionError: The plan does not match the model, the number of heads is unknown or does

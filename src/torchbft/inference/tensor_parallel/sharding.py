@@ -6,14 +6,15 @@ on them alone, up to the next *row* layer, which is split by inputs and yields a
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from torchbft.primitives.errors import PreconditionError
 from torchbft.protocols.allreduce.arithmetic import part_bounds
@@ -48,13 +49,52 @@ Plan = Mapping[str, Column | Row]
 DEFAULT_PLAN: Plan = {
     **dict.fromkeys(("*.query", "*.key", "*.value", "*.intermediate.dense"), Column()),
     **dict.fromkeys(("*.q_proj", "*.k_proj", "*.v_proj", "*.gate_proj", "*.up_proj"), Column()),
-    **dict.fromkeys(("*.fc1", "*.up"), Column()),
-    **dict.fromkeys(("*.qkv", "*.attention"), Column(fused=3)),
+    **dict.fromkeys(("*.q_lin", "*.k_lin", "*.v_lin", "*.lin1"), Column()),
+    **dict.fromkeys(("*.fc1", "*.up", "*.c_fc"), Column()),
+    **dict.fromkeys(("*.qkv", "*.attention", "*.attn.c_attn"), Column(fused=3)),
     **dict.fromkeys(("*.output.dense", "*.o_proj", "*.down_proj"), Row()),
     **dict.fromkeys(("*attn.out_proj", "*attention.out_proj"), Row()),
-    **dict.fromkeys(("*.fc2", "*.down", "*.out"), Row()),
+    **dict.fromkeys(("*.fc2", "*.down", "*.out", "*.out_lin", "*.lin2", "*.c_proj"), Row()),
 }
-"""Covers the layer names of BERT, Llama, OPT and the built-in GPT."""
+"""Covers the layer names of BERT, DistilBERT, GPT-2, Llama, OPT and the built-in GPT."""
+
+_STYLES: Mapping[str, Column | Row] = {"colwise": Column(), "rowwise": Row()}
+"""The styles of a ``transformers`` plan that are used. Layers of other styles are not sharded."""
+
+
+class StoredLinear(nn.Module):
+    """A linear layer whose weight stays on disk, and is read whenever it is needed.
+
+    Args:
+        read: Returns the stored weight, in any floating-point dtype.
+        bias: The float32 bias, or None.
+        transposed: The weight is stored as (inputs, outputs).
+
+    Attributes:
+        held: The whole weight in float32, from ``hold`` until it is set to None.
+    """
+
+    def __init__(
+        self, read: Callable[[], Tensor], bias: Tensor | None, *, transposed: bool
+    ) -> None:
+        super().__init__()
+        self._read, self.bias, self._transposed = read, bias, transposed
+        self.held: Tensor | None = None
+
+    @property
+    def weight(self) -> Tensor:
+        """The stored weight (outputs, inputs). It maps the file, so indexing reads only a part."""
+        return self._read().t() if self._transposed else self._read()
+
+    def hold(self) -> None:
+        """Keep the whole weight in memory."""
+        if self.held is None:
+            self.held = self.weight.to(torch.float32, copy=True)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return x·Wᵀ + b."""
+        weight_OI = self.weight.float() if self.held is None else self.held
+        return nn.functional.linear(x, weight_OI, self.bias)
 
 
 @dataclass(frozen=True)
@@ -63,7 +103,7 @@ class Sharding:
 
     Attributes:
         live: The ranks that are not excluded, in order. If there are more ranks than heads, the
-            last ones only check.
+            last ones are spares.
         heads: The number of attention heads.
         f: The number of ranks in the whole group that may be Byzantine.
         disputes: Pairs of ranks that do not check each other.
@@ -80,7 +120,7 @@ class Sharding:
         return self.live[: self.heads]
 
     def heads_of(self, rank: int) -> tuple[int, ...]:
-        """Return a rank's heads. A spare rank computes the first shard, which is then ignored."""
+        """Return a rank's heads. A spare rank computes the first shard, which is only checked."""
         index = self.workers.index(rank) if rank in self.workers else 0
         span = part_bounds(self.heads, len(self.workers))[index]
         return tuple(range(span.start, span.stop))
@@ -92,7 +132,7 @@ class Sharding:
 
     def checked_by(self, rank: int) -> tuple[int, ...]:
         """Return the ranks whose shards ``rank`` checks."""
-        return tuple(author for author in self.workers if rank in self.checkers(author))
+        return tuple(author for author in self.live if rank in self.checkers(author))
 
     def checkers(self, author: int) -> tuple[int, ...]:
         """Return the next f ranks after ``author`` that are not in dispute with it.
@@ -107,26 +147,43 @@ class Sharding:
 
 @dataclass
 class ShardedLayer:
-    """A linear layer in float or fixed-point arithmetic, with caches of its shards and checks."""
+    """A linear layer in float or fixed-point arithmetic, with caches of its shards and checks.
+
+    Attributes:
+        load: Returns the whole weight, which is not kept.
+        parts: The shards that this rank computes.
+        checks: The secret vectors of the shards that it checks. They replace those weights.
+    """
 
     kind: Column | Row
-    weight: LinearWeight
+    load: Callable[[], LinearWeight]
     outputs: int
     inputs: int
     heads: int
     parts: dict[tuple[int, ...], LinearWeight] = field(default_factory=dict)
     checks: dict[tuple[Any, ...], ProductVerifier] = field(default_factory=dict)
 
+    def columns(self, heads: tuple[int, ...]) -> Tensor:
+        """Return the outputs of a column layer, or inputs of a row layer, of these heads."""
+        if isinstance(self.kind, Column):
+            return head_columns(self.outputs, self.heads, [*heads], self.kind.fused)
+        return head_columns(self.inputs, self.heads, [*heads])
+
+    def shard(self, heads: tuple[int, ...]) -> LinearWeight:
+        """Load the shard of these heads. In a row layer, the shard with head 0 adds the bias."""
+        if isinstance(self.kind, Column):
+            return self.load().shard(self.columns(heads), None, bias=True)
+        return self.load().shard(None, self.columns(heads), bias=0 in heads)
+
     def part(self, heads: tuple[int, ...]) -> LinearWeight:
-        """Return the shard of these heads. In a row layer, the shard with head 0 adds the bias."""
+        """Like ``shard``, but keep the result."""
         if heads not in self.parts:
-            if isinstance(self.kind, Column):
-                columns = head_columns(self.outputs, self.heads, [*heads], self.kind.fused)
-                self.parts[heads] = self.weight.shard(columns, None, bias=True)
-            else:
-                columns = head_columns(self.inputs, self.heads, [*heads])
-                self.parts[heads] = self.weight.shard(None, columns, bias=0 in heads)
+            self.parts[heads] = self.shard(heads)
         return self.parts[heads]
+
+    def to_float(self, sent: Tensor) -> Tensor:
+        """Convert any rank's product to float32. This rank must have computed its own."""
+        return next(iter(self.parts.values())).to_float(sent)
 
     def check(
         self,
@@ -146,37 +203,68 @@ class ShardedLayer:
         """
         key = heads, *map(id, beside)
         if key not in self.checks:
-            others = [layer.part(heads) for layer in beside]
-            weight = self.part(heads).concat(others) if others else self.part(heads)
+            others = [layer.shard(heads) for layer in beside]
+            weight = self.shard(heads).concat(others) if others else self.shard(heads)
             self.checks[key] = weight.make_verifier(secret)
         return self.checks[key]
 
 
+def is_transposed(layer: nn.Module) -> bool:
+    """Return whether a layer is GPT-2's ``Conv1D``: linear, with a weight (inputs, outputs)."""
+    return type(layer).__name__ == "Conv1D"
+
+
+def model_plan(module: nn.Module) -> Plan:
+    """Return a ``transformers`` model's own tensor-parallel plan, or else ``DEFAULT_PLAN``."""
+    styles = getattr(module, "_tp_plan", None) or {}
+    plan = {f".{name}": _STYLES[style] for name, style in styles.items() if style in _STYLES}
+    return plan if {*plan.values()} == {*_STYLES.values()} else DEFAULT_PLAN
+
+
+def planned_layers(
+    module: nn.Module, plan: Plan | None = None
+) -> dict[str, tuple[Any, Column | Row]]:
+    """Return the linear layers that a plan matches, by name, each with its split."""
+    plan, found = model_plan(module) if plan is None else plan, {}
+    for name, layer in module.named_modules():
+        if isinstance(layer, nn.Linear | StoredLinear) or is_transposed(layer):
+            kinds = [kind for pattern, kind in plan.items() if fnmatch(f".{name}", pattern)]
+            if kinds:
+                found[name] = layer, kinds[0]
+    return found
+
+
+def _load_weight(layer: Any, exact: bool) -> LinearWeight:
+    weight_OI = layer.weight.detach().t() if is_transposed(layer) else layer.weight.detach()
+    bias_O = None if layer.bias is None else layer.bias.detach()
+    if exact:
+        return ExactWeight.from_float(weight_OI.float(), bias_O)
+    return FloatWeight(weight_OI, bias_O)
+
+
 def shard_layers(
-    module: nn.Module, plan: Plan, heads: int, *, exact: bool
+    module: nn.Module, plan: Plan | None, heads: int, *, exact: bool
 ) -> dict[str, ShardedLayer]:
-    """Return the linear layers that ``plan`` matches, by name.
+    """Return the linear layers that ``plan``, or the model's own, matches, by name.
 
     Raises:
         PreconditionError: There is no column layer or no row layer, a layer is not float32, or its
             size is not a multiple of ``heads``.
     """
     layers: dict[str, ShardedLayer] = {}
-    for name, layer in module.named_modules():
-        kind = next((kind for pattern, kind in plan.items() if fnmatch(f".{name}", pattern)), None)
-        if kind is None or not isinstance(layer, nn.Linear):
-            continue
-        if layer.weight.dtype != torch.float32:
+    for name, (layer, kind) in planned_layers(module, plan).items():
+        if layer.weight.dtype != torch.float32 and not isinstance(layer, StoredLinear):
             raise PreconditionError(
                 f"layer {name!r} must be float32, got {layer.weight.dtype}",
                 where="parallelize",
                 hint="convert the model first: model.float()",
                 code="unsupported-dtype",
             )
-        weight, bias = layer.weight.detach(), None if layer.bias is None else layer.bias.detach()
-        converted = ExactWeight.from_float(weight, bias) if exact else FloatWeight(weight, bias)
-        layers[name] = ShardedLayer(kind, converted, layer.out_features, layer.in_features, heads)
-        layers[name].part((0,))  # raises now if the heads do not divide the layer
+        outputs, inputs = layer.weight.shape[:: -1 if is_transposed(layer) else 1]
+        load = partial(_load_weight, layer, exact)
+        layers[name] = ShardedLayer(kind, load, outputs, inputs, heads)
+        layers[name].columns((0,))  # raises now if the heads do not divide the layer
+        load()  # and if it is too wide for exact products
     if {type(layer.kind) for layer in layers.values()} != {Column, Row}:
         raise PreconditionError(
             f"the plan does not match both a column and a row layer in {type(module).__name__}",

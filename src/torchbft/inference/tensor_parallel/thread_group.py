@@ -14,8 +14,8 @@ from torchbft.protocols.allreduce.arithmetic import as_bytes
 Tamper = Callable[[str, Tensor], Tensor | None]
 """Simulates a Byzantine rank: maps (kind, honest tensor) to what is sent instead, or None.
 
-The kinds are ``"partial"`` (a partial sum), ``"tape"`` (activations), ``"digest"``, ``"verdict"``
-and ``"finding"``.
+The kinds are ``"partial"`` (a partial sum), ``"tape"`` (activations), ``"cache"`` (new keys and
+values), ``"digest"``, ``"verdict"`` and ``"finding"``.
 """
 
 ABSENT_REASON = "absent: did not deliver in time"

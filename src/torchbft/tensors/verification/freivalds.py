@@ -109,8 +109,9 @@ class FloatWeight:
     bias_O: Tensor | None
 
     def shard(self, outputs: Tensor | None, inputs: Tensor | None, *, bias: bool) -> FloatWeight:
-        """Return the weight restricted to some outputs and inputs."""
-        return FloatWeight(*_shard(self.weight_OI, self.bias_O, outputs, inputs, bias))
+        """Return the weight restricted to some outputs and inputs, converted to float32."""
+        weight_OI, bias_O = _shard(self.weight_OI, self.bias_O, outputs, inputs, bias)
+        return FloatWeight(weight_OI.float(), bias_O)
 
     def concat(self, others: Sequence[FloatWeight]) -> FloatWeight:
         """Join this weight with others along the outputs."""

@@ -1,0 +1,141 @@
+"""A ``transformers`` key-value cache under tensor parallelism.
+
+Every rank keeps the whole cache, in the library's own format, so that any rank can check or take
+over any head without recomputing the past. A pass never modifies it: it works on a *view* of some
+heads, and all-gathers its new *entries* with the partial sums. They are appended once verified.
+
+Shapes: B sequences, H key-value heads, T new tokens, D head width, E width of a key and a value.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from torchbft.primitives.errors import PreconditionError
+from torchbft.tensors.verification.freivalds import ROUNDING
+
+NAMES = ("cache", "past_key_values")
+"""The cache argument in recent and in earlier versions of ``transformers``."""
+
+SUSPICIOUS, CONFIRMED = 64 * ROUNDING, 16 * ROUNDING
+"""Errors of an entry, relative to its norm, that cause a complaint and that confirm one.
+
+An entry is an elementwise function of checked activations, so honest ranks differ by a few ulps.
+"""
+
+Intercept = Callable[[int, Tensor, Tensor], tuple[Sequence[int], Tensor, Tensor]]
+"""Maps a layer's index, new keys and new values to the heads they cover and the entries to use.
+
+No heads means that the layer is not sharded.
+"""
+
+
+def cache_argument(module: nn.Module) -> str:
+    """Return the name of a decoder's cache argument, or an empty string if it has none."""
+    if not any(getattr(layer, "is_causal", False) for layer in module.modules()):
+        return ""
+    parameters = inspect.signature(type(module).forward).parameters
+    return next((name for name in NAMES if name in parameters), "")
+
+
+def new_cache(module: nn.Module) -> Any:
+    """Return an empty cache for a ``transformers`` decoder."""
+    from transformers import DynamicCache
+
+    return DynamicCache(config=module.config)
+
+
+def split_cache(
+    module: nn.Module, argument: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[Any, dict[str, Any]]:
+    """Return the cache of a call, or None, and its other keyword arguments.
+
+    A cache that the model would create is created here, since it must cover all heads.
+
+    Raises:
+        PreconditionError: The cache is not a ``DynamicCache`` passed by keyword to a decoder.
+    """
+    cache = next((kwargs[name] for name in NAMES if kwargs.get(name) is not None), None)
+    is_positional = any(hasattr(value, "get_seq_length") for value in args)
+    if is_positional or (cache is not None and not (argument and _is_dynamic(cache))):
+        raise PreconditionError(
+            "a key-value cache must be a decoder's DynamicCache, passed by keyword,"
+            f" got {'a positional one' if is_positional else type(cache).__name__}",
+            hint="use the default cache, or pass the whole sequence each time with use_cache=False",
+            code="kv-cache-unsupported",
+        )
+    if not argument:
+        return None, dict(kwargs)
+    wanted = kwargs.get("use_cache")
+    if cache is None and (getattr(module.config, "use_cache", False) if wanted is None else wanted):
+        cache = new_cache(module)
+    return cache, {name: value for name, value in kwargs.items() if name not in NAMES}
+
+
+def _is_dynamic(cache: Any) -> bool:
+    if type(cache).__name__ != "DynamicCache" or cache.offloading:
+        return False
+    kinds = {type(layer).__name__ for layer in cache.layers}
+    return kinds <= {"DynamicLayer", "DynamicSlidingWindowLayer"}
+
+
+def fork(cache: Any) -> Any:
+    """Return a cache that shares the tensors of ``cache``, and grows independently of it."""
+    if not hasattr(cache, "layers"):
+        return cache
+    forked = copy.copy(cache)
+    forked.layers = [copy.copy(layer) for layer in cache.layers]
+    return forked
+
+
+def head_view(cache: Any, heads: int, intercept: Intercept) -> Any:
+    """Return a fork of ``cache`` for one pass, which keeps the heads that ``intercept`` names."""
+    inner = fork(cache)
+    view = copy.copy(inner)
+    view.update = partial(_update, inner, heads, intercept)
+    return view
+
+
+def _update(
+    cache: Any,
+    heads: int,
+    intercept: Intercept,
+    keys: Tensor,
+    values: Tensor,
+    index: int,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    chosen, keys, values = intercept(index, keys, values)
+    if chosen and cache.get_seq_length(index):
+        layer = cache.layers[index]
+        layer.keys, layer.values = (
+            past_BHTD.unflatten(1, (heads, -1))[:, [*chosen]].flatten(1, 2)
+            for past_BHTD in (layer.keys, layer.values)
+        )
+    return cache.update(keys, values, index, *args, **kwargs)
+
+
+def pack(keys_BHTD: Tensor, values_BHTD: Tensor) -> Tensor:
+    """Join new keys and values into entries (H, B, T, E)."""
+    return torch.cat([keys_BHTD, values_BHTD], -1).transpose(0, 1)
+
+
+def unpack(entries_HBTE: Tensor, key_width: int) -> tuple[Tensor, Tensor]:
+    """Invert ``pack``."""
+    entries_BHTE = entries_HBTE.transpose(0, 1).float()
+    return entries_BHTE[..., :key_width], entries_BHTE[..., key_width:]
+
+
+def is_close(claimed_HBTE: Tensor, computed_HBTE: Tensor, tolerance: float) -> bool:
+    """Return whether claimed entries match. Non-finite ones stem from an earlier fault and pass."""
+    norm_HBT = computed_HBTE.norm(dim=-1)
+    close_HBT = (claimed_HBTE - computed_HBTE).norm(dim=-1) <= tolerance * norm_HBT
+    return bool((close_HBT | ~norm_HBT.isfinite()).all())
