@@ -1,11 +1,15 @@
 """The cost of verified tensor-parallel inference, and the effect of attacks on it.
 
-    python benchmarks/inference.py [--peers 7] [--sentences 8] [--tokens 32,128] [--json]
+    python benchmarks/inference.py [--model NAME] [--peers 4] [--json]
+    python benchmarks/inference.py --tokens 32,128 [--peers 7] [--sentences 8] [--json]
 
-Runs one model on single-threaded processes on loopback, without attackers, in three ways: checked,
-unchecked, and unchecked over gloo. ``compute_overhead`` (CPU time of all processes) and
-``latency_ratio`` (median time of a call) compare checked with unchecked on the same transport. With
-``--json``, the first length's fields are also repeated at the top level.
+The first form measures a language model, by default SmolLM2-135M: the weights that a rank holds,
+the cost of checks, and ``torchbft serve`` in both modes and under load, beside one plain process.
+
+The second runs an encoder on single-threaded processes on loopback, without attackers, in three
+ways: checked, unchecked, and unchecked over gloo. ``compute_overhead`` (CPU time of all processes)
+and ``latency_ratio`` (median time of a call) compare checked with unchecked on the same transport.
+With ``--json``, the first length's fields are also repeated at the top level.
 
 In addition, two of seven in-process peers run one attack of each kind. ``liars_named`` says whether
 all attackers were identified, and ``max_abs_error`` is the largest difference of a normalized
@@ -18,8 +22,8 @@ in the simulator.
 size of the error relative to the row's scale. None should be missed above ``DETECTED``; see
 ``torchbft.tensors.verification.freivalds``.
 
-The model is MiniLM (22.7M parameters) if ``make minilm`` has installed it, and otherwise the small
-GPT of the examples. Inputs are random tokens, or sentences of random words from the README.
+The encoder is MiniLM (22.7M parameters) if ``make minilm`` has installed it, and otherwise the
+small GPT of the examples. Inputs are random tokens, or sentences of words from the README.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ from torch import Tensor, nn
 from torchbft.attacks.parts import PARTS, one_ulp
 from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import ProcessGroupBFT
-from torchbft.inference.serving import TextEncoder, embed
+from torchbft.inference.models import TextEncoder, embed
 from torchbft.inference.tensor_parallel.module import (
     GroupPeers,
     TensorParallelRank,
@@ -306,9 +310,10 @@ def show(rows: list[dict[str, Any]]) -> None:
 def main() -> int:
     """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--peers", type=int, default=7)
+    parser.add_argument("--peers", type=int, default=0)
+    parser.add_argument("--model", default="", help="hub name or directory of a chat model")
     parser.add_argument("--sentences", type=int, default=8)
-    parser.add_argument("--tokens", default="32")
+    parser.add_argument("--tokens", default="", help="lengths of the encoder's inputs")
     parser.add_argument("--attacks", action="store_true")
     parser.add_argument("--only", default="", help="comma-separated attacks")
     parser.add_argument("--exact", action="store_true", help="use fixed-point matmuls")
@@ -319,6 +324,12 @@ def main() -> int:
     options, first, host = parser.parse_args(), {}, Host()
     warnings.filterwarnings("ignore", message="rank . does not count")
     torch.set_num_threads(1)
+    if not (options.detection or options.attacks or options.tokens):
+        from inference_serving import MODEL, measure
+
+        measured = measure(options.model or MODEL, options.peers or 4)
+        print(json.dumps(host.report() | measured, indent=None if options.json else 2))
+        return 0
     if options.detection:
         rows = [miss_rate(size, options.seed) for size in SIZES]
         if options.plot:
@@ -330,7 +341,7 @@ def main() -> int:
         ]
     else:
         lengths = [int(length) for length in options.tokens.split(",")]
-        rows = [costs(options.peers, options.sentences, length) for length in lengths]
+        rows = [costs(options.peers or PEERS, options.sentences, length) for length in lengths]
         outcome = under_attack(options.sentences, options.seed)
         rows = [row | outcome for row in rows]
         first = rows[0]

@@ -1,79 +1,264 @@
-"""HTTP requests answered by four processes, one of which is Byzantine."""
+"""The ``openai`` client against real ranks, compared with transformers and sentence-transformers.
+
+The tests of the four members share one server, and run in order: faults come last.
+"""
 
 from __future__ import annotations
 
-import http.client
 import json
-import runpy
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from ranks import SECONDS, Ranks
+from safetensors.torch import save_file
+from serving_ranks import SECONDS, Servers, servers, wait_for
 
-from torchbft.inference.http import COMPLETIONS, EMBEDDINGS
-from torchbft.inference.serving import embed
+import tiny_models
+from torchbft.cli.main import main
+from torchbft.inference.tensor_parallel.module import WRONG_PART
 from torchbft.net.ports import free_ports
-from torchbft.protocols.redundancy.members import WORKER_FAILED
+from torchbft.node.launch import PeerKeys
+from torchbft.primitives.runspec import RunSpec, dump_run, new_member
+from torchbft.pytorch.task import load_task
 
-SCRIPT = Path(__file__).with_name("serving_rank.py")
-TEXTS = ["A short sentence.", "hello"]
-
+openai = pytest.importorskip("openai")
+transformers = pytest.importorskip("transformers")
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark += [pytest.mark.filterwarnings("ignore:deprecated")]  # the client's completions
+
+NAMES, KEY, TOKENS = ("a", "b", "c", "d"), "secret", 6
+MESSAGES = [{"role": "user", "content": "Hello"}]
+TIMEOUT = 10
+"""Seconds until a silent rank is excluded. Honest ones must not be, even on a busy machine."""
 
 
-def answered(
-    ranks: Ranks, redundancy: int, kind: str, path: str, *requests: dict[str, Any]
-) -> list[Any]:
-    """Start four ranks, send the requests in order, and return the responses."""
-    address, answers = f"127.0.0.1:{free_ports(1)[0]}", []
-    commands = [[SCRIPT, rank, address, redundancy, kind] for rank in range(4)]
-    with ranks.started(*commands) as output:
-        port = int(next(line for line in output if line.strip().isdigit()))
-        for request in requests:
-            client = http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS)
-            client.request("POST", path, json.dumps(request))
-            answers.append(json.loads(client.getresponse().read()))
-            client.close()
-    return answers
+def connect(printed: dict[str, Any], key: str = KEY) -> Any:
+    assert printed["base_url"].startswith("http://127.0.0.1:")
+    return openai.OpenAI(base_url=printed["base_url"], api_key=key, max_retries=0, timeout=SECONDS)
 
 
-@pytest.fixture(scope="module", params=[0, 3])
-def embeddings(request: pytest.FixtureRequest, ranks: Ranks) -> tuple[int, list[Any]]:
-    """The redundancy, and the responses to three good requests, two bad ones and a good one."""
-    asked = [TEXTS, TEXTS, TEXTS, "€", "", "hello"]
-    requests = [{"input": texts} for texts in asked]
-    return request.param, answered(ranks, request.param, "encoder", EMBEDDINGS, *requests)
+def plain(prompt: str, tokens: int = TOKENS) -> str:
+    """Return what ``transformers`` generates in one process."""
+    tokenizer = tiny_models.tokenizer()
+    ids = tokenizer(prompt, return_tensors="pt").input_ids
+    new = tiny_models.build("Llama").generate(ids, max_new_tokens=tokens)[0, ids.shape[1] :]
+    return tokenizer.decode(new, skip_special_tokens=True)
 
 
-def test_embeddings_are_those_of_one_honest_process(embeddings: tuple[int, list[Any]]) -> None:
-    redundancy, answers = embeddings
-    encoder = runpy.run_path(str(SCRIPT))["tiny"]()
-    with torch.no_grad():
-        expected = embed(encoder.model, encoder.tokens(TEXTS))
-    for answer in answers[:3]:
-        found = torch.tensor([row["embedding"] for row in answer["data"]])
-        assert (found - expected).abs().max() < 1e-5
-        assert answer["risk"] == 0
-        named = {"2": "answered something else" if redundancy else "returned a wrong part"}
-        assert answer["excluded"] in ([named, {}] if redundancy else [named])  # if it was drawn
+def start_member(group: Servers, name: str, model: str = "tiny") -> Any:
+    run = ("--run", "run.toml", "--name", name, "--timeout", TIMEOUT, "--api-key", KEY)
+    return group.start(name, group.directory / model, *run)
 
 
-def test_no_request_ends_the_service(embeddings: tuple[int, list[Any]]) -> None:
-    redundancy, (*_, broken, empty, answer) = embeddings
-    cause = WORKER_FAILED if redundancy else "IndexError"
-    assert cause in broken["error"]["message"]
-    assert "cannot tokenize" in empty["error"]["message"]
-    assert len(answer["data"]) == 1
+@pytest.fixture(scope="module")
+def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
+    folder = tmp_path_factory.mktemp("serve")
+    tiny_models.save("Llama", folder / "tiny")
+    keys, ports = {name: PeerKeys.create(folder / "peers" / name) for name in NAMES}, free_ports(8)
+    members = [
+        new_member(name, key.identity, key.voting, port=ports.pop(), ledger_port=ports.pop())
+        for name, key in keys.items()
+    ]
+    run = RunSpec(name="serve", seed="00" * 32, members=tuple(members))
+    for name, key in keys.items():
+        run = run.signed(name, key.identity)
+    (folder / "run.toml").write_text(dump_run(run))
+    with servers(folder) as started:
+        for name in NAMES:
+            start_member(started, name)
+        yield started
 
 
-@pytest.mark.parametrize("redundancy", [0, 3])
-def test_texts_are_those_of_one_honest_process(ranks: Ranks, redundancy: int) -> None:
-    (answer,) = answered(
-        ranks, redundancy, "generator", COMPLETIONS, {"prompt": "abba", "max_tokens": 5}
+@pytest.fixture(scope="module")
+def client(group: Servers) -> Iterator[Any]:
+    with connect(group.printed("a")) as connected:
+        yield connected
+
+
+def complete(client: Any, prompt: Any = "Once", redundancy: int = 0, **options: Any) -> Any:
+    options = {"max_tokens": TOKENS, "extra_body": {"redundancy": redundancy}} | options
+    return client.completions.create(model="tiny", prompt=prompt, **options)
+
+
+def test_chat_uses_the_template_and_matches_generate(client: Any) -> None:
+    prompt = "user: Hello<|end|>assistant:"
+    reply = client.chat.completions.create(model="tiny", messages=MESSAGES, max_tokens=TOKENS)
+    assert reply.choices[0].message.content == plain(prompt)
+    assert (reply.usage.prompt_tokens, reply.usage.completion_tokens) == (22, TOKENS)
+    assert reply.assurance == {
+        "mode": "tensor_parallel", "redundancy": 0, "f": 1, "risk": 1e-6,
+        "workers": [0, 1, 2], "outliers": {},
+    }  # fmt: skip
+    with client.chat.completions.stream(
+        model="tiny",
+        messages=MESSAGES,
+        max_completion_tokens=40,
+        stream_options={"include_usage": True},
+        extra_body={"redundancy": 3},
+    ) as stream:
+        *_, last = [event.chunk for event in stream if event.type == "chunk"]
+        assert stream.current_completion_snapshot.choices[0].message.content == plain(prompt, 40)
+    assert (last.usage.completion_tokens, last.assurance["risk"]) == (40, 0)
+
+
+def test_a_seed_gives_the_same_samples_in_both_modes(client: Any) -> None:
+    sharded, voted, other = (
+        [choice.text for choice in complete(client, "Once", k, n=2, seed=seed).choices]
+        for k, seed in [(0, 1), (3, 1), (3, 2)]
     )
-    generator = runpy.run_path(str(SCRIPT))["generator"]()
-    with torch.no_grad():
-        expected = generator.generate(generator.model, generator.tokens(["abba"])[0], 5)
-    assert answer["choices"][0]["text"] == expected
+    assert sharded == voted != other
+    assert len({*sharded}) == 2
+
+
+def test_a_committee_of_one_reports_its_risk(client: Any) -> None:
+    answer = complete(client, redundancy=1, max_tokens=40)
+    assert answer.choices[0].text == plain("Once", 40)
+    assert (answer.assurance["risk"], len(answer.assurance["workers"])) == (0.25, 1)
+
+
+def test_a_language_model_embeds_with_its_hidden_states(client: Any) -> None:
+    ids = tiny_models.tokenizer()("some text", return_tensors="pt").input_ids
+    mean = tiny_models.build("Llama").model(ids).last_hidden_state.mean(1)[0].detach()
+    found = client.embeddings.create(model="tiny", input=["some text", "a longer text than that"])
+    torch.testing.assert_close(torch.tensor(found.data[0].embedding), mean / mean.norm())
+
+
+def test_errors_become_the_clients_exceptions(client: Any, group: Servers) -> None:
+    assert [model.id for model in client.models.list()] == [client.models.retrieve("tiny").id]
+    with pytest.raises(openai.AuthenticationError), connect(group.printed("a"), "other") as other:
+        other.models.list()
+    with pytest.raises(openai.NotFoundError):
+        client.chat.completions.create(model="gpt-4", messages=MESSAGES)
+    for options, code in [
+        ({"logprobs": 2}, "unsupported_parameter"),
+        ({"max_tokens": tiny_models.CONTEXT}, "context_length_exceeded"),
+        ({"redundancy": 4}, "invalid_value"),
+    ]:
+        with pytest.raises(openai.BadRequestError) as caught:
+            complete(client, **options)
+        assert caught.value.code == code
+
+
+def test_a_hundred_clients_are_answered_or_asked_to_retry(client: Any) -> None:
+    prompts = ["a", "a longer prompt", "middle", "é"]
+    expected = {prompt: plain(prompt, 2) for prompt in prompts}
+
+    def ask(prompt: str) -> bool | None:
+        try:
+            return complete(client, prompt, max_tokens=2).choices[0].text == expected[prompt]
+        except openai.RateLimitError:
+            return None
+
+    with ThreadPoolExecutor(100) as pool:
+        results = [*pool.map(ask, prompts * 25)]
+    assert False not in results
+    assert results.count(True) >= 64
+
+
+def test_a_long_text_yields_to_a_later_request(client: Any) -> None:
+    stream = complete(client, "Once", max_tokens=22, stream=True)
+    first = next(stream).choices[0].text
+    with ThreadPoolExecutor(1) as pool:
+        later = pool.submit(complete, client, "Later", 3)
+        assert first + "".join(chunk.choices[0].text for chunk in stream) == plain("Once", 22)
+        assert later.result().choices[0].text == plain("Later")
+
+
+def test_a_crashed_rank_returns_only_with_the_same_weights(client: Any, group: Servers) -> None:
+    group.processes["b"].kill()
+    answer = complete(client, max_tokens=2)
+    assert (answer.choices[0].text, [*answer.excluded]) == (plain("Once", 2), ["1"])
+    tiny_models.save("Llama", group.directory / "other", initializer_range=0.2)
+    (other := start_member(group, "b", "other")).join(SECONDS)
+    assert (other.exitcode, group.events("returned", 1)) == (2, [])
+    start_member(group, "b")
+    assert wait_for(lambda: group.events("returned", 1))[0]["member"] == "b"
+    assert complete(client, max_tokens=1).assurance["workers"] == [0, 1, 2]
+
+
+def test_a_slow_rank_returns(client: Any, group: Servers) -> None:
+    os.kill(group.processes["d"].pid, signal.SIGSTOP)
+    assert [*complete(client, max_tokens=1).excluded] == ["3"]
+    os.kill(group.processes["d"].pid, signal.SIGCONT)
+    wait_for(lambda: group.events("returned", 3))
+    assert complete(client, max_tokens=1).excluded == {}
+
+
+def test_a_byzantine_rank_changes_no_text_and_is_identified(
+    client: Any, group: Servers, capsys: pytest.CaptureFixture[str]
+) -> None:
+    group.cheat_flag("c").touch()
+    expected = plain("Once")
+
+    def is_outvoted() -> bool:
+        answer = complete(client, redundancy=3)
+        assert answer.choices[0].text == expected
+        return answer.excluded == {"2": "answered something else"}
+
+    wait_for(is_outvoted)  # it is drawn for every second request
+    answer = complete(client)
+    assert (answer.choices[0].text, answer.excluded) == (expected, {"2": WRONG_PART})
+    assert main(["status", str(group.directory), "--json"]) == 0
+    last = json.loads(capsys.readouterr().out)["serving"]["events"][-1]
+    assert (last["member"], last["detail"], last["requests"]) == ("c", WRONG_PART, [answer.id])
+
+
+def test_stopping_rank_0_stops_all(group: Servers) -> None:
+    group.processes["a"].terminate()
+    for process in group.processes.values():
+        process.join(SECONDS)
+    assert [process.exitcode for process in group.processes.values()] == [0] * 4
+
+
+def test_embeddings_are_those_of_sentence_transformers(tmp_path: Path) -> None:
+    library = pytest.importorskip("sentence_transformers")
+    modules = pytest.importorskip("sentence_transformers.sentence_transformer.modules")
+    encoder = modules.Transformer(str(tiny_models.save("DistilBert", tmp_path / "base")))
+    parts = [encoder, modules.Pooling(32, "mean"), modules.Normalize()]
+    model, texts = library.SentenceTransformer(modules=parts, device="cpu"), ["one", "and another"]
+    model.save(str(tmp_path / "tiny"), create_model_card=False)
+    with servers(tmp_path) as group:
+        group.cheat_flag("1").touch()
+        meet = f"127.0.0.1:{free_ports(1)[0]}"
+        for rank in range(4):
+            group.start(str(rank), tmp_path / "tiny", "--rank", rank, "--meet", meet)
+        with connect(group.printed("0")) as client:
+            for options in ({}, {"dimensions": 8}, {"extra_body": {"redundancy": 3}}):
+                answer = client.embeddings.create(model="tiny", input=texts, **options)
+                width = options.get("dimensions")
+                expected = model.encode(texts, truncate_dim=width, normalize_embeddings=True)
+                found = torch.tensor([row.embedding for row in answer.data])
+                torch.testing.assert_close(found, torch.from_numpy(expected))
+        assert [event["detail"] for event in group.events("outlier", 1)] == [WRONG_PART]
+
+
+def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) -> None:
+    task = load_task("kjv")
+    model, text = task.build_model().eval(), "In the"
+    save_file({k: v.clone() for k, v in model.state_dict().items()}, tmp_path / "model.safetensors")
+    for _ in range(3):
+        ids = torch.tensor([[*map(task.alphabet.find, text)]])
+        text += task.alphabet[int(model(ids)[0, -1].argmax())]
+    for package in ("transformers", "tokenizers", "huggingface_hub", "peft"):
+        (tmp_path / f"{package}.py").write_text("raise ImportError")  # found first, through -m
+    command = [sys.executable, "-m", "torchbft.cli.main", "serve", ".", "--task", "kjv"]
+    with subprocess.Popen(
+        [*command, "--port", "0", "--json"], cwd=tmp_path, stdout=subprocess.PIPE, text=True
+    ) as server:
+        try:
+            printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
+            with connect(printed) as client:
+                answer = client.completions.create(model="kjv", prompt="In the", max_tokens=3)
+        finally:
+            server.terminate()
+    assert (printed["url"], printed["peers"]) == (printed["base_url"] + "/completions", 4)
+    assert ("In the" + answer.choices[0].text, answer.excluded, answer.risk) == (text, {}, 0)
+    assert server.returncode == 0

@@ -35,7 +35,7 @@ def build(kind: str, **settings: Any) -> Any:
     return t.DistilBertModel(t.DistilBertConfig(**small, hidden_dim=64)).eval()
 
 
-def tokenizer() -> Any:
+def tokenizer(template: str | None = TEMPLATE) -> Any:
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -44,11 +44,11 @@ def tokenizer() -> Any:
     backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     backend.decoder = decoders.ByteLevel()
     return PreTrainedTokenizerFast(
-        tokenizer_object=backend, eos_token=END, pad_token=END, chat_template=TEMPLATE
+        tokenizer_object=backend, eos_token=END, pad_token=END, chat_template=template
     )
 
 
 def save(kind: str, folder: Path, **settings: Any) -> Path:
     build(kind, **settings).save_pretrained(folder)
-    tokenizer().save_pretrained(folder)
+    tokenizer(None if kind.endswith("Bert") else TEMPLATE).save_pretrained(folder)
     return folder

@@ -2,28 +2,65 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
+import secrets
 import signal
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from torchbft.cli.options import Json
-from torchbft.cli.output import print_result
-from torchbft.net.ports import free_ports
-from torchbft.primitives.errors import ConfigError
+from torchbft.cli.member_files import find_member
+from torchbft.cli.options import Json, MemberName
+from torchbft.cli.output import (
+    configure_logging,
+    exit_code,
+    print_error,
+    print_result,
+    print_status,
+    report_if_slow,
+)
+from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
+from torchbft.node.launch import KEY_FILES
+from torchbft.primitives.errors import ConfigError, TorchbftError
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.keys import load_key
+from torchbft.primitives.runspec import load_run
+
+if TYPE_CHECKING:
+    from torchbft.inference.checkpoint import ModelFiles
+    from torchbft.inference.lobby import Seat
+
+DEFAULT_PEERS = 4
+NO_SECRET = bytes(32)
+"""The secret of ranks that meet without a run file, and so are not authenticated."""
+RESTART_SECONDS = 1.0
 
 
 def serve(
     model: Annotated[
-        Path, typer.Argument(help="Directory of a sentence encoder, or a checkpoint of a run.")
+        str,
+        typer.Argument(help="Hub name or directory of a model, or with --task a checkpoint."),
     ],
-    peers: Annotated[int, typer.Option(help="Number of peers.", min=1, max=64)] = 4,
+    peers: Annotated[
+        int | None,
+        typer.Option(help="Number of peers. Default: 4, or the run's members.", min=1, max=64),
+    ] = None,
     port: Annotated[int, typer.Option(help="HTTP port; 0 picks one.", min=0, max=65535)] = 8000,
     host: Annotated[str, typer.Option(help="Address to serve HTTP on.")] = "127.0.0.1",
     redundancy: Annotated[
         int,
-        typer.Option(help="Peers that compute and vote on each answer; 0 means tensor-parallel."),
+        typer.Option(
+            help="Peers that compute and vote on each answer; 0 means tensor-parallel. A request"
+            " can choose another value."
+        ),
     ] = 0,
     task: Annotated[
         str, typer.Option(help="Text generation task that the checkpoint was trained on: kjv.")
@@ -35,60 +72,236 @@ def serve(
         str, typer.Option(help="Rendezvous address, HOST:PORT on rank 0. Required with --rank.")
     ] = "",
     as_json: Json = False,
+    api_key: Annotated[
+        str | None,
+        typer.Option(help="Bearer token that every route requires.", envvar="TORCHBFT_API_KEY"),
+    ] = None,
+    tokenizer: Annotated[
+        str, typer.Option(help="Hub name or directory of the tokenizer, if the model has none.")
+    ] = "",
+    run: Annotated[
+        Path | None,
+        typer.Option(help="Signed run file whose members are the peers. Runs only this member."),
+    ] = None,
+    name: MemberName = "",
+    front: Annotated[
+        str, typer.Option(help="With --run, the member that serves HTTP. Default: the first.")
+    ] = "",
+    timeout: Annotated[
+        float, typer.Option(help="Seconds after which a silent peer is excluded.", min=1, max=3600)
+    ] = 30.0,
+    shards_only: Annotated[
+        bool,
+        typer.Option("--shards-only", help="Never hold the whole model; reject redundancy."),
+    ] = False,
+    log_dir: Annotated[
+        Path | None,
+        typer.Option(help="Directory of serving.jsonl. Default: the run file's, or the current."),
+    ] = None,
 ) -> None:
     """Serve a model over HTTP, computed jointly by several peers.
 
-    Answers are correct as long as fewer than a third of the peers are Byzantine. The endpoints
-    POST /v1/embeddings and POST /v1/completions (with optional streaming) follow the OpenAI API.
-    A sentence-transformers model keeps its pooling, layers, length limit and prompts.
-    Without --rank, all peers run on this machine. Press Ctrl-C to stop.
+    Answers are correct as long as fewer than a third of the peers are Byzantine. The routes
+    /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
+    Without --run or --rank, all peers run on this machine. torchbft status shows the peers that
+    were excluded or outvoted. Press Ctrl-C to stop.
 
-    Example: torchbft serve ./all-MiniLM-L6-v2 --peers 4
+    Example: torchbft serve HuggingFaceTB/SmolLM2-135M-Instruct --peers 4
     """
-    from torch.multiprocessing import get_context
+    secret = secrets.token_bytes(32) if run is None and rank < 0 else NO_SECRET
+    seat = _find_seat(secret, peers, rank, meet, run, name, front)
+    peers = len(seat.publics)
+    _check_options(peers, redundancy, shards_only, api_key, timeout)
+    if task and tokenizer:
+        raise _conflict("--task brings its own alphabet, so it takes no --tokenizer")
+    if seat.rank == 0:
+        _check_http_port(host, port)
+    with ExitStack() as stack:
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="torchbft-serve-")))
+        with report_if_slow(f"fetching and hashing {model}"):
+            from torchbft.inference.checkpoint import find_model
 
-    from torchbft.inference import serving
-    from torchbft.inference.http import InferenceServer
+            files = find_model(model, scratch, tokenizer, task)
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
+        if seat.rank:
+            _follow(files, seat, shards_only)
+            return
+        if secret != NO_SECRET:
+            child = partial(_run_child, files, secret, peers, seat.meet, shards_only)
+            stack.enter_context(_children(child, peers, uses_transformers=not task))
+        log_dir = log_dir or (run.parent if run else Path())
+        modes = {"redundancy": redundancy, "shards_only": shards_only}
+        _lead(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
 
-    if rank >= peers or (rank >= 0) != bool(meet):
+
+def _conflict(what: str) -> ConfigError:
+    return ConfigError(what, where="serve", hint="see torchbft serve --help", code="bad-option")
+
+
+def _find_seat(
+    secret: bytes, peers: int | None, rank: int, meet: str, run: Path | None, name: str, front: str
+) -> Seat:
+    if run is None:
+        peers = peers or DEFAULT_PEERS
+        if name or front:
+            raise _conflict("--name and --front name members of a run file, so they need --run")
+        if rank >= peers or (rank >= 0) != bool(meet):
+            raise ConfigError(
+                f"--rank (0 to {peers - 1}) and --meet must be used together, got --rank {rank} and"
+                f" --meet {meet!r}",
+                code="invalid-rank",
+                hint="pass both to run one peer, or neither to run all peers on this machine",
+            )
+    address = parse_address(meet) if meet else None
+    from torchbft.inference.lobby import Seat
+
+    if run is None:
+        if address and not is_loopback(address[0]):
+            print_status("warning: anyone who reaches --meet can pose as a rank; use --run instead")
+        address = address or ("127.0.0.1", free_ports(1)[0])
+        return Seat.from_secret(secret, max(rank, 0), peers or DEFAULT_PEERS, address)
+    spec, (me, directory) = load_run(run), find_member(run, name)
+    if rank >= 0 or peers not in (None, len(spec.members)):
+        raise _conflict(f"the {len(spec.members)} members of {run} replace --rank and --peers")
+    spec.member(me)
+    return Seat.from_run(spec, me, load_key(directory / KEY_FILES[0]), front, address)
+
+
+def _check_options(
+    peers: int, redundancy: int, shards_only: bool, api_key: str | None, timeout: float
+) -> None:
+    if not 0 <= redundancy <= (limit := 2 * FaultModel(peers).f + 1):
         raise ConfigError(
-            f"--rank (0 to {peers - 1}) and --meet must be used together, got --rank {rank} and"
-            f" --meet {meet!r}",
-            code="invalid-rank",
-            hint="pass both to run one peer, or neither to run all peers on this machine",
+            f"--redundancy must be between 0 and {limit} (2f+1 for {peers} peers),"
+            f" got {redundancy}",
+            code="bad-redundancy",
         )
-    if not task:
-        serving.check_model_directory(model)
-    group = (peers, meet or f"127.0.0.1:{free_ports(1)[0]}", redundancy)
-    if rank > 0:
-        serving.serve_rank(_load_model(model, task), rank, *group)
-        return
-    children = [
-        get_context("spawn").Process(target=_run_child, args=(model, task, r, *group), daemon=True)
-        for r in range(1, peers if rank < 0 else 1)
-    ]
-    for child in children:
-        child.start()
-    served = _load_model(model, task)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    server = InferenceServer(host, port, task or model.name, served.path)
-    url = f"http://{host}:{server.server_port}{served.path}"
-    text = f"serving {url} with {peers} peers"
-    print_result({"url": url, "peers": peers}, as_json=as_json, text=text)
-    serving.serve_rank(served, 0, *group, server)
-    for child in children:
-        child.join()
+    if redundancy and shards_only:
+        raise _conflict("--redundancy needs the whole model on a peer, which --shards-only forbids")
+    if api_key is not None and not (api_key and all("!" <= letter <= "~" for letter in api_key)):
+        raise _conflict("--api-key must be one or more printable ASCII characters, without spaces")
+    if timeout != timeout:
+        raise _conflict("--timeout must be a number, got nan")
 
 
-def _load_model(model: Path, task: str) -> Any:
-    from torchbft.inference.serving import TextEncoder, TextGenerator
+def _check_http_port(host: str, port: int) -> None:
+    try:
+        check_port(host, port)
+    except ConfigError as error:
+        hint = "choose another --host or --port"
+        raise ConfigError(error.what, where=error.where, hint=hint, code=error.code) from None
 
-    return TextGenerator.load(model, task) if task else TextEncoder.load(model)
+
+def _load(files: ModelFiles, seat: Seat) -> Any:
+    """Load the model, and take this rank's share of the machine's cores."""
+    import torch
+
+    from torchbft.inference.models import Served
+
+    hosts = [host for host, _ in seat.addresses]
+    neighbours = hosts.count(hosts[seat.rank]) if hosts else len(seat.publics)
+    torch.set_num_threads(max(1, (os.cpu_count() or 1) // neighbours))
+    return Served.load(files)
 
 
-def _run_child(model: Path, task: str, rank: int, peers: int, meet: str, redundancy: int) -> None:
+def _follow(files: ModelFiles, seat: Seat, shards_only: bool) -> None:
+    from torchbft.inference.lobby import WorkerLobby
+    from torchbft.inference.serving import follow
+
+    served = _load(files, seat)
+    with closing(WorkerLobby(seat, files.digest)) as lobby:
+        follow(served, lobby, shards_only=shards_only)
+
+
+def _lead(
+    files: ModelFiles,
+    seat: Seat,
+    modes: dict[str, Any],
+    timeout: float,
+    log_dir: Path,
+    address: tuple[str, int],
+    api_key: str | None,
+    *,
+    as_json: bool,
+) -> None:
+    """Run rank 0 and the HTTP server."""
+    with report_if_slow("loading the model"):
+        from torchbft.inference import http
+        from torchbft.inference.asgi import BackgroundServer
+        from torchbft.inference.jobs import JobQueue
+        from torchbft.inference.lobby import FrontLobby
+        from torchbft.inference.openai_api import Offering
+        from torchbft.inference.scheduler import Scheduler
+        from torchbft.inference.serving_log import ServingLog
+
+        offering = Offering(files.name, _load(files, seat), len(seat.publics), **modes)
+    if offering.f == 0:
+        print_status(f"warning: with {offering.peers} peers, f is 0 and nothing is verified")
+    jobs, log = JobQueue(), ServingLog(log_dir, seat.names)
+    app = http.InferenceApp(offering, jobs, api_key, is_exposed=not is_loopback(address[0]))
+    with (
+        closing(FrontLobby(seat, files.digest, timeout)) as lobby,
+        closing(BackgroundServer(app, *address)) as server,
+    ):
+        origin = f"http://{format_address(address[0], server.port)}"
+        route = http.COMPLETIONS if offering.served.generator else http.EMBEDDINGS
+        result = {"url": origin + route, "peers": offering.peers, "base_url": f"{origin}/v1"}
+        result |= {"model": files.name, "weights": files.digest.hex()}
+        where = f"{files.name} at {origin}/v1 with {offering.peers} peers"
+        log.append("started", detail=where)
+        print_result(result, as_json=as_json, text=f"serving {where}")
+        try:
+            Scheduler(offering, jobs, lobby, log).run()
+        finally:
+            log.append("stopped")
+
+
+@contextmanager
+def _children(
+    target: Callable[[int], None], peers: int, *, uses_transformers: bool
+) -> Iterator[None]:
+    """Run ranks 1 and up on this machine, and restart any that a signal kills."""
+    context, stopping = multiprocessing.get_context("forkserver"), threading.Event()
+    library = ["transformers.modeling_utils", "transformers.models.auto.tokenization_auto"]
+    context.set_forkserver_preload(["torchbft.inference.serving", *library * uses_transformers])
+    children: dict[int, Any] = {}
+
+    def supervise() -> None:
+        while True:
+            for rank in range(1, peers):
+                if rank not in children or (children[rank].exitcode or 0) < 0:
+                    children[rank] = context.Process(target=target, args=(rank,), daemon=True)
+                    children[rank].start()
+            if stopping.wait(RESTART_SECONDS):
+                return
+
+    (supervisor := threading.Thread(target=supervise, daemon=True)).start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        supervisor.join()
+        for child in children.values():
+            child.kill()  # a rank keeps no state
+            child.join()
+
+
+def _run_child(
+    files: ModelFiles, secret: bytes, peers: int, meet: Any, shards_only: bool, rank: int
+) -> None:
     # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    from torchbft.inference.serving import serve_rank
+    from torchbft.inference.lobby import Seat
 
-    serve_rank(_load_model(model, task), rank, peers, meet, redundancy)
+    def exit_with_parent() -> None:
+        parent: Any = multiprocessing.parent_process()
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+    configure_logging()
+    try:
+        _follow(files, Seat.from_secret(secret, rank, peers, meet), shards_only)
+    except TorchbftError as error:
+        print_error(error)
+        sys.exit(exit_code(error))

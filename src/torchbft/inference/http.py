@@ -1,284 +1,213 @@
-"""The HTTP server of ``torchbft serve``, with routes in the format of the OpenAI API.
+"""The routes of ``torchbft serve``: authentication, limits, and streaming.
 
-Clients must trust this server: it reads their requests and could return anything. The answers come
-from ``serving.ServingRank``.
+Clients must trust this server: it reads their requests and could return anything. It puts jobs into
+a queue, from which rank 0 takes them (``serving``).
 """
 
 from __future__ import annotations
 
-import io
-import queue
-import socket
-import sys
-import threading
-from concurrent.futures import Future
-from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from time import monotonic
-from typing import Annotated, Any
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import msgspec
-from torch import Tensor
+from starlette.applications import Starlette
+from starlette.datastructures import Headers
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
-from torchbft.primitives.errors import HaltError
+from torchbft.inference import openai_api as api
+from torchbft.inference.jobs import Job, JobQueue, RequestError, TextPiece
 
 MAX_BODY_BYTES = 1 << 20
-MAX_TEXTS = 256
-"""Texts per request. At 512 tokens each, MiniLM's hidden states take 200 MB."""
-
-MAX_NEW_TOKENS = 1024
-"""Tokens to generate per request, which bounds how long other requests wait."""
 
 MAX_QUEUED = 64
-"""Requests that may wait in the queue. Further ones get status 503."""
+"""Requests that may wait or be computed. Further ones get status 429."""
 
-MAX_CONNECTIONS = 4 * MAX_QUEUED
-"""Each takes a thread and a file descriptor, of which 1024 is a common limit."""
-
-CLIENT_SECONDS = 30.0
-"""Time for a client to send its whole request, and to accept each piece of the response."""
+RETRY_SECONDS = 2
 
 EMBEDDINGS, COMPLETIONS = "/v1/embeddings", "/v1/completions"
+CHAT, MODELS = "/v1/chat/completions", "/v1/models"
 
-Texts = list[str]
-
-
-class EmbeddingsRequest(msgspec.Struct):
-    """The body of an embeddings request. Other fields of the OpenAI API are ignored.
-
-    ``prompt_name`` extends that API. It selects a prompt of a sentence-transformers model.
-    """
-
-    input: str | Annotated[Texts, msgspec.Meta(min_length=1, max_length=MAX_TEXTS)]
-    prompt_name: str | None = None
+_Events = asyncio.Queue[TextPiece | RequestError | None]
+_log = logging.getLogger(__name__)
 
 
-class CompletionRequest(msgspec.Struct):
-    """The body of a completions request. Other fields are ignored: decoding is always greedy."""
-
-    prompt: Annotated[str, msgspec.Meta(min_length=1)]
-    max_tokens: Annotated[int, msgspec.Meta(ge=1, le=MAX_NEW_TOKENS)] = 16
-    stream: bool = False
+def _json(body: object, status: int = 200) -> Response:
+    extra = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": str(RETRY_SECONDS)}}
+    return Response(msgspec.json.encode(body), status, extra.get(status), "application/json")
 
 
-@dataclass(frozen=True)
-class InferenceResult:
-    """The result of a job.
+class _EventStream(StreamingResponse):
+    """Server-sent events. ``on_close`` is called however the response ends."""
 
-    Attributes:
-        output: The embeddings, of shape (texts, width), or the generated text.
-        tokens: The number of input tokens.
-        excluded: The reason for each rank that was excluded or outvoted.
-        risk: The probability that only Byzantine ranks answered; 0 with a full committee.
-    """
+    def __init__(self, events: AsyncIterator[bytes], on_close: Callable[[], None]) -> None:
+        super().__init__(events, 200, {"Content-Type": "text/event-stream"})
+        self._on_close = on_close
 
-    output: Tensor | str
-    tokens: int
-    excluded: dict[int, str]
-    risk: float = 0.0
-
-
-@dataclass(frozen=True)
-class Job:
-    """A queued request.
-
-    Attributes:
-        texts: The texts to embed, or one prompt.
-        length: The number of tokens to generate, or 0 for embeddings.
-        answer: Set by the serving rank.
-        pieces: The text as it is generated, followed by None.
-        prompt_name: The model's prompt for the texts to embed, or None for its default.
-    """
-
-    texts: Texts
-    length: int = 0
-    answer: Future[InferenceResult] = field(default_factory=Future)
-    pieces: queue.SimpleQueue[str | None] = field(default_factory=queue.SimpleQueue)
-    prompt_name: str | None = None
-
-    def __post_init__(self) -> None:
-        self.answer.add_done_callback(lambda _: self.pieces.put(None))
-
-    def result(self) -> InferenceResult:
-        """Wait for the answer. Raises RequestError if there is none."""
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            return self.answer.result()
-        except HaltError as error:
-            raise RequestError(503, str(error)) from None
-
-
-class RequestError(Exception):
-    """An HTTP error status with a body in OpenAI's format."""
-
-    def __init__(self, status: int, reason: str) -> None:
-        kind = "invalid_request_error" if status < 500 else "server_error"
-        self.status, self.body = status, {"error": {"message": reason, "type": kind}}
-
-
-class _DeadlineReader(io.RawIOBase):
-    """Reads from a socket, with one deadline for all reads, so a trickle cannot hold it open."""
-
-    def __init__(self, connection: socket.socket) -> None:
-        self._connection, self.deadline = connection, 0.0
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        left = self.deadline - monotonic()
-        if left <= 0:
-            raise TimeoutError
-        self._connection.settimeout(left)
-        try:
-            return self._connection.recv_into(buffer)
+            with suppress(ClientDisconnect):
+                await super().__call__(scope, receive, send)
         finally:
-            self._connection.settimeout(CLIENT_SECONDS)
+            self._on_close()
 
 
-class _Handler(BaseHTTPRequestHandler):
-    """Handles one client connection."""
-
-    protocol_version, timeout = "HTTP/1.1", CLIENT_SECONDS
-    server: InferenceServer
-
-    def setup(self) -> None:
-        super().setup()
-        self.rfile.close()
-        self._reader = _DeadlineReader(self.connection)
-        self.rfile = io.BufferedReader(self._reader)
-
-    def handle_one_request(self) -> None:
-        self._reader.deadline = monotonic() + CLIENT_SECONDS
-        super().handle_one_request()
-
-    def do_POST(self) -> None:
-        try:
-            request = self._read()
-            if isinstance(request, EmbeddingsRequest):
-                texts = [request.input] if isinstance(request.input, str) else request.input
-                job = self.server.submit(Job(texts, prompt_name=request.prompt_name))
-                self._reply(200, self._embeddings(job.result()))
-                return
-            job = self.server.submit(Job([request.prompt], request.max_tokens))
-            if request.stream:
-                self._stream(job)
-            else:
-                answer = job.result()
-                self._reply(200, self._completion(str(answer.output), answer))
-        except RequestError as error:
-            self.close_connection = True  # the rest of the request may be unread
-            self._reply(error.status, error.body)
-
-    def _read(self) -> EmbeddingsRequest | CompletionRequest:
-        if self.path != self.server.route:
-            raise RequestError(404, f"only {self.server.route} is served")
-        header = self.headers.get("Content-Length", "")
-        length = int(header) if header.isdecimal() and len(header) < 19 else MAX_BODY_BYTES + 1
-        if length > MAX_BODY_BYTES:
-            raise RequestError(413, f"a Content-Length of at most {MAX_BODY_BYTES} is required")
-        kind: Any = EmbeddingsRequest if self.path == EMBEDDINGS else CompletionRequest
-        try:
-            return msgspec.json.decode(self.rfile.read(length), type=kind)  # type: ignore[no-any-return]
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise RequestError(400, str(error)) from None
-
-    def _reply(self, status: int, body: dict[str, Any]) -> None:
-        data = msgspec.json.encode(body)
-        self.send_response(status)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(data)))
-        self.end_headers()
-        self.wfile.write(data)
-
-    def _stream(self, job: Job) -> None:
-        """Send each piece as a server-sent event, as soon as the ranks agree on it."""
-        self.close_connection = True
-        self.send_response(200)
-        self.send_header("Content-Type", "text/event-stream")
-        self.send_header("Connection", "close")
-        self.end_headers()
-        try:
-            for piece in iter(job.pieces.get, None):
-                self._event(self._completion(piece))
-            self._event(self._completion("", job.result()))
-        except RequestError as error:
-            self._event(error.body)
-        self.wfile.write(b"data: [DONE]\n\n")
-
-    def _event(self, body: dict[str, Any]) -> None:
-        self.wfile.write(b"data: " + msgspec.json.encode(body) + b"\n\n")
-
-    def _completion(self, text: str, answer: InferenceResult | None = None) -> dict[str, Any]:
-        """Build a completions response, or without ``answer`` one chunk of a stream."""
-        choice = {"index": 0, "text": text, "finish_reason": "length" if answer else None}
-        body = {"object": "text_completion", "model": self.server.model, "choices": [choice]}
-        return body | _common_fields(answer) if answer else body
-
-    def _embeddings(self, answer: InferenceResult) -> dict[str, Any]:
-        assert isinstance(answer.output, Tensor)
-        rows = enumerate(answer.output.tolist())
-        data = [{"object": "embedding", "index": i, "embedding": row} for i, row in rows]
-        return {"object": "list", "data": data, "model": self.server.model} | _common_fields(answer)
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Log nothing, to keep requests private."""
-
-
-def _common_fields(answer: InferenceResult) -> dict[str, Any]:
-    """Return the fields common to all responses. ``excluded`` and ``risk`` extend the API."""
-    return {
-        "usage": {"prompt_tokens": answer.tokens, "total_tokens": answer.tokens},
-        "excluded": {str(rank): reason for rank, reason in answer.excluded.items()},
-        "risk": answer.risk,
-    }
-
-
-class InferenceServer(ThreadingHTTPServer):
-    """Accepts HTTP requests in background threads, and queues them for ``ServingRank.lead``.
+class InferenceApp:
+    """The ASGI application.
 
     Args:
-        host: The address to listen on.
-        port: The port, or 0 for any free one.
-        model: The model's name in responses.
-        route: The only path that is served.
-
-    Attributes:
-        jobs: The queue of requests. Put None into it to stop the serving ranks.
+        offering: The model and the modes.
+        jobs: Receives the requests.
+        api_key: The bearer token that every route requires, or None.
+        is_exposed: It listens beyond loopback. Without a key, only embeddings and completions are
+            then served, with a warning.
     """
 
-    daemon_threads = True
+    def __init__(
+        self,
+        offering: api.Offering,
+        jobs: JobQueue,
+        api_key: str | None = None,
+        *,
+        is_exposed: bool = False,
+    ) -> None:
+        self._offering, self._jobs, self._key = offering, jobs, api_key
+        self._is_open, self._active = is_exposed and api_key is None, 0
+        self._created = int(time.time())
+        self._tokenizer_thread = ThreadPoolExecutor(1)  # tokenizers are not thread-safe
+        served = offering.served
+        posts: list[tuple[str, type[api.ApiRequest], object]] = [
+            (EMBEDDINGS, api.EmbeddingsRequest, served.encoder),
+            (COMPLETIONS, api.CompletionRequest, served.generator),
+            (CHAT, api.ChatRequest, served.generator),
+        ]
+        self._paths = [path for path, _, able in posts if able]
+        routes = [
+            Route(p, partial(self._post, k), methods=["POST"]) for p, k, able in posts if able
+        ]
+        routes += [Route(MODELS, self._models), Route(MODELS + "/{name:path}", self._models)]
+        handlers = dict.fromkeys((RequestError, HTTPException, Exception), self._on_error)
+        self._app = Starlette(routes=routes, exception_handlers=handlers)
+        if self._is_open:
+            _log.warning(
+                "warning: anyone who can reach this machine can use %s; pass --api-key, which also"
+                " enables %s and %s",
+                " and ".join(path for path in self._paths if path != CHAT),
+                CHAT,
+                MODELS,
+            )
 
-    def __init__(self, host: str, port: int, model: str, route: str = EMBEDDINGS) -> None:
-        super().__init__((host, port), _Handler)
-        self.model, self.route = model, route
-        self.jobs: queue.Queue[Job | None] = queue.Queue(MAX_QUEUED)
-        self._open: set[Any] = set()
-        threading.Thread(target=self.serve_forever, name="http", daemon=True).start()
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Check access before anything is routed or read."""
+        error = self._access_error(scope)
+        await (_json(error.body, error.status) if error else self._app)(scope, receive, send)
 
-    def get_request(self) -> tuple[Any, Any]:
-        """Accept a connection and count it."""
-        connection, address = super().get_request()
-        self._open.add(connection)
-        return connection, address
+    def _access_error(self, scope: Scope) -> RequestError | None:
+        if self._is_open and scope["path"] not in (EMBEDDINGS, COMPLETIONS):
+            message = "beyond loopback, this route is off unless the server has an --api-key"
+            return RequestError(403, "api_key_required", message)
+        if self._key is None:
+            return None
+        scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+        matches = secrets.compare_digest(token.encode("latin-1"), self._key.encode())
+        if matches and scheme.lower() == "bearer":
+            return None
+        return RequestError(401, "invalid_api_key", "send the key as 'Authorization: Bearer KEY'")
 
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        """Reject connections beyond ``MAX_CONNECTIONS``."""
-        return len(self._open) <= MAX_CONNECTIONS
+    async def _on_error(self, request: Request, error: Any) -> Response:
+        if isinstance(error, HTTPException):
+            message = f"this model has only POST {', POST '.join(self._paths)} and GET {MODELS}"
+            error = RequestError(error.status_code, "unknown_url", message)
+        elif not isinstance(error, RequestError):
+            error = RequestError(500, "internal_error", "see the server's log")
+        return _json(error.body, error.status)
 
-    def shutdown_request(self, request: Any) -> None:
-        """Close a connection and stop counting it."""
-        self._open.discard(request)
-        super().shutdown_request(request)
+    async def _models(self, request: Request) -> Response:
+        model = {"id": self._offering.name, "object": "model", "created": self._created}
+        model["owned_by"] = "torchbft"
+        self._offering.check_name(name := request.path_params.get("name") or None)
+        return _json(model if name else {"object": "list", "data": [model]})
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that disconnect, and report any other error."""
-        if not isinstance(sys.exception(), OSError):
-            super().handle_error(request, client_address)
-
-    def submit(self, job: Job) -> Job:
-        """Queue a job and return it. Raises RequestError if the queue is full."""
+    async def _post(self, kind: type[api.ApiRequest], http: Request) -> Response:
+        request, loop = api.parse(await _read_body(http), kind), asyncio.get_running_loop()
+        if self._active >= MAX_QUEUED:
+            message = f"{MAX_QUEUED} requests are in progress; retry in {RETRY_SECONDS} seconds"
+            raise RequestError(429, "rate_limit_exceeded", message)
+        self._active += 1
+        job, is_streaming, events = None, False, _Events()
         try:
-            self.jobs.put_nowait(job)
-        except queue.Full:
-            raise RequestError(503, "too many requests are waiting") from None
-        return job
+            job = await loop.run_in_executor(self._tokenizer_thread, request.job, self._offering)
+            job.emit = lambda event: loop.call_soon_threadsafe(events.put_nowait, event)
+            self._jobs.put(job)
+            streams = isinstance(request, api.TextRequest) and request.stream
+            first = await _wait_for_event(http, events, skip_pieces=not streams)
+            if not (isinstance(request, api.TextRequest) and streams):
+                return _json(request.response(job, self._offering))
+            is_streaming, chunks = True, api.ChunkWriter(request, job, self._offering)
+            return _EventStream(_stream(chunks, first, events), partial(self._release, job))
+        finally:
+            if not is_streaming:
+                self._release(job)
+
+    def _release(self, job: Job | None) -> None:
+        self._active -= 1
+        if job is not None:
+            self._jobs.cancel(job)
+
+
+def _client_gone() -> RequestError:
+    return RequestError(400, "client_disconnected", "the client closed the connection")
+
+
+async def _read_body(http: Request) -> bytes:
+    too_large = RequestError(413, "request_too_large", f"the limit is {MAX_BODY_BYTES} bytes")
+    if int(http.headers.get("content-length", 0)) > MAX_BODY_BYTES:
+        raise too_large
+    body = bytearray()
+    try:
+        async for part in http.stream():
+            body += part
+            if len(body) > MAX_BODY_BYTES:
+                raise too_large
+    except ClientDisconnect:
+        raise _client_gone() from None
+    return bytes(body)
+
+
+async def _wait_for_event(http: Request, events: _Events, *, skip_pieces: bool) -> TextPiece | None:
+    """Return a job's next event. Raises RequestError if it fails or its client disconnects."""
+
+    async def watch() -> None:
+        await http.receive()  # after the body, only a disconnect can arrive
+        events.put_nowait(_client_gone())
+
+    watcher = asyncio.create_task(watch())
+    try:
+        while isinstance(event := await events.get(), TextPiece) and skip_pieces:
+            pass
+    finally:
+        watcher.cancel()
+    if isinstance(event, RequestError):
+        raise event
+    return event
+
+
+async def _stream(
+    chunks: api.ChunkWriter, event: TextPiece | RequestError | None, events: _Events
+) -> AsyncIterator[bytes]:
+    while isinstance(event, TextPiece):
+        yield b"data: %b\n\n" % msgspec.json.encode(chunks.chunk(*event))
+        event = await events.get()
+    for body in chunks.last_chunks() if event is None else [event.body]:
+        yield b"data: %b\n\n" % msgspec.json.encode(body)
+    yield b"data: [DONE]\n\n"

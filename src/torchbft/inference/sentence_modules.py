@@ -52,6 +52,11 @@ class EmbeddingHead(nn.Module):
         super().__init__()
         self.modes, self.layers, self.width = tuple(modes), nn.Sequential(*layers), width
 
+    @property
+    def normalizes(self) -> bool:
+        """Whether the last layer scales embeddings to unit norm."""
+        return len(self.layers) > 0 and isinstance(self.layers[-1], _Normalize)
+
     def forward(self, hidden_BTH: Tensor, mask_BT: Tensor) -> Tensor:
         """Return the embeddings (B, E). The padding may be on either side."""
         pooled_BE = torch.cat([_pool(mode, hidden_BTH, mask_BT) for mode in self.modes], -1)

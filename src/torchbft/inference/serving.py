@@ -1,435 +1,242 @@
-"""The ranks of ``torchbft serve``, which answer requests together.
+"""The ranks of ``torchbft serve``, which compute batches of requests together.
 
-Rank 0 takes requests from the HTTP server and broadcasts their tokens. The ranks then either run
-the model with verified tensor parallelism, or vote on whole answers. Either way, rank 0 gets the
-correct answer although up to f other ranks are Byzantine.
+Rank 0 broadcasts a batch. The ranks then run the model with verified tensor parallelism, or vote on
+what drawn workers compute alone. Text is generated in *rounds*: one token with tensor parallelism,
+several with a vote. After each, rank 0 broadcasts the tokens and which texts go on. Either way it
+gets the correct answer although up to f other ranks are Byzantine.
 
-Shapes: B texts, T tokens, E embedding width, V vocabulary.
+Shapes: B texts, T tokens, S steps, E embedding width.
 """
 
 from __future__ import annotations
 
-import os
-import queue
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import timedelta
-from functools import partial
-from pathlib import Path
-from typing import Any, ClassVar
+from functools import cached_property, partial
+from typing import Annotated, Any
 
+import msgspec
 import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
-from torchbft.distributed.process_group import LAST_CALL_SECONDS, get_process_group
-from torchbft.inference.http import (
-    COMPLETIONS,
-    EMBEDDINGS,
-    MAX_NEW_TOKENS,
-    MAX_TEXTS,
-    InferenceResult,
-    InferenceServer,
-    Job,
-    RequestError,
-    Texts,
-)
+from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Decoding
+from torchbft.inference.jobs import MAX_PROMPT_TOKENS, MAX_ROWS, Assurance, request_shape
+from torchbft.inference.lobby import SessionGroup, WorkerLobby
+from torchbft.inference.models import Served
 from torchbft.inference.redundant import vote_among_ranks
-from torchbft.inference.sentence_modules import (
-    NORMALIZED_MEAN,
-    POOLED,
-    PROMPT,
-    EmbeddingHead,
-    SentenceModules,
-    read_modules,
-)
-from torchbft.inference.tensor_parallel.module import parallelize
+from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallelRank
+from torchbft.inference.tensor_parallel.sharding import StoredLinear, count_heads
 from torchbft.inference.user_code import call_user_code
-from torchbft.primitives.errors import ConfigError, HaltError, UserCodeError
-from torchbft.primitives.faults import FaultModel
-from torchbft.protocols.redundancy.interface import VoteResult
-from torchbft.pytorch.task import load_task
-from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.state import AgreedState
+from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError, UserCodeError
 
-HEARTBEAT_SECONDS = 5.0
-"""How often an idle rank 0 broadcasts, to stay within the group's 30-second timeout."""
-
-MAX_TEXT_TOKENS = 512
-"""Tokens per text in a request of ``MAX_TEXTS``, and the truncation of a plain encoder.
-
-This bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in MiniLM.
-Fewer texts may be longer, up to the same cost and ``MAX_PASS_TOKENS`` each.
-"""
-
-MAX_PASS_TOKENS = 4096
-"""Tokens per tensor-parallel pass. In MiniLM, a rank keeps 200 kB of partial sums per token."""
+VOTE_TOKENS = 16
+"""Tokens per vote. They must take a worker less than the timeout."""
 
 ANSWER_HEADER_BYTES = 1024
 """Allowance for the header of a serialized answer in a vote."""
 
-STOP, HEARTBEAT = [-1, 0, 0], [0, 0, 0]
-"""Special values of the header (tokens to generate, B, T) that rank 0 broadcasts."""
+MAX_BATCH_BYTES = 8 << 20
+OUTVOTED = "answered something else"
+
+_log = logging.getLogger(__name__)
 
 
-@dataclass
-class TextEncoder:
-    """Embeds a text from a model's last hidden states.
-
-    Attributes:
-        model: A ``transformers`` encoder.
-        tokenizer: Its tokenizer.
-        heads: The number of attention heads, or 0 to read it from the model's config.
-        modules: The settings of a sentence-transformers model. Without them, an embedding is the
-            normalized mean of the hidden states.
-    """
-
-    model: nn.Module
-    tokenizer: Any
-    heads: int = 0
-    modules: SentenceModules | None = None
-    path: ClassVar = EMBEDDINGS
-
-    @staticmethod
-    def load(folder: Path) -> TextEncoder:
-        """Load a directory of sentence-transformers or of ``save_pretrained``.
-
-        Raises as ``check_model_directory`` does.
-        """
-        modules = check_model_directory(folder)
-        import transformers
-        from tokenizers import normalizers
-
-        folder = modules.transformer if modules else folder
-        model = transformers.AutoModel.from_pretrained(folder, local_files_only=True)
-        tokenizer: Any = transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True)
-        if modules and modules.lower_case:  # unlike str.lower, this leaves special tokens intact
-            backend = tokenizer.backend_tokenizer
-            rest = [] if backend.normalizer is None else [backend.normalizer]
-            backend.normalizer = normalizers.Sequence([normalizers.Lowercase(), *rest])
-        return TextEncoder(model.float().eval(), tokenizer, modules=modules)
-
-    @property
-    def head(self) -> EmbeddingHead:
-        """Turns hidden states into embeddings."""
-        return self.modules.head if self.modules else NORMALIZED_MEAN
-
-    @property
-    def max_tokens(self) -> int:
-        """The length to which a text is truncated."""
-        if self.modules and self.modules.max_tokens:
-            return self.modules.max_tokens
-        # One token too many gets a long text rejected, where truncating it would change the result.
-        most = MAX_PASS_TOKENS + 1 if self.modules else MAX_TEXT_TOKENS
-        positions = getattr(self.model.config, "max_position_embeddings", -1)
-        limit: int = getattr(self.tokenizer, "model_max_length", most)
-        return min(most, limit, positions if positions > 0 else most)
-
-    def tokens(self, texts: Texts, prompt_name: str | None = None) -> Tensor:
-        """Return ids and mask as int64 (2, B, T), with the named or default prompt prepended.
-
-        Raises:
-            ValueError: The model has no such prompt.
-        """
-        prompts = self.modules.prompts if self.modules else {}
-        if prompt_name is not None and prompt_name not in prompts:
-            raise ValueError(f"prompt_name must be one of {sorted(prompts)}, got {prompt_name!r}")
-        prompt = self.modules.default_prompt if self.modules else ""
-        prompt = prompt if prompt_name is None else prompts[prompt_name]
-        ids_BT, mask_BT = self._encode([prompt + text for text in texts])
-        if prompt and self.modules and not self.modules.pools_prompt:
-            (prompt_T,), _ = self._encode([prompt])
-            length = len(prompt_T) - (int(prompt_T[-1]) in self.tokenizer.all_special_ids)
-            mask_BT = mask_BT * torch.where(mask_BT.cumsum(1) <= length, PROMPT, POOLED)
-        return torch.stack([ids_BT, mask_BT])
-
-    def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
-        options = {"truncation": True, "max_length": self.max_tokens}
-        encoded = self.tokenizer(texts, padding=True, return_tensors="pt", **options)
-        return encoded["input_ids"], encoded["attention_mask"]
-
-
-@dataclass
-class TextGenerator:
-    """Generates text with a character-level language model.
+class Batch(msgspec.Struct):
+    """What the ranks compute next.
 
     Attributes:
-        model: Maps ids (B, T) to the logits (B, T, V) of the next character.
-        alphabet: The character of each id.
-        heads: The number of attention heads.
-        context: The number of characters that the model sees.
+        redundancy: The size of the committee, or 0 for tensor parallelism.
+        rows: The texts to generate.
+        tokens: Or the ids and mask (2, B, T) to embed.
     """
 
-    model: nn.Module
-    alphabet: str
-    heads: int
-    context: int
-    path: ClassVar = COMPLETIONS
-
-    @staticmethod
-    def load(state: Path, name: str) -> TextGenerator:
-        """Load a checkpoint of the task ``name``.
-
-        Raises:
-            ConfigError: The task lacks ``alphabet``, ``heads`` or ``context``.
-        """
-        task: Any = load_task(name)
-        if not all(hasattr(task, attribute) for attribute in ("alphabet", "heads", "context")):
-            raise ConfigError(
-                f"the task {name} cannot generate text",
-                where="serve",
-                hint="use --task kjv",
-                code="not-a-text-task",
-            )
-        model = task.build_model()
-        AgreedState.load(state, StateLayout.from_module(model)).load_into(model)
-        return TextGenerator(model.eval(), task.alphabet, task.heads, task.context)
-
-    def tokens(self, texts: Texts) -> Tensor:
-        """Return ids and mask (2, 1, T) of the first text's end. Unknown characters get id 0."""
-        ids = [max(0, self.alphabet.find(character)) for character in texts[0][-self.context :]]
-        return torch.tensor([[ids], [[1] * len(ids)]])
-
-    def generate(
-        self,
-        model: Callable[[Tensor], Tensor],
-        ids_1T: Tensor,
-        length: int,
-        agree: Callable[[Tensor], Tensor] = lambda token: token,
-        emit: Callable[[str], None] = lambda character: None,
-    ) -> str:
-        """Continue a prompt by greedy decoding.
-
-        Args:
-            model: The model, or its tensor-parallel version.
-            ids_1T: The prompt.
-            length: The number of characters to generate.
-            agree: Makes all ranks use the same token, since rounding may break ties differently.
-            emit: Receives each character as it is generated.
-        """
-        text = ""
-        for _ in range(length):
-            token = agree(model(ids_1T)[:, -1].argmax(-1))
-            ids_1T = torch.cat([ids_1T, token[:, None]], 1)[:, -self.context :]
-            text += self.alphabet[int(token)]
-            emit(text[-1])
-        return text
+    redundancy: Annotated[int, msgspec.Meta(ge=0)]
+    rows: Annotated[list[Continuation], msgspec.Meta(max_length=MAX_ROWS)] = []
+    tokens: list[list[list[int]]] = []
 
 
-def check_model_directory(folder: Path) -> SentenceModules | None:
-    """Check that ``folder`` can be served, and return its sentence-transformers modules if any.
+class NoAnswerError(HaltError):
+    """A vote gave no usable answer. The ranks are still in step."""
 
-    Raises:
-        ConfigError: ``transformers`` is not installed, or the model is missing or not supported.
-    """
+
+BATCH_ERRORS = (NoAnswerError, PreconditionError, UserCodeError)
+"""Errors that all ranks get alike, and after which they continue with the next batch."""
+
+OnRound = Callable[[Tensor, Assurance], list[bool]]
+"""Takes a round's tokens (B, S) and their assurance, and returns which texts go on."""
+
+
+def decode_batch(data: bytes) -> Batch:
+    """Decode rank 0's batch. Raises HaltError if it is malformed or exceeds the limits."""
     try:
-        import transformers  # noqa: F401
-    except ImportError:
-        raise ConfigError(
-            "transformers is not installed",
-            hint="pip install transformers",
-            code="missing-dependency",
-        ) from None
-    modules = read_modules(folder)
-    transformer = modules.transformer if modules else folder
-    if not (transformer / "config.json").is_file():
-        raise ConfigError(f"no config.json in {transformer}", where="serve", code="unusable-model")
-    return modules
-
-
-def embed(
-    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
-) -> Tensor:
-    """Map ids and mask (2, B, T) to embeddings (B, E)."""
-    ids_BT, mask_BT = tokens
-    output = model(input_ids=ids_BT, attention_mask=mask_BT.clamp(max=1))
-    embeddings_BE: Tensor = head(output.last_hidden_state, mask_BT)
-    return embeddings_BE
-
-
-def embed_in_parts(
-    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
-) -> Tensor:
-    """Like ``embed``, with at most ``MAX_PASS_TOKENS`` tokens, or else one text, per pass."""
-    texts = max(1, MAX_PASS_TOKENS // tokens.shape[2])
-    return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
-
-
-def request_shape(length: int, texts: int, tokens: int) -> tuple[int, int, int]:
-    """Return the shape of a request's tokens. Raises HaltError if it exceeds the limits."""
-    fits = 0 < tokens <= MAX_PASS_TOKENS and texts * tokens**2 <= MAX_TEXTS * MAX_TEXT_TOKENS**2
-    if 0 <= length <= MAX_NEW_TOKENS and 0 < texts <= MAX_TEXTS and fits:
-        return 2, texts, tokens
-    raise HaltError(
-        f"{texts} texts of {tokens} tokens, with {length} to generate, exceed the limits:"
-        f" at most {MAX_PASS_TOKENS} tokens per text, and texts * tokens^2 of at most"
-        f" {MAX_TEXTS} * {MAX_TEXT_TOKENS}^2",
-        code="request-too-large",
-    )
+        batch = msgspec.msgpack.decode(data, type=Batch)
+        shape = torch.tensor(batch.tokens, dtype=torch.int64).shape
+    except (msgspec.DecodeError, RecursionError, RuntimeError, ValueError) as error:
+        raise HaltError(f"rank 0 sent an invalid batch: {error}", code="bad-batch") from None
+    if not batch.rows:
+        request_shape(*(shape[1:] if len(shape) == 3 and shape[0] == 2 else (0, 0)))
+    elif (
+        max(row.length for row in batch.rows) > MAX_PROMPT_TOKENS / len(batch.rows) + MAX_NEW_TOKENS
+    ):
+        raise HaltError("rank 0 sent prompts that exceed the limits", code="request-too-large")
+    return batch
 
 
 class ServingRank:
-    """One rank of a server, in the default process group.
+    """One rank in one session.
 
     Args:
         served: The model.
-        redundancy: The size of the committee that votes on whole answers, or 0 for tensor
-            parallelism.
-
-    Raises:
-        ConfigError: ``redundancy`` is negative or above 2f+1.
+        group: The session's process group.
+        shards_only: Never hold the whole model. In a vote, read one layer at a time instead.
     """
 
-    def __init__(self, served: TextEncoder | TextGenerator, redundancy: int = 0) -> None:
-        self._served, self._redundancy = served, redundancy
-        limit = 2 * FaultModel(peers := dist.get_world_size()).f + 1
-        if not 0 <= redundancy <= limit:
-            raise ConfigError(
-                f"--redundancy must be between 0 and {limit} (2f+1 for {peers} peers),"
-                f" got {redundancy}",
-                code="bad-redundancy",
+    def __init__(self, served: Served, group: SessionGroup, *, shards_only: bool = False) -> None:
+        self._served, self.group, self._shards_only = served, group, shards_only
+        self._stored = [each for each in served.model.modules() if isinstance(each, StoredLinear)]
+        self._excluded = group.session.excluded
+
+    @cached_property
+    def _parallel(self) -> TensorParallelRank:
+        self._release_whole_model()
+        peers = GroupPeers(self.group, {})
+        parallel = TensorParallelRank(self._served.model, peers, heads=self._served.heads)
+        parallel.excluded = self._excluded
+        return parallel
+
+    @property
+    def excluded(self) -> dict[int, str]:
+        """The reason for each rank that tensor parallelism excludes, or that missed a call."""
+        return self.group.missed | self._excluded
+
+    def _release_whole_model(self) -> None:
+        for layer in self._stored:
+            layer.held = None
+
+    def exchange(self, batch: Batch | None) -> Batch | None:
+        """Return rank 0's batch, or None if it has no work. Other ranks pass None."""
+        data = msgspec.msgpack.encode(batch) if batch else b""
+        size = int(self.group.from_rank_0(torch.tensor([len(data)])))
+        if not 0 <= size <= MAX_BATCH_BYTES:
+            raise HaltError(f"rank 0 sent a batch of {size} bytes", code="request-too-large")
+        if size:
+            own = torch.frombuffer(bytearray(data or size), dtype=torch.uint8)
+            return decode_batch(self.group.from_rank_0(own).numpy().tobytes())
+        if "_parallel" in vars(self):
+            self._release_whole_model()
+        return None
+
+    def embed(self, batch: Batch) -> tuple[Tensor, Assurance]:
+        """Return the embeddings (B, E) of a batch."""
+        encoder, tokens = self._served.encoder, torch.tensor(batch.tokens)
+        if encoder is None:
+            raise PreconditionError("this model does not embed texts", code="bad-batch")
+        compute, shape = partial(encoder.embed, tokens=tokens), (tokens.shape[1], encoder.width)
+        if not batch.redundancy:
+            return self._sharded(compute)
+        size = 4 * shape[0] * shape[1]
+        answer, assurance = self._vote(compute, batch.redundancy, "relative_l2", size)
+        if not isinstance(answer, Tensor) or (answer.shape, answer.dtype) != (shape, torch.float32):
+            raise self._malformed(assurance)
+        return answer, assurance
+
+    def generate(self, batch: Batch, on_round: OnRound | None = None) -> None:
+        """Generate until rank 0, which passes ``on_round``, has ended all texts of the batch."""
+        if self._served.generator is None:
+            raise PreconditionError("this model does not generate text", code="bad-batch")
+        decoding, workers = Decoding(self._served.generator, batch.rows), set[int]()
+        while decoding.rows:
+            if batch.redundancy:
+                tokens_BS, assurance = self._vote_on_tokens(decoding, batch.redundancy, workers)
+                workers = assurance.workers
+            else:
+                tokens_BS, assurance = self._sharded(partial(decoding.draft, steps=1))
+            keep_B = torch.tensor(
+                on_round(tokens_BS, assurance) if on_round else len(tokens_BS) * [0]
             )
-        self._model = parallelize(served.model, heads=served.heads)
-        self._width = 1
-        if isinstance(served, TextEncoder):
-            probe = torch.ones(2, 1, 1, dtype=torch.int64)
-            self._width = embed(served.model, probe, served.head).shape[-1]
+            agreed = self.group.from_rank_0(torch.cat([tokens_BS, keep_B.long()[:, None]], 1))
+            decoding.advance(agreed[:, :-1], agreed[:, -1])
+
+    def _sharded(self, compute: Callable[[Any], Tensor]) -> tuple[Tensor, Assurance]:
+        with torch.no_grad():
+            result = call_user_code(partial(compute, self._parallel))
+        live = [rank for rank in range(self.group.size()) if rank not in self._excluded]
+        heads = self._served.heads or count_heads(self._served.model)
+        return result, Assurance(0.0, {*live[:heads]}, dict(self._excluded))
+
+    def _vote_on_tokens(
+        self, decoding: Decoding, k: int, workers: set[int]
+    ) -> tuple[Tensor, Assurance]:
+        """Vote on one round. Its predecessor's workers are asked first, since they have a cache."""
+        draft, size = partial(decoding.draft, steps=VOTE_TOKENS), 8 * VOTE_TOKENS * MAX_ROWS
+        answer, assurance = self._vote(draft, k, "exact", size, workers)
+        if not decoding.is_valid(answer, VOTE_TOKENS):
+            raise self._malformed(assurance)
+        if assurance.workers == workers:
+            assurance.risk = 0.0  # their draw has been counted
+        return answer, assurance
+
+    def _vote(
+        self,
+        compute: Callable[[Any], Tensor],
+        k: int,
+        distance: str,
+        size: int,
+        first: Collection[int] = (),
+    ) -> tuple[Any, Assurance]:
+        names = self.group.members.names
+        last = {*range(len(names))} - {*first} if first else self._excluded
+
+        @torch.no_grad()
+        def work() -> Tensor:
+            for layer in () if self._shards_only else self._stored:
+                layer.hold()
+            return compute(self._served.model)
+
+        try:
+            vote = vote_among_ranks(
+                work,
+                b"",  # the broadcasts have fixed the request
+                self.group,
+                distance=distance,
+                k=k,
+                room=ANSWER_HEADER_BYTES + size,
+                last=[names[rank] for rank in last],
+            )
+        except HaltError as error:
+            raise NoAnswerError(error.what) if error.code == "no-agreement" else error from None
+        outliers = dict.fromkeys(vote.outliers, OUTVOTED) | dict(vote.failed)
+        by_rank = {names.index(name): reason for name, reason in outliers.items()}
+        return vote.answer, Assurance(vote.risk, {*map(names.index, vote.agreeing)}, by_rank)
+
+    def _malformed(self, assurance: Assurance) -> NoAnswerError:
+        """Only a committee of at most f ranks can agree on such an answer. Ask them last."""
+        self.group.outliers |= {self.group.members.names[rank] for rank in assurance.workers}
+        return NoAnswerError(f"ranks {sorted(assurance.workers)} gave a malformed answer")
 
     def follow(self) -> None:
-        """Run a rank other than 0, until rank 0 stops.
-
-        Raises:
-            HaltError: Rank 0 is unreachable or exceeds the limits, or too many ranks failed.
-        """
-        while (header := self._broadcast(torch.tensor(HEARTBEAT)).tolist()) != STOP:
-            if header == HEARTBEAT:
-                continue
-            length, texts, tokens = header
-            shape = request_shape(length, texts, tokens)
-            try:
-                with suppress(UserCodeError):  # see ``lead``
-                    self._answer(self._broadcast(torch.zeros(shape, dtype=torch.int64)), length)
-            except HaltError:
-                if not self._redundancy:  # after a failed vote, the next can succeed
-                    raise
-
-    def lead(self, jobs: queue.Queue[Job | None]) -> None:
-        """Run rank 0: answer ``jobs`` until the queue yields None or the process is interrupted.
-
-        If the model raises an exception on a request, it does so on all ranks, and they continue
-        with the next one. A rank that is alone in failing halts, since it is then out of step.
-        """
-        while (job := self._next_job(jobs)) is not None:
-            self._serve(job)
-        with suppress(HaltError, TimeoutError):  # the others may have been stopped too
-            work = dist.broadcast(torch.tensor(STOP), 0, async_op=True)
-            assert work is not None
-            work.wait(timedelta(seconds=LAST_CALL_SECONDS))
-
-    def _next_job(self, jobs: queue.Queue[Job | None]) -> Job | None:
-        """Wait for a job, and send heartbeats meanwhile. Return None to stop."""
+        """Compute rank 0's batches. Raises HaltError when the session is over."""
         while True:
-            try:
-                return jobs.get(timeout=HEARTBEAT_SECONDS)
-            except queue.Empty:
-                self._broadcast(torch.tensor(HEARTBEAT))
-            except KeyboardInterrupt:
-                return None
-
-    def _serve(self, job: Job) -> None:
-        """Broadcast a job to the other ranks, and set its result or error."""
-        try:
-            tokens = call_user_code(partial(self._tokenize, job))
-            request_shape(job.length, *tokens.shape[1:])
-        except (UserCodeError, HaltError) as error:
-            job.answer.set_exception(RequestError(400, f"cannot tokenize the input: {error}"))
-            return
-        self._broadcast(torch.tensor([job.length, *tokens.shape[1:]]))
-        try:
-            job.answer.set_result(self._answer(self._broadcast(tokens), job.length, job.pieces.put))
-        except UserCodeError as error:
-            job.answer.set_exception(RequestError(500, f"the model failed on this input: {error}"))
-        except HaltError as error:
-            job.answer.set_exception(error)
-            if not self._redundancy:
-                raise
-
-    def _tokenize(self, job: Job) -> Tensor:
-        if isinstance(self._served, TextEncoder):
-            return self._served.tokens(job.texts, job.prompt_name)
-        return self._served.tokens(job.texts)
-
-    def _broadcast(self, tensor: Tensor) -> Tensor:
-        """Overwrite ``tensor`` with rank 0's, and return it."""
-        dist.broadcast(tensor, 0)
-        return tensor
-
-    def _answer(
-        self, tokens: Tensor, length: int, emit: Callable[[str], None] = lambda piece: None
-    ) -> InferenceResult:
-        """Compute one answer, by a vote or with tensor parallelism."""
-        input_tokens = int(tokens[1].count_nonzero())
-        if self._redundancy:
-            vote = self._vote(tokens, length)
-            if length:
-                emit(vote.answer)
-            names = get_process_group().members.names
-            excluded = dict.fromkeys(vote.outliers, "answered something else") | dict(vote.failed)
-            by_rank = {names.index(name): reason for name, reason in excluded.items()}
-            return InferenceResult(vote.answer, input_tokens, by_rank, vote.risk)
-        model, served = self._model, self._served
-        output: Tensor | str
-        if isinstance(served, TextEncoder):
-            output = call_user_code(partial(embed_in_parts, model, tokens, served.head))
-        else:
-            generate = partial(served.generate, model, tokens[0], length, self._broadcast, emit)
-            output = call_user_code(generate)
-        return InferenceResult(output, input_tokens, model.excluded)
-
-    def _vote(self, tokens: Tensor, length: int) -> VoteResult:
-        """Vote on answers that the drawn ranks compute independently."""
-        answer_bytes = ANSWER_HEADER_BYTES + 4 * max(length, tokens.shape[1] * self._width)
-        return vote_among_ranks(
-            lambda: self._answer_locally(tokens, length),
-            tokens.numpy().tobytes() + length.to_bytes(8, "big"),
-            distance="exact" if length else "relative_l2",
-            k=self._redundancy,
-            room=answer_bytes,
-        )
-
-    @torch.no_grad()
-    def _answer_locally(self, tokens: Tensor, length: int) -> Tensor | str:
-        if isinstance(self._served, TextGenerator):
-            return self._served.generate(self._served.model, tokens[0], length)
-        return embed(self._served.model, tokens, self._served.head)
+            if batch := self.exchange(None):
+                with suppress(*BATCH_ERRORS):
+                    self.generate(batch) if batch.rows else self.embed(batch)
 
 
-def serve_rank(
-    served: TextEncoder | TextGenerator,
-    rank: int,
-    peers: int,
-    address: str,
-    redundancy: int = 0,
-    server: InferenceServer | None = None,
-) -> None:
-    """Serve as one rank, until rank 0 is interrupted or its queue yields None.
+def follow(served: Served, lobby: WorkerLobby, *, shards_only: bool = False) -> None:
+    """Run a rank other than 0, in one session after another, until rank 0 stops.
 
-    Args:
-        served: The model.
-        rank: This process's rank.
-        peers: The number of ranks.
-        address: HOST:PORT of the rendezvous store, which rank 0 opens.
-        redundancy: As for ``ServingRank``.
-        server: The HTTP server on rank 0, and None on the others.
+    Raises:
+        ConfigError: Rank 0 has other weights.
+        HaltError: Rank 0 has gone, and there is no run file by which to recognize it again.
     """
-    torch.set_num_threads(max(1, (os.cpu_count() or 1) // peers))
-    dist.init_process_group("torchbft", f"tcp://{address}", rank=rank, world_size=peers)
-    try:
-        ranks = ServingRank(served, redundancy)
-        if server is None:
-            ranks.follow()
-        else:
-            ranks.lead(server.jobs)
-    finally:
-        dist.destroy_process_group()
+    while group := lobby.next_group():
+        if lobby.seat.names:
+            _log.info("serving as rank %d of %d", group.rank(), group.size())
+        try:
+            ServingRank(served, group, shards_only=shards_only).follow()
+        except (HaltError, MisuseError) as error:  # MisuseError: too many calls behind
+            if error.code != "session-ended":
+                _log.warning("rank %d has left the session: %s", group.rank(), error)
+        finally:
+            group.shutdown()

@@ -15,7 +15,7 @@ import tiny_models
 import torchbft
 from checks import raises
 from torchbft.attacks.parts import noise
-from torchbft.inference.checkpoint import find_model, load_model
+from torchbft.inference.checkpoint import find_model, load_model, locate
 from torchbft.inference.tensor_parallel.module import WRONG_PART
 from torchbft.inference.tensor_parallel.sharding import DEFAULT_PLAN, StoredLinear, model_plan
 from torchbft.inference.tensor_parallel.thread_group import Tamper
@@ -177,3 +177,16 @@ def test_an_adapter_is_merged_into_its_base(tmp_path: Path, transformers: Any) -
     text = torchbft.parallelize(load_model(files.path), 4).generate(**GREEDY)
     assert torch.equal(text, tuned.generate(**GREEDY))
     assert not torch.equal(text, tiny_models.build("Llama").generate(**GREEDY))
+
+
+def test_smollm2_answers_as_plain_generate_despite_a_byzantine_rank(transformers: Any) -> None:
+    folder = locate("HuggingFaceTB/SmolLM2-135M-Instruct")
+    question = [{"role": "user", "content": "What is the capital of France?"}]
+    prompt = transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template(
+        question, add_generation_prompt=True, return_tensors="pt"
+    )
+    plain = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    parallel = torchbft.parallelize(load_model(folder), 4, lies={1: once("partial", 150)})
+    options = {**prompt, "max_new_tokens": 6}
+    assert torch.equal(parallel.generate(**options), plain.generate(**options))
+    assert parallel.excluded == {1: WRONG_PART}

@@ -13,15 +13,14 @@ import torch
 from safetensors.torch import save_file
 
 from checks import raises
-from torchbft.inference.http import MAX_TEXTS
-from torchbft.inference.sentence_modules import POOLING_FLAGS, read_modules
-from torchbft.inference.serving import (
+from torchbft.inference.jobs import MAX_TEXTS, request_shape
+from torchbft.inference.models import (
     MAX_PASS_TOKENS,
     TextEncoder,
     embed,
     embed_in_parts,
-    request_shape,
 )
+from torchbft.inference.sentence_modules import POOLING_FLAGS, read_modules
 from torchbft.primitives.errors import ConfigError, HaltError
 
 WIDTH, POSITIONS = 8, 700
@@ -213,7 +212,7 @@ def test_a_missing_or_damaged_file_is_named(dense: Path, file: str, content: byt
 
 
 def test_a_few_texts_may_be_long() -> None:
-    assert request_shape(0, 4, MAX_PASS_TOKENS) == (2, 4, MAX_PASS_TOKENS)
+    assert request_shape(4, MAX_PASS_TOKENS) == (2, 4, MAX_PASS_TOKENS)
     for texts, tokens in [(1, MAX_PASS_TOKENS + 1), (5, MAX_PASS_TOKENS), (MAX_TEXTS, 513)]:
         with raises(HaltError, "request-too-large"):
-            request_shape(0, texts, tokens)
+            request_shape(texts, tokens)

@@ -2,207 +2,332 @@
 
 from __future__ import annotations
 
+import base64
 import http.client
-import itertools
 import json
 import random
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from functools import partialmethod
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import torch
 
 from checks import raises
-from torchbft.inference import http as http_server
-from torchbft.inference.http import COMPLETIONS, EMBEDDINGS, InferenceResult, InferenceServer, Job
-from torchbft.inference.serving import (
+from torchbft.inference import asgi
+from torchbft.inference import http as routes
+from torchbft.inference.decoding import Continuation
+from torchbft.inference.http import CHAT, COMPLETIONS, EMBEDDINGS, MODELS, InferenceApp
+from torchbft.inference.jobs import (
+    MAX_PROMPT_TOKENS,
+    MAX_TEXTS,
+    Assurance,
+    Job,
+    JobQueue,
+    RequestError,
+    TextPiece,
+)
+from torchbft.inference.models import (
     MAX_PASS_TOKENS,
     MAX_TEXT_TOKENS,
+    CharacterModel,
+    Served,
     TextEncoder,
-    TextGenerator,
     embed,
     embed_in_parts,
-    request_shape,
 )
+from torchbft.inference.openai_api import Offering
+from torchbft.inference.serving import Batch, decode_batch
 from torchbft.primitives.errors import ConfigError, HaltError
-from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
 
-Post = Callable[..., tuple[int, Any]]
+OUTLIERS = {2: "returned a wrong part"}
+LETTERS = CharacterModel(torch.nn.Identity(), "abcdefgh", 8)
 
 
-def answering(server: InferenceServer) -> None:
-    """Stand in for the ranks: embed a text as its length, and continue any prompt with letters."""
-    while job := server.jobs.get():
-        letters = "abcdef"[: job.length]
-        for letter in letters:
-            job.pieces.put(letter)
-        if "halt" in job.texts:
-            job.answer.set_exception(HaltError("more than 1 of 4 peers failed"))
-            continue
-        lengths = torch.tensor([[float(len(text + (job.prompt_name or "")))] for text in job.texts])
-        job.answer.set_result(InferenceResult(letters or lengths, 7, {2: "returned a wrong part"}))
+def tokenize(texts: list[str], **_: object) -> dict[str, torch.Tensor]:
+    ids = torch.tensor([[len(text)] for text in texts])
+    return {"input_ids": ids, "attention_mask": torch.ones_like(ids)}
+
+
+def compute(job: Job) -> None:
+    """Stand in for the ranks: embed a text as (3, 4) times its length, and count up letters."""
+    job.assurance = Assurance(0.0, {0, 1, 3}, OUTLIERS)
+    if job.tokens is not None:
+        job.embeddings = job.tokens[0] * torch.tensor([3.0, 4.0])
+    for number, choice in enumerate(job.choices):
+        while not choice.finish_reason:
+            if (token := choice.row.prompt[-1] + choice.row.length) == LETTERS.vocabulary:
+                job.emit(RequestError(503, "too_few_ranks", "more than 1 of 4 peers failed"))
+                return
+            job.emit(TextPiece(number, choice.accept(token, LETTERS)))
+    job.emit(None)
+
+
+@dataclass
+class Client:
+    port: int
+    jobs: JobQueue
+    headers: dict[str, str] = field(default_factory=dict)
+
+    def send(self, path: str, body: Any = None, **headers: str) -> http.client.HTTPConnection:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+        data = json.dumps(body) if isinstance(body, dict) else body
+        connection.request("GET" if body is None else "POST", path, data, headers)
+        return connection
+
+    def __call__(self, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
+        with closing(self.send(path, body, **headers)) as connection:
+            data = (response := connection.getresponse()).read().decode()
+        self.headers = dict(response.getheaders())
+        if self.headers["content-type"] != "text/event-stream":
+            return response.status, json.loads(data)
+        *events, done, rest = data.split("\n\n")
+        assert (done, rest) == ("data: [DONE]", "")
+        return response.status, [json.loads(event.removeprefix("data: ")) for event in events]
+
+    def error(self, path: str, body: Any = None, **headers: str) -> tuple[int, str]:
+        status, answer = self(path, body, **headers)
+        return status, answer["error"]["code"]
+
+
+def start_server(
+    stack: ExitStack, *, answers: bool = True, peers: int = 4, **access: Any
+) -> Client:
+    model: Any = SimpleNamespace(config=None)
+    encoder, jobs, stopped = TextEncoder(model, tokenize), JobQueue(), threading.Event()
+    encoder.width = 2
+    app = InferenceApp(Offering("org/tiny", Served(model, encoder, LETTERS), peers), jobs, **access)
+    server = stack.enter_context(closing(asgi.BackgroundServer(app, "127.0.0.1", 0)))
+
+    def answer() -> None:
+        while answers and not stopped.is_set():
+            for job in jobs.take(0.05):
+                compute(job)
+
+    threading.Thread(target=answer).start()
+    stack.callback(stopped.set)
+    return Client(server.port, jobs)
 
 
 @pytest.fixture
-def server(
-    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[InferenceServer]:
-    quick_shutdown = partialmethod(InferenceServer.serve_forever, poll_interval=0.01)
-    monkeypatch.setattr(InferenceServer, "serve_forever", quick_shutdown)
-    started = InferenceServer("127.0.0.1", 0, "tiny", getattr(request, "param", EMBEDDINGS))
-    ranks = threading.Thread(target=answering, args=(started,))
-    ranks.start()
-    yield started
-    started.jobs.put(None)
-    ranks.join()
-    started.shutdown()
-    started.server_close()
+def start() -> Iterator[Callable[..., Client]]:
+    with ExitStack() as stack:
+        yield lambda **options: start_server(stack, **options)
 
 
-@pytest.fixture
-def post(server: InferenceServer) -> Post:
-    def send(body: bytes, path: str = server.route, **headers: str) -> tuple[int, Any]:
-        connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=60)
-        connection.request("POST", path, body, headers)
-        response = connection.getresponse()
-        data = response.read()
-        streamed = response.getheader("Content-Type") == "text/event-stream"
-        found = response.status, data.decode() if streamed else json.loads(data)
-        connection.close()
-        return found
-
-    return send
+@pytest.fixture(scope="module")
+def post() -> Iterator[Client]:
+    with ExitStack() as stack:
+        yield start_server(stack)
 
 
-def test_embeddings_have_the_openai_format(post: Post) -> None:
-    status, found = post(b'{"input": ["one", "three"], "model": "m", "encoding_format": "float"}')
+def test_embeddings_keep_the_released_fields(post: Client) -> None:
+    status, found = post(EMBEDDINGS, {"input": ["a", "bb"], "model": "tiny", "dimensions": None})
     assert status == 200
-    assert found == {
+    assert {key: found[key] for key in found.keys() - {"id", "assurance"}} == {
         "object": "list",
         "data": [
-            {"object": "embedding", "index": 0, "embedding": [3.0]},
-            {"object": "embedding", "index": 1, "embedding": [5.0]},
+            {"object": "embedding", "index": 0, "embedding": [3.0, 4.0]},
+            {"object": "embedding", "index": 1, "embedding": [6.0, 8.0]},
         ],
-        "model": "tiny",
-        "usage": {"prompt_tokens": 7, "total_tokens": 7},
+        "model": "org/tiny",
+        "usage": {"prompt_tokens": 2, "total_tokens": 2},
         "excluded": {"2": "returned a wrong part"},
         "risk": 0.0,
     }
-    assert post(b'{"input": "four"}')[1]["data"][0]["embedding"] == [4.0]
-    assert post(b'{"input": "four", "prompt_name": "query"}')[1]["data"][0]["embedding"] == [9.0]
 
 
-@pytest.mark.parametrize("server", [COMPLETIONS], indirect=True)
-def test_a_completion_is_returned_whole_or_streamed(post: Post) -> None:
-    status, found = post(b'{"prompt": "x", "max_tokens": 3}')
-    assert status == 200
-    assert found["choices"] == [{"index": 0, "text": "abc", "finish_reason": "length"}]
-    status, streamed = post(b'{"prompt": "x", "max_tokens": 3, "stream": true}')
-    *events, done, rest = streamed.split("\n\n")
-    assert (status, done, rest) == (200, "data: [DONE]", "")
-    chunks = [json.loads(event.removeprefix("data: ")) for event in events]
-    assert [one["choices"][0]["text"] for one in chunks] == ["a", "b", "c", ""]
+def test_embeddings_are_shortened_and_encoded(post: Client) -> None:
+    _, found = post(EMBEDDINGS, {"input": "a", "dimensions": 1, "encoding_format": "base64"})
+    assert base64.b64decode(found["data"][0]["embedding"]) == b"\x00\x00\x80\x3f"  # 1.0
+
+
+def test_a_completion_is_returned_whole_or_streamed(post: Client) -> None:
+    _, found = post(COMPLETIONS, {"prompt": "a", "max_tokens": 3})
+    choice = {"index": 0, "text": "bcd", "finish_reason": "length", "logprobs": None}
+    assert found["choices"] == [choice]
+    assert found["usage"] == {"prompt_tokens": 1, "completion_tokens": 3, "total_tokens": 4}
+    _, chunks = post(COMPLETIONS, {"prompt": "a", "max_tokens": 3, "stream": True})
+    assert [one["choices"][0]["text"] for one in chunks] == ["b", "c", "d", ""]
     assert [one["choices"][0]["finish_reason"] for one in chunks] == [None, None, None, "length"]
-    assert chunks[-1]["excluded"] == {"2": "returned a wrong part"}
+    assert (chunks[-1]["excluded"], chunks[-1]["usage"]) == (found["excluded"], found["usage"])
+    assert len({(one["id"], one["created"]) for one in chunks}) == 1
 
 
-@pytest.mark.parametrize("server", [COMPLETIONS], indirect=True)
-def test_a_text_that_cannot_be_finished_ends_with_an_error(post: Post) -> None:
-    streamed = post(b'{"prompt": "halt", "max_tokens": 1, "stream": true}')[1]
-    assert "more than 1 of 4 peers failed" in streamed.split("\n\n")[-3]
-    for body in (b'{"prompt": ""}', b'{"prompt": "x", "max_tokens": 1025}', b'{"max_tokens": 1}'):
-        assert post(body)[0] == 400
+def test_every_prompt_gets_n_choices_that_end_at_a_stop_string(post: Client) -> None:
+    _, found = post(COMPLETIONS, {"prompt": ["a", "b"], "n": 2, "stop": ["h", "ef"]})
+    assert [choice["text"] for choice in found["choices"]] == ["bcd", "bcd", "cd", "cd"]
+    assert {choice["finish_reason"] for choice in found["choices"]} == {"stop"}
+    assert found["usage"]["prompt_tokens"] == 2
 
 
-def test_generation_is_greedy() -> None:
-    torch.manual_seed(0)
-    generator = TextGenerator(GPT(5).eval(), "abcde", HEADS, CONTEXT)
-    ids, mask = generator.tokens(["ab?" + "e" * CONTEXT])
-    assert ids.shape == mask.shape == (1, CONTEXT)
-    with torch.no_grad():
-        text = generator.generate(generator.model, ids, 3)
-        whole = torch.cat([ids, torch.tensor([[*map("abcde".find, text)]])], 1)
-        for place in range(3):
-            logits = generator.model(whole[:, place : place + CONTEXT])[0, -1]
-            assert logits.max() == logits["abcde".find(text[place])]
+def test_a_text_that_cannot_be_finished_ends_with_an_error(post: Client) -> None:
+    assert post.error(COMPLETIONS, {"prompt": "f"}) == (503, "too_few_ranks")
+    status, chunks = post(COMPLETIONS, {"prompt": "f", "stream": True})
+    assert (status, chunks[-1]["error"]["code"]) == (200, "too_few_ranks")
 
 
 @pytest.mark.parametrize(
-    ("body", "status"),
+    "body",
     [
-        (b"", 400),
-        (b"{", 400),
-        (b"\xff\xfe", 400),
-        (b'{"input": 5}', 400),
-        (b'{"input": []}', 400),
-        (json.dumps({"input": ["x"] * (http_server.MAX_TEXTS + 1)}).encode(), 400),
-        (b'{"input": "x", "more": ' + b"[" * 100_000, 400),
-        (b'{"input": ' + b"1" * 5000 + b"}", 400),
-        (b'{"input": "halt"}', 503),
+        b"",
+        b"{",
+        b"[]",
+        b"\xff\xfe",
+        b'{"input": "\\ud800"}',
+        {"input": 5},
+        {"input": []},
+        {"input": [[1, 2]]},
+        {"input": "x", "dimensions": 3},
+        {"input": "x", "prompt_name": "query"},
+        {"input": ["x"] * (MAX_TEXTS + 1)},
+        pytest.param(b'{"input": "x", "more": ' + b"[" * 100_000, id="deep"),
+        pytest.param(b'{"input": ' + b"1" * 5000 + b"}", id="long number"),
     ],
 )
-def test_a_bad_request_gets_an_error_status(post: Post, body: bytes, status: int) -> None:
-    found, answer = post(body)
-    assert found == status
-    assert answer["error"]["message"]
-    assert post(b'{"input": "next"}')[0] == 200
+def test_a_bad_request_gets_status_400(post: Client, body: Any) -> None:
+    assert post(EMBEDDINGS, body)[0] == 400
+    assert post(EMBEDDINGS, {"input": "next"})[0] == 200
 
 
-def test_other_paths_and_long_requests_are_rejected(post: Post) -> None:
-    assert post(b"{}", "/v1/chat")[0] == 404
-    for length in (str(http_server.MAX_BODY_BYTES + 1), "-1", "many", "1" * 5000):
-        assert post(b"", **{"Content-Length": length})[0] == 413
+@pytest.mark.parametrize(
+    ("fields", "status", "code"),
+    [
+        ({"prompt": ""}, 400, "invalid_value"),
+        ({"max_tokens": 1025}, 400, "invalid_value"),
+        ({"temperature": -1}, 400, "invalid_value"),
+        ({"logit_bias": {"8": 1}}, 400, "invalid_value"),
+        ({"prompt": ["a", "b"], "n": 17}, 400, "invalid_value"),
+        ({"stream_options": {"include_usage": True}}, 400, "invalid_value"),
+        ({"redundancy": 4}, 400, "invalid_value"),
+        ({"echo": True}, 400, "unsupported_parameter"),
+        ({"logprobs": 0}, 400, "unsupported_parameter"),
+        ({"top_k": 5}, 400, "unsupported_parameter"),
+        ({"model": "gpt-4"}, 404, "model_not_found"),
+    ],
+)
+def test_a_parameter_that_cannot_be_honoured_is_rejected(
+    post: Client, fields: dict[str, Any], status: int, code: str
+) -> None:
+    valid = {"prompt": "a", "max_tokens": 1, "echo": False, "best_of": 1, "logit_bias": {"7": 1}}
+    assert post(COMPLETIONS, valid)[0] == 200
+    assert post.error(COMPLETIONS, valid | fields) == (status, code)
 
 
-def test_the_deadline_covers_the_whole_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A trickle of bytes does not keep a connection open."""
-    clock = itertools.count(0.0, http_server.CLIENT_SECONDS / 4)
-    monkeypatch.setattr(http_server, "monotonic", clock.__next__)
-    client, served = socket.socketpair()
-    with client, served, http_server._DeadlineReader(served) as reader:
-        client.sendall(b"POST /v1/embeddings")
-        reader.deadline = http_server.CLIENT_SECONDS
-        assert [reader.read(1) for _ in range(4)] == [b"P", b"O", b"S", b"T"]
-        with pytest.raises(TimeoutError):
-            reader.read(1)
+def test_three_peers_do_not_claim_to_check(start: Callable[..., Client]) -> None:
+    post = start(peers=3)
+    assurance = post(EMBEDDINGS, {"input": "a"})[1]["assurance"]
+    assert (assurance["mode"], assurance["risk"]) == ("unchecked", 1)
+    assert post.error(EMBEDDINGS, {"input": "a", "redundancy": 0}) == (400, "invalid_value")
 
 
-def test_a_slow_client_is_disconnected(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = itertools.count(0.0, http_server.CLIENT_SECONDS + 1)
-    monkeypatch.setattr(http_server, "monotonic", clock.__next__)
-    with pytest.raises(ConnectionError):
-        post(b'{"input": "late"}')
+def test_other_paths_and_long_requests_are_rejected(post: Client) -> None:
+    assert post.error("/v1/chat", {}) == (404, "unknown_url")
+    assert post.error(EMBEDDINGS) == (405, "unknown_url")
+    chat = {"messages": [{"role": "user", "content": "a"}]}
+    assert post.error(CHAT, chat) == (400, "no_chat_template")
+    too_long = {"Content-Length": str(routes.MAX_BODY_BYTES + 1)}
+    assert post.error(EMBEDDINGS, b"", **too_long) == (413, "request_too_large")
+    assert post(EMBEDDINGS, iter([bytes(routes.MAX_BODY_BYTES), b"x"]))[0] == 413  # chunked
+
+
+def test_the_key_protects_every_route(start: Callable[..., Client]) -> None:
+    post = start(api_key="key", is_exposed=True)
+    for path in (EMBEDDINGS, COMPLETIONS, CHAT, MODELS, "/other"):
+        for header in ("", "key", "Bearer ke", "Basic key", "Bearer é"):
+            assert post.error(path, {}, Authorization=header) == (401, "invalid_api_key")
+    assert post(f"{MODELS}/org/tiny", Authorization="Bearer key")[1]["id"] == "org/tiny"
+
+
+def test_beyond_loopback_without_a_key_only_released_routes_work(
+    start: Callable[..., Client], caplog: pytest.LogCaptureFixture
+) -> None:
+    post = start(is_exposed=True)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert post.error(MODELS) == post.error(CHAT, {}) == (403, "api_key_required")
+    assert post(EMBEDDINGS, {"input": "a"})[0] == 200
+    assert post(COMPLETIONS, {"prompt": "a", "max_tokens": 1})[0] == 200
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_full_queue_gives_429_until_a_client_disconnects(
+    start: Callable[..., Client], monkeypatch: pytest.MonkeyPatch, streams: bool
+) -> None:
+    monkeypatch.setattr(routes, "MAX_QUEUED", 1)
+    post, cancelled = start(answers=False), threading.Event()
+    monkeypatch.setattr(post.jobs, "cancel", lambda job: cancelled.set())
+    with closing(post.send(COMPLETIONS, {"prompt": "a", "stream": streams})):
+        (job,) = post.jobs.take(60)
+        job.emit(TextPiece(0, "b"))
+        assert post.error(EMBEDDINGS, {"input": "a"}) == (429, "rate_limit_exceeded")
+        assert int(post.headers["retry-after"]) > 0
+    assert cancelled.wait(60)
+    assert post(EMBEDDINGS, {"input": "a", "dimensions": 3})[0] == 400  # it got past the queue
+
+
+def test_a_client_that_never_finishes_its_request_is_disconnected(
+    post: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(asgi, "CLIENT_SECONDS", 0.05)
+    head = b"POST /v1/embeddings HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n"
+    for sent in (head[:9], head + b"{"):
+        with socket.create_connection(("127.0.0.1", post.port), 60) as connection:
+            connection.sendall(sent)
+            with suppress(ConnectionError):
+                assert connection.recv(1) == b""
 
 
 def test_connections_are_bounded(
-    server: InferenceServer,
-    post: Post,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    start: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 2)
-    place = ("127.0.0.1", server.server_port)
-    with socket.create_connection(place) as idle, socket.create_connection(place):
+    monkeypatch.setattr(asgi, "MAX_CONNECTIONS", 1)
+    post = start()
+    with closing(post.send(MODELS)) as first:
+        assert first.getresponse().status == 200
         with pytest.raises(ConnectionError):
-            post(b'{"input": "one more"}')
-        idle.shutdown(socket.SHUT_WR)
-        assert idle.recv(1) == b""
-        assert post(b'{"input": "now"}')[0] == 200
-    assert capsys.readouterr().err == ""
+            post(MODELS)
 
 
-def test_corrupted_bodies_get_status_200_or_400(post: Post) -> None:
+def test_corrupted_bodies_get_status_200_or_400(post: Client) -> None:
     drawn = random.Random(0)
     for _ in range(200):
         body = bytearray(b'{"input": ["one", "two"]}')
         for _ in range(drawn.randint(1, 4)):
             body[drawn.randrange(len(body))] = drawn.randrange(256)
-        assert post(bytes(body))[0] in (200, 400)
+        assert post(EMBEDDINGS, bytes(body))[0] in (200, 400)
+
+
+def test_only_similar_jobs_share_a_batch() -> None:
+    def job(redundancy: int = 0, tokens: int = 4) -> Job:
+        return Job("", redundancy, torch.ones(2, 1, tokens))
+
+    jobs, queue = [job(), job(3), job(), job(0, MAX_PASS_TOKENS), job(3), job()], JobQueue()
+    for each in jobs:
+        queue.put(each)
+    queue.cancel(jobs[5])
+    batches = [[jobs.index(each) for each in queue.take(0)] for _ in range(4)]
+    assert batches == [[0, 2], [1, 4], [3], []]
+
+
+def test_rank_0_cannot_exceed_the_request_limits() -> None:
+    row = Continuation([1] * MAX_PROMPT_TOKENS, 1)
+    assert decode_batch(msgspec.msgpack.encode(Batch(0, [row]))).rows == [row]
+    for batch, code in [
+        (Batch(0, [row, row]), "request-too-large"),
+        (Batch(0, tokens=[[[1]] * (MAX_TEXTS + 1)] * 2), "request-too-large"),
+        (Batch(0), "request-too-large"),
+        (Batch(0, tokens=[[[1], [1, 2]]] * 2), "bad-batch"),
+        (Batch(0, [Continuation([1], 10**6)]), "bad-batch"),
+    ]:
+        with raises(HaltError, code):
+            decode_batch(msgspec.msgpack.encode(batch))
 
 
 def test_a_text_is_truncated_to_the_context() -> None:
@@ -220,37 +345,17 @@ def test_a_text_is_truncated_to_the_context() -> None:
     assert asked == [128, 128, MAX_TEXT_TOKENS]
 
 
-def test_too_many_requests_are_rejected() -> None:
-    server = InferenceServer("127.0.0.1", 0, "tiny")  # no rank takes its jobs
-    for _ in range(http_server.MAX_QUEUED):
-        server.jobs.put_nowait(Job([]))
-    with pytest.raises(http_server.RequestError) as caught:
-        server.submit(Job(["one more"]))
-    assert caught.value.status == 503
-    server.shutdown()
-    server.server_close()
-
-
 def test_a_missing_library_or_model_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(__import__("sys").modules, "transformers", None)
+    monkeypatch.setitem(sys.modules, "transformers", None)
     with raises(ConfigError, "missing-dependency") as caught:
         TextEncoder.load(tmp_path)
     assert "transformers" in str(caught.value)
-    monkeypatch.setitem(__import__("sys").modules, "transformers", object())
+    monkeypatch.setitem(sys.modules, "transformers", object())
     with raises(ConfigError, "unusable-model") as caught:
         TextEncoder.load(tmp_path)
     assert "config.json" in str(caught.value)
-
-
-def test_rank_0_cannot_exceed_the_request_limits() -> None:
-    limits = (http_server.MAX_NEW_TOKENS, http_server.MAX_TEXTS, MAX_TEXT_TOKENS)
-    assert request_shape(*limits) == (2, http_server.MAX_TEXTS, MAX_TEXT_TOKENS)
-    for place in range(3):
-        for wrong in (limits[place] + 1, -1):
-            with raises(HaltError, "request-too-large"):
-                request_shape(*limits[:place], wrong, *limits[place + 1 :])
 
 
 def test_a_large_request_is_split_into_bounded_passes() -> None:

@@ -261,9 +261,9 @@ class _Segment:
 
     def entries(self, authors: Sequence[int], sharding: Sharding) -> Tensor:
         """Return the cache entries that some authors sent, without their padding."""
-        sent = [self.rows[a]["cache"].unflatten(0, (sharding.max_heads, -1)) for a in authors]
-        heads = [len(sharding.heads_of(author)) for author in authors]
-        return torch.cat([each[:n].flatten(0, 1) for each, n in zip(sent, heads, strict=True)])
+        sent = {author: self.rows[author]["cache"] for author in authors}
+        per_head = len(sent[authors[0]]) // sharding.max_heads
+        return torch.cat([sent[a][: per_head * len(sharding.heads_of(a))] for a in authors])
 
     def padded(self, max_heads: int) -> Tensor:
         """Return the activations, padded with zeros to the size of ``max_heads`` heads."""

@@ -1,0 +1,153 @@
+"""The language-model part of ``inference.py``: memory, the cost of checks, and ``torchbft serve``.
+
+Every process has one thread. CPU times are summed over all ranks.
+"""
+
+from __future__ import annotations
+
+import json
+import statistics
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import openai
+import psutil
+import torch
+import torch.distributed as dist
+import transformers
+from measuring import run_ranks, scratch_directory
+
+from torchbft.inference.checkpoint import load_model, locate
+from torchbft.inference.tensor_parallel import kv_cache
+from torchbft.inference.tensor_parallel.module import parallelize
+from torchbft.inference.tensor_parallel.sharding import StoredLinear
+from torchbft.primitives.faults import FaultModel
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MESSAGES = [{"role": "user", "content": "Explain why the sky is blue."}]
+STEPS, SHARDED_TOKENS, TOKENS = 9, 8, 48
+CLIENTS, CLIENT_TOKENS = 100, 2
+
+
+def _rank(number: int, ranks: int, store: str, folder: Path, prompt: list[int]) -> Any:
+    """Decode with and without checks, in turns. Return the CPU time of each step."""
+    dist.init_process_group("torchbft", store, rank=number, world_size=ranks)
+    model = load_model(folder)
+    ways = {"unchecked": parallelize(model, checked=False), "checked": parallelize(model)}
+    caches = {way: {kv_cache.cache_argument(model): kv_cache.new_cache(model)} for way in ways}
+    ids, seconds = torch.tensor([prompt]), {way: [] for way in ways}
+    for _ in range(STEPS + 1):
+        for way, parallel in ways.items():
+            dist.barrier()
+            before = time.process_time()
+            logits = parallel(input_ids=ids, logits_to_keep=1, **caches[way]).logits
+            seconds[way].append(time.process_time() - before)
+        ids = logits.argmax(-1)
+    dist.destroy_process_group()
+    stored = [layer.weight for layer in model.modules() if isinstance(layer, StoredLinear)]
+    whole = 4 * sum(weight.numel() for weight in stored)
+    share = ways["checked"].weight_bytes / whole
+    return {"seconds": seconds, "share": share, "excluded": ways["checked"].excluded}
+
+
+def sharding_costs(folder: Path, peers: int, prompt: list[int]) -> dict[str, Any]:
+    """Measure ``parallelize`` over sockets. The first step, which loads shards, is left out."""
+    rows = run_ranks("fork", _rank, peers, folder, prompt)
+    cpu = {
+        way: statistics.median(map(sum, zip(*(r["seconds"][way][1:] for r in rows), strict=True)))
+        for way in ("unchecked", "checked")
+    }
+    return {
+        "block_weights_per_rank": round(max(row["share"] for row in rows), 3),
+        "block_weights_target": round(1.2 * (FaultModel(peers).f + 1) / peers, 3),
+        **{f"cpu_seconds_per_token_{way}": round(each, 3) for way, each in cpu.items()},
+        "check_overhead": round(cpu["checked"] / cpu["unchecked"] - 1, 3),
+        "honest_ranks_excluded": rows[0]["excluded"],
+    }
+
+
+def _speed(tokens: int, seconds: float, cpu_seconds: float) -> dict[str, float]:
+    return {
+        "tokens": tokens,
+        "tokens_per_second": round(tokens / seconds, 2),
+        "cpu_seconds_per_token": round(cpu_seconds / tokens, 3),
+    }
+
+
+def plain(folder: Path, prompt: list[int]) -> tuple[dict[str, float], list[int]]:
+    """Return the speed and the tokens of ``generate`` in one process."""
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    generate = partial(model.generate, torch.tensor([prompt]), do_sample=False)
+    generate(max_new_tokens=1)
+    wall, cpu = time.perf_counter(), time.process_time()
+    tokens = generate(max_new_tokens=TOKENS)[0, len(prompt) :].tolist()
+    return _speed(len(tokens), time.perf_counter() - wall, time.process_time() - cpu), tokens
+
+
+def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any]:
+    def chat(redundancy: int, tokens: int) -> Any:
+        options = {"max_tokens": tokens, "extra_body": {"redundancy": redundancy}}
+        return client.chat.completions.create(model=model, messages=MESSAGES, **options)
+
+    def cpu_seconds() -> float:
+        return sum(sum(process.cpu_times()[:2]) for process in processes)
+
+    def outcome(_: int) -> str:
+        try:
+            client.completions.create(model=model, prompt="The sky is", max_tokens=CLIENT_TOKENS)
+        except openai.APIError as error:
+            return str(getattr(error, "status_code", type(error).__name__))
+        return "200"
+
+    model, results = client.models.list().data[0].id, {}
+    full = 2 * chat(0, 1).assurance["f"] + 1
+    processes = [server, *server.children(recursive=True)]
+    results["resident_megabytes_rank_0"] = round(server.memory_info().rss / 1e6)
+    ways = {"tensor_parallel": (0, SHARDED_TOKENS), "redundant": (full, TOKENS)}
+    for way, (redundancy, tokens) in ways.items():
+        wall, cpu = time.perf_counter(), cpu_seconds()
+        answer = chat(redundancy, tokens)
+        used = answer.usage.completion_tokens
+        results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds() - cpu)
+        results[way]["equals_plain"] = answer.choices[0].message.content == decode(tokens)
+        results[way]["outliers"] = answer.excluded
+    wall, cpu = time.perf_counter(), cpu_seconds()
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        statuses = Counter(pool.map(outcome, range(CLIENTS)))
+    tokens = max(1, statuses["200"] * CLIENT_TOKENS)
+    speed = _speed(tokens, time.perf_counter() - wall, cpu_seconds() - cpu)
+    return results | {"concurrent_clients": {"statuses": statuses, **speed}}
+
+
+def measure(name: str, peers: int) -> dict[str, Any]:
+    """Run all measurements on a model with a chat template."""
+    transformers.utils.logging.disable_progress_bar()
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder := locate(name))
+    prompt = tokenizer.apply_chat_template(MESSAGES, add_generation_prompt=True)["input_ids"]
+    load_model(folder)  # imports the model's code once, before the ranks fork
+    results = {"model": name, "peers": peers, "prompt_tokens": len(prompt)}
+    results |= sharding_costs(folder, peers, prompt)
+    results["plain"], tokens = plain(folder, prompt)
+
+    def decode(count: int) -> str:
+        return tokenizer.decode(tokens[:count], skip_special_tokens=True)
+
+    command = [sys.executable, "-m", "torchbft.cli.main", "serve", name, "--peers", str(peers)]
+    command += ["--port", "0", "--timeout", "120", "--api-key", "benchmark", "--json"]
+    with (
+        scratch_directory() as directory,
+        subprocess.Popen([*command, "--log-dir", directory], stdout=subprocess.PIPE) as server,
+    ):
+        try:
+            url = json.loads(b"".join(takewhile(b"}\n".__ne__, server.stdout)) + b"}")["base_url"]
+            with openai.OpenAI(base_url=url, api_key="benchmark", max_retries=0) as client:
+                return results | _requests(client, psutil.Process(server.pid), decode)
+        finally:
+            server.terminate()

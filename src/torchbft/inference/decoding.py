@@ -1,0 +1,177 @@
+"""Generate a batch of texts step by step, with sampling that all ranks reproduce.
+
+A token is a function of its logits, the seed and its position, so a text does not depend on the
+batch that it is in or on the rank that computes it. Sampling uses the Gumbel-max trick: rounding
+changes the token only if the two best scores are almost equal.
+
+Shapes: B sequences, T tokens, S steps, V vocabulary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any
+
+import msgspec
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from torchbft.inference.models import Generator, LanguageModel
+from torchbft.inference.tensor_parallel import kv_cache
+
+MAX_NEW_TOKENS = 1024
+"""Tokens to generate per text."""
+
+PREFILL_TOKENS = 512
+"""Prompt tokens per pass. This bounds the time between calls, and the partial sums to keep."""
+
+Model = Callable[..., Any]
+
+
+class Sampling(msgspec.Struct, frozen=True):
+    """How tokens are chosen. The fields are those of the OpenAI API; temperature 0 is greedy."""
+
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+    presence_penalty: float = 0.0
+    frequency_penalty: float = 0.0
+    logit_bias: dict[int, float] = {}
+
+
+class Continuation(msgspec.Struct):
+    """A text that is being generated.
+
+    Attributes:
+        prompt: Its prompt.
+        limit: The number of tokens after which it ends.
+        sampling: How tokens are chosen.
+        variant: Distinguishes several samples for one prompt and seed.
+        tokens: The tokens so far.
+    """
+
+    prompt: Annotated[list[int], msgspec.Meta(min_length=1)]
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_NEW_TOKENS)]
+    sampling: Sampling = Sampling()
+    variant: int = 0
+    tokens: list[int] = []
+
+    @property
+    def length(self) -> int:
+        """The number of tokens, including the prompt."""
+        return len(self.prompt) + len(self.tokens)
+
+    def choose(self, logits_V: Tensor) -> int:
+        """Return the next token."""
+        how, scores_V = self.sampling, logits_V.double().cpu()
+        if how.presence_penalty or how.frequency_penalty:
+            counts_V = torch.tensor(self.tokens, dtype=torch.int64).bincount(None, len(scores_V))
+            scores_V -= how.frequency_penalty * counts_V + how.presence_penalty * (counts_V > 0)
+        for token, bias in how.logit_bias.items():
+            scores_V[token] += bias
+        if how.temperature == 0:
+            return int(scores_V.argmax())
+        scores_V = (scores_V - scores_V.max()) / how.temperature
+        if how.top_p < 1:
+            probabilities_V, order_V = scores_V.softmax(0).sort(descending=True, stable=True)
+            scores_V[order_V[1:][probabilities_V.cumsum(0)[:-1] >= how.top_p]] = -torch.inf
+        generator = np.random.default_rng([how.seed % 2**64, self.variant, len(self.tokens)])
+        uniform_V = torch.from_numpy(generator.random(len(scores_V)))
+        return int((scores_V - (-uniform_V.log()).log()).argmax())
+
+
+class Decoding:
+    """One rank's state of a batch. Every rank calls ``advance`` with the same arguments.
+
+    A rank that computes calls ``draft`` before it. One that did not compute in earlier rounds, or
+    was outvoted, catches up in its next draft.
+
+    Attributes:
+        rows: The unfinished texts.
+    """
+
+    def __init__(self, generator: Generator, rows: list[Continuation]) -> None:
+        self._generator = generator
+        self.rows = [msgspec.structs.replace(row, tokens=[*row.tokens]) for row in rows]
+        self._columns = max(row.length for row in rows)  # including the padding on the left
+        self._prefilled = 0
+        self._cache: Any = None
+        self._draft: tuple[Tensor, Any] | None = None
+
+    @property
+    def _slice(self) -> int:
+        return max(1, PREFILL_TOKENS // len(self.rows))
+
+    @property
+    def is_prefilling(self) -> bool:
+        """Whether the next round only reads a part of the prompts, and yields no tokens."""
+        has_cache = isinstance(self._generator, LanguageModel)
+        return has_cache and self._prefilled + self._slice < self._columns
+
+    @torch.no_grad()
+    def draft(self, model: Model, steps: int) -> Tensor:
+        """Return up to ``steps`` next tokens (B, S) of all rows. ``advance`` makes them final."""
+        rows = [msgspec.structs.replace(row, tokens=[*row.tokens]) for row in self.rows]
+        cache, generator, drafted = kv_cache.fork(self._cache), self._generator, 0
+        if isinstance(generator, LanguageModel) and cache is None:
+            cache = kv_cache.new_cache(generator.model)
+        if self.is_prefilling:
+            self._logits(model, rows, cache, self._columns, self._prefilled + self._slice)
+        while not self.is_prefilling and drafted < steps and not all(map(self._has_ended, rows)):
+            columns, drafted = self._columns + drafted, drafted + 1
+            logits_BV = self._logits(model, rows, cache, columns, columns)
+            for row, logits_V in zip(rows, logits_BV, strict=True):
+                row.tokens.append(row.choose(logits_V))
+        new = [row.tokens[len(row.tokens) - drafted :] for row in rows]
+        self._draft = torch.tensor(new, dtype=torch.int64), cache
+        return self._draft[0]
+
+    def is_valid(self, tokens_BS: object, steps: int) -> bool:
+        """Return whether another rank's draft has a possible shape and possible values."""
+        if not isinstance(tokens_BS, Tensor) or tokens_BS.dtype != torch.int64:
+            return False
+        lengths = [0] if self.is_prefilling else range(1, steps + 1)
+        fits = tokens_BS.shape in [(len(self.rows), length) for length in lengths]
+        return fits and bool(((tokens_BS >= 0) & (tokens_BS < self._generator.vocabulary)).all())
+
+    def advance(self, tokens_BS: Tensor, keep_B: Tensor) -> None:
+        """Append the agreed tokens, and drop the rows that ``keep_B`` marks with 0."""
+        draft, self._draft = self._draft, None
+        if draft is not None and torch.equal(draft[0][:, :-1], tokens_BS[:, :-1]):
+            self._cache = draft[1]  # the last token is not in it
+        self._columns += tokens_BS.shape[1]
+        self._prefilled = self._columns if tokens_BS.shape[1] else self._prefilled + self._slice
+        for row, tokens in zip(self.rows, tokens_BS.tolist(), strict=True):
+            row.tokens += tokens
+        kept = keep_B.nonzero()[:, 0]
+        if self._cache is not None and len(kept) < len(self.rows):
+            self._cache.batch_select_indices(kept)
+        self.rows = [self.rows[index] for index in kept.tolist()]
+
+    def _has_ended(self, row: Continuation) -> bool:
+        return len(row.tokens) >= row.limit or not self._generator.end_tokens.isdisjoint(row.tokens)
+
+    def _logits(
+        self, model: Model, rows: list[Continuation], cache: Any, columns: int, end: int
+    ) -> Tensor:
+        """Fill the cache up to column ``end`` of ``columns``; return the logits (B, V) there."""
+        generator, texts = self._generator, [row.prompt + row.tokens for row in rows]
+        if not isinstance(generator, LanguageModel):
+            windows = [torch.tensor(text[-generator.context :]) for text in texts]
+            logits_BTV: Tensor = model(nn.utils.rnn.pad_sequence(windows, batch_first=True))
+            return logits_BTV[range(len(rows)), [len(window) - 1 for window in windows]]
+        ids_BT = torch.tensor([[-1] * (columns - len(text)) + text for text in texts])
+        mask_BT = (ids_BT >= 0).long()
+        # A row that has ended may run past the context until the others in its draft end.
+        positions_BT = (mask_BT.cumsum(1) - 1).clamp(0, generator.context - 1)
+        for start in range(cache.get_seq_length(), end, self._slice):
+            stop = min(end, start + self._slice)
+            logits_BTV = model(
+                input_ids=ids_BT[:, start:stop].clamp(min=0),
+                attention_mask=mask_BT[:, :stop],
+                position_ids=positions_BT[:, start:stop],
+                **{generator.cache_argument: cache},
+                **generator.options,
+            ).logits
+        return logits_BTV[:, -1]

@@ -1,0 +1,200 @@
+"""Requests between the HTTP server and rank 0: their state, their queue, and batching."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from torchbft.inference.decoding import Continuation
+from torchbft.inference.models import MAX_PASS_TOKENS, MAX_TEXT_TOKENS, Generator
+from torchbft.primitives.errors import HaltError
+
+MAX_TEXTS = 256
+"""Texts to embed per request. At 512 tokens each, MiniLM's hidden states take 200 MB."""
+
+MAX_ROWS = 32
+"""Texts that are generated together."""
+
+MAX_PROMPT_TOKENS = 8192
+"""The number of texts to generate times the longest prompt, per request."""
+
+
+class RequestError(Exception):
+    """An HTTP error status with a body in OpenAI's format."""
+
+    def __init__(self, status: int, code: str, message: str, param: str | None = None) -> None:
+        super().__init__(message)
+        kind = "invalid_request_error" if status < 500 else "server_error"
+        kind = "rate_limit_error" if status == 429 else kind
+        self.status = status
+        self.body = {"error": {"message": message, "type": kind, "param": param, "code": code}}
+
+
+def request_shape(texts: int, tokens: int) -> tuple[int, int, int]:
+    """Return the shape of the tokens to embed. Raises HaltError if it exceeds the limits."""
+    fits = 0 < tokens <= MAX_PASS_TOKENS and texts * tokens**2 <= MAX_TEXTS * MAX_TEXT_TOKENS**2
+    if 0 < texts <= MAX_TEXTS and fits:
+        return 2, texts, tokens
+    raise HaltError(
+        f"{texts} texts of {tokens} tokens exceed the limits: 1 to {MAX_PASS_TOKENS} tokens per"
+        f" text, and texts * tokens^2 of at most {MAX_TEXTS} * {MAX_TEXT_TOKENS}^2",
+        code="request-too-large",
+    )
+
+
+@dataclass
+class Assurance:
+    """How an answer was verified.
+
+    Attributes:
+        risk: The probability that only Byzantine ranks answered a vote.
+        workers: The ranks whose results were used.
+        outliers: The reason for each rank that was excluded or outvoted.
+    """
+
+    risk: float = 0.0
+    workers: set[int] = field(default_factory=set)
+    outliers: dict[int, str] = field(default_factory=dict)
+
+    def add(self, other: Assurance) -> None:
+        """Include that of another part of the answer."""
+        self.risk += other.risk * (1 - self.risk)
+        self.workers |= other.workers
+        self.outliers |= other.outliers
+
+
+@dataclass
+class Choice:
+    """Turns the tokens of one text into what the client receives.
+
+    Attributes:
+        row: The text's prompt, settings and tokens.
+        stop: Strings that end it, and are not part of it.
+        continues_prompt: The text directly follows its prompt, unlike a chat reply.
+        text: What has been released. It never includes a part of a character or stop string.
+        finish_reason: ``"stop"`` or ``"length"`` once it has ended.
+    """
+
+    row: Continuation
+    stop: Sequence[str] = ()
+    continues_prompt: bool = True
+    text: str = ""
+    finish_reason: str | None = None
+
+    def accept(self, token: int, generator: Generator) -> str:
+        """Append a token, and return the text that this releases."""
+        row, is_end = self.row, token in generator.end_tokens
+        row.tokens.append(token)
+        after = row.prompt if self.continues_prompt else ()
+        text = generator.decode(row.tokens[:-1] if is_end else row.tokens, after)
+        if found := [text.index(stop) for stop in self.stop if stop in text]:
+            text, self.finish_reason = text[: min(found)], "stop"
+        elif is_end or len(row.tokens) >= row.limit:
+            self.finish_reason = "stop" if is_end else "length"
+        else:
+            text = text.rstrip("\ufffd")
+            starts = range(len(self.text), len(text))
+            open_ = (i for i in starts if any(stop.startswith(text[i:]) for stop in self.stop))
+            text = text[: next(open_, len(text))]
+        piece = text[len(self.text) :]
+        self.text += piece
+        return piece
+
+
+class TextPiece(NamedTuple):
+    """New text of the choice with this number."""
+
+    number: int
+    text: str
+
+
+@dataclass(eq=False)
+class Job:
+    """A request to embed ``tokens`` or to generate ``choices``.
+
+    Attributes:
+        id: The id in its response and in the log of outliers.
+        redundancy: The size of the committee, or 0 for tensor parallelism.
+        tokens: The ids and mask (2, B, T) to embed.
+        choices: The texts to generate.
+        emit: Receives pieces of text, and then None or an error. Rank 0's thread calls it.
+        embeddings: The result (B, E).
+        assurance: How the result was verified.
+        is_alone: It must not share a batch, since one that it was in has failed.
+        is_cancelled: The client has gone.
+        interruptions: How often the group of ranks broke up while computing it.
+    """
+
+    id: str
+    redundancy: int
+    tokens: Tensor | None = None
+    choices: list[Choice] = field(default_factory=list)
+    emit: Callable[[TextPiece | RequestError | None], Any] = lambda event: None
+    embeddings: Tensor | None = None
+    assurance: Assurance = field(default_factory=Assurance)
+    is_alone: bool = False
+    is_cancelled: bool = False
+    interruptions: int = 0
+
+    @property
+    def lengths(self) -> list[int]:
+        """The number of tokens in each text that remains to be computed."""
+        if self.is_cancelled or self.embeddings is not None:
+            return []
+        if self.tokens is not None:
+            return [self.tokens.shape[2]] * self.tokens.shape[1]
+        return [choice.row.length for choice in self.choices if not choice.finish_reason]
+
+    def can_join(self, batch: Sequence[Job]) -> bool:
+        """Return whether this job can be computed together with others."""
+        first, lengths = batch[0], [length for job in (*batch, self) for length in job.lengths]
+        if self.is_alone or first.is_alone or self.redundancy != first.redundancy:
+            return False
+        rows = MAX_ROWS if self.tokens is None else MAX_TEXTS
+        fits = len(lengths) <= rows and len(lengths) * max(lengths, default=0) <= MAX_PASS_TOKENS
+        return fits and (self.tokens is None) == (first.tokens is None)
+
+
+class JobQueue:
+    """Jobs in order of arrival. The HTTP server bounds their number. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._jobs: list[Job] = []
+        self._changed = threading.Condition()
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def put(self, job: Job) -> None:
+        """Append a job."""
+        with self._changed:
+            self._jobs.append(job)
+            self._changed.notify()
+
+    def cancel(self, job: Job) -> None:
+        """Remove a job, or end its computation after the current step."""
+        with self._changed:
+            job.is_cancelled = True
+            self._jobs = [other for other in self._jobs if other is not job]
+
+    def take(self, seconds: float) -> list[Job]:
+        """Remove the oldest job and those that fit its batch. Wait at most ``seconds`` for one."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._jobs, seconds)
+            batch: list[Job] = []
+            for job in self._jobs:
+                if not batch or job.can_join(batch):
+                    batch.append(job)
+            self._jobs = [job for job in self._jobs if job not in batch]
+            return batch
+
+    def fail_all(self, error: RequestError) -> None:
+        """End all waiting jobs with an error."""
+        with self._changed:
+            jobs, self._jobs = self._jobs, []
+        for job in jobs:
+            job.emit(error)

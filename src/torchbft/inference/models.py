@@ -1,0 +1,295 @@
+"""The kinds of model that ``torchbft serve`` runs, with their tokenizers.
+
+Shapes: B texts, T tokens, H hidden width, E embedding width, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from torchbft.inference.checkpoint import (
+    ModelFiles,
+    check_model_directory,
+    library_errors,
+    load_model,
+)
+from torchbft.inference.sentence_modules import (
+    NORMALIZED_MEAN,
+    POOLED,
+    PROMPT,
+    EmbeddingHead,
+    SentenceModules,
+    read_modules,
+)
+from torchbft.inference.tensor_parallel.kv_cache import cache_argument
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.task import load_task
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
+
+MAX_TEXT_TOKENS = 512
+"""Tokens per text in the largest request, and the truncation of a plain encoder.
+
+This bounds the work that rank 0 can demand: attention over 256 such texts takes 3 GB in MiniLM.
+Fewer texts may be longer, up to the same cost and ``MAX_PASS_TOKENS`` each.
+"""
+
+MAX_PASS_TOKENS = 4096
+"""Tokens per tensor-parallel pass. In MiniLM, a rank keeps 200 kB of partial sums per token."""
+
+LEAD_IN_TOKENS = 4
+"""Tokens of a prompt that are decoded with its continuation, which may begin with a space."""
+
+Texts = list[str]
+
+
+@dataclass
+class TextEncoder:
+    """Embeds a text from a model's last hidden states.
+
+    Attributes:
+        model: A ``transformers`` model.
+        tokenizer: Its tokenizer.
+        modules: The settings of a sentence-transformers model. Without them, an embedding is the
+            normalized mean of the hidden states.
+    """
+
+    model: nn.Module
+    tokenizer: Any
+    modules: SentenceModules | None = None
+
+    @staticmethod
+    def load(folder: Path, tokenizer_folder: Path | None = None) -> TextEncoder:
+        """Load a directory of sentence-transformers or of ``save_pretrained``.
+
+        Raises:
+            ConfigError: A package or file is missing, or the model is not supported.
+        """
+        check_model_directory(folder)
+        from tokenizers import normalizers
+
+        modules = read_modules(folder)
+        folder = modules.transformer if modules else folder
+        model = load_model(folder, generates=modules is None)
+        tokenizer = _load_tokenizer(tokenizer_folder or folder)
+        if tokenizer.pad_token is None:
+            tokenizer.pad_token = tokenizer.eos_token
+        if modules and modules.lower_case:  # unlike str.lower, this leaves special tokens intact
+            backend = tokenizer.backend_tokenizer
+            rest = [] if backend.normalizer is None else [backend.normalizer]
+            backend.normalizer = normalizers.Sequence([normalizers.Lowercase(), *rest])
+        return TextEncoder(model, tokenizer, modules=modules)
+
+    @property
+    def head(self) -> EmbeddingHead:
+        """Turns hidden states into embeddings."""
+        return self.modules.head if self.modules else NORMALIZED_MEAN
+
+    @cached_property
+    def width(self) -> int:
+        """The number of values in an embedding."""
+        with torch.no_grad():
+            return self.embed(self.model, torch.ones(2, 1, 1, dtype=torch.int64)).shape[-1]
+
+    @property
+    def max_tokens(self) -> int:
+        """The length to which a text is truncated."""
+        if self.modules and self.modules.max_tokens:
+            return self.modules.max_tokens
+        # One token too many gets a long text rejected, where truncating it would change the result.
+        most = MAX_PASS_TOKENS + 1 if self.modules else MAX_TEXT_TOKENS
+        positions = getattr(self.model.config, "max_position_embeddings", -1)
+        limit: int = getattr(self.tokenizer, "model_max_length", most)
+        return min(most, limit, positions if positions > 0 else most)
+
+    def tokens(self, texts: Texts, prompt_name: str | None = None) -> Tensor:
+        """Return ids and mask as int64 (2, B, T), with the named or default prompt prepended.
+
+        Raises:
+            ValueError: The model has no such prompt.
+        """
+        prompts = self.modules.prompts if self.modules else {}
+        if prompt_name is not None and prompt_name not in prompts:
+            raise ValueError(f"prompt_name must be one of {sorted(prompts)}, got {prompt_name!r}")
+        prompt = self.modules.default_prompt if self.modules else ""
+        prompt = prompt if prompt_name is None else prompts[prompt_name]
+        ids_BT, mask_BT = self._encode([prompt + text for text in texts])
+        if prompt and self.modules and not self.modules.pools_prompt:
+            (prompt_T,), _ = self._encode([prompt])
+            length = len(prompt_T) - (int(prompt_T[-1]) in self.tokenizer.all_special_ids)
+            mask_BT = mask_BT * torch.where(mask_BT.cumsum(1) <= length, PROMPT, POOLED)
+        return torch.stack([ids_BT, mask_BT])
+
+    def embed(self, model: Callable[..., Any], tokens: Tensor) -> Tensor:
+        """Embed ids and mask (2, B, T) with this model or its tensor-parallel version."""
+        options: dict[str, Any] = {"use_cache": False} if cache_argument(self.model) else {}
+        if isinstance(getattr(self.model, "lm_head", None), nn.Module):
+            options |= {"output_hidden_states": True, **_last_logits_only(self.model)}
+        return embed_in_parts(partial(model, **options), tokens, self.head)
+
+    def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
+        options = {"truncation": True, "max_length": self.max_tokens}
+        encoded = self.tokenizer(texts, padding=True, return_tensors="pt", **options)
+        return encoded["input_ids"], encoded["attention_mask"]
+
+
+def embed(
+    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
+) -> Tensor:
+    """Map ids and mask (2, B, T) to embeddings (B, E)."""
+    ids_BT, mask_BT = tokens
+    output = model(input_ids=ids_BT, attention_mask=mask_BT.clamp(max=1))
+    hidden_BTH = output.hidden_states[-1] if hasattr(output, "logits") else output.last_hidden_state
+    embeddings_BE: Tensor = head(hidden_BTH, mask_BT)
+    return embeddings_BE
+
+
+def embed_in_parts(
+    model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
+) -> Tensor:
+    """Like ``embed``, with at most ``MAX_PASS_TOKENS`` tokens, or else one text, per pass."""
+    texts = max(1, MAX_PASS_TOKENS // tokens.shape[2])
+    return torch.cat([embed(model, part, head) for part in torch.split(tokens, texts, 1)])
+
+
+def _load_tokenizer(folder: Path) -> Any:
+    import transformers
+
+    with library_errors(folder, "name another tokenizer with --tokenizer"):
+        return transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+
+
+def _last_logits_only(model: nn.Module) -> dict[str, int]:
+    parameters = inspect.signature(model.forward).parameters
+    return {"logits_to_keep": 1} if "logits_to_keep" in parameters else {}
+
+
+class LanguageModel:
+    """Generates text with a ``transformers`` causal language model.
+
+    Attributes:
+        context: The number of tokens that a prompt and its continuation may have together.
+        vocabulary: The number of token ids.
+        end_tokens: The ids that end a text.
+        cache_argument: The name of the model's argument for its key-value cache.
+        options: Further arguments of every forward pass.
+    """
+
+    def __init__(self, model: Any, tokenizer: Any) -> None:
+        self.model, self.tokenizer = model, tokenizer
+        self.context: int = getattr(model.config, "max_position_embeddings", MAX_PASS_TOKENS)
+        self.vocabulary: int = model.config.vocab_size
+        ends = model.generation_config.eos_token_id
+        ends = tokenizer.eos_token_id if ends is None else ends
+        self.end_tokens = frozenset(ends if isinstance(ends, list) else [ends])
+        self.cache_argument = cache_argument(model)
+        self.options = {"use_cache": True, **_last_logits_only(model)}
+
+    def encode(self, prompt: str) -> list[int]:
+        """Return the tokens of a prompt."""
+        return list(self.tokenizer(prompt, verbose=False)["input_ids"])
+
+    def encode_chat(self, messages: list[dict[str, str]]) -> list[int]:
+        """Return the tokens of a conversation in the model's chat template, up to its reply."""
+        apply = self.tokenizer.apply_chat_template
+        text = apply(messages, add_generation_prompt=True, tokenize=False)
+        return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
+
+    def decode(self, tokens: Sequence[int], after: Sequence[int] = ()) -> str:
+        """Return the text of ``tokens``, as a continuation of ``after``."""
+        options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
+        lead_in = [*after[-LEAD_IN_TOKENS:]]
+        start = len(self.tokenizer.decode(lead_in, **options))
+        return str(self.tokenizer.decode([*lead_in, *tokens], **options)[start:])
+
+
+@dataclass
+class CharacterModel:
+    """Generates text with a task's character-level model, which has no key-value cache.
+
+    Attributes:
+        model: Maps ids (B, T) to the logits (B, T, V) of the next character.
+        alphabet: The character of each id.
+        context: The number of last characters that the model sees.
+    """
+
+    model: nn.Module
+    alphabet: str
+    context: int
+    end_tokens = frozenset[int]()
+
+    @property
+    def vocabulary(self) -> int:
+        """The number of token ids."""
+        return len(self.alphabet)
+
+    def encode(self, prompt: str) -> list[int]:
+        """Return the ids of a prompt's end. Unknown characters get id 0."""
+        return [max(0, self.alphabet.find(character)) for character in prompt[-self.context :]]
+
+    def decode(self, tokens: Sequence[int], after: Sequence[int] = ()) -> str:
+        """Return the text of ``tokens``."""
+        return "".join(self.alphabet[token] for token in tokens)
+
+
+Generator = LanguageModel | CharacterModel
+
+
+@dataclass
+class Served:
+    """A model and what it can do.
+
+    Attributes:
+        model: The module that the ranks compute.
+        encoder: Set if it embeds texts.
+        generator: Set if it generates text.
+        heads: Its number of attention heads, or 0 to read it from its config.
+    """
+
+    model: nn.Module
+    encoder: TextEncoder | None = None
+    generator: Generator | None = None
+    heads: int = 0
+
+    @staticmethod
+    def load(files: ModelFiles) -> Served:
+        """Load a model. Raises ConfigError if it cannot be served."""
+        if files.task:
+            return _load_task_model(files.path, files.task)
+        encoder = TextEncoder.load(files.path, files.tokenizer)
+        model: Any = encoder.model
+        with library_errors(files.path, "serve an encoder or a causal language model"):
+            _ = encoder.width
+        if not model.can_generate() or not cache_argument(model):
+            return Served(model, encoder)
+        # A tokenizer of its own: the encoder's is reconfigured while another thread decodes.
+        tokenizer = _load_tokenizer(files.tokenizer or files.path)
+        return Served(model, encoder, LanguageModel(model, tokenizer))
+
+
+def _load_task_model(path: Path, name: str) -> Served:
+    """Load a checkpoint, or the state dict that ``torchbft export`` wrote."""
+    task: Any = load_task(name)
+    if not all(hasattr(task, attribute) for attribute in ("alphabet", "heads", "context")):
+        raise ConfigError(
+            f"the task {name} cannot generate text",
+            where="serve",
+            hint="use --task kjv",
+            code="not-a-text-task",
+        )
+    model = task.build_model().eval()
+    with library_errors(path, "check that the run trained this task"):
+        if (tensors := load_file(path)).keys() == model.state_dict().keys():
+            model.load_state_dict(tensors)
+        else:
+            AgreedState.load(path, StateLayout.from_module(model)).load_into(model)
+    return Served(model, None, CharacterModel(model, task.alphabet, task.context), task.heads)
