@@ -11,6 +11,7 @@ import typer
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure
+from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
@@ -30,18 +31,27 @@ def status(
     All of that comes from unsigned traces. If one claims that there is evidence against a peer,
     the ledger is verified (except with --watch), and accusations are taken only from there.
 
+    In the directory of torchbft serve, it also shows the ranks that were excluded or outvoted.
+
     Example: torchbft status ./run --watch
     """
     from rich.console import Console
 
     from torchbft.report.terminal import UNSIGNED_NOTE, LiveView, render_status
 
+    if serving := read_summary(run_dir):
+        if not (run_dir / "peers").is_dir() and not (run_dir / "run.toml").is_file():
+            print_result({"serving": serving}, as_json=as_json, text=describe_summary(serving))
+            return
+        if not as_json:
+            print_result(serving, as_json=False, text=describe_summary(serving))
     view = load_run_view(run_dir)
     now = time.time()
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
     if as_json:
-        print_result(status_data(view, now, _check_claims(view)), as_json=True)
+        data = status_data(view, now, _check_claims(view))
+        print_result(data | ({"serving": serving} if serving else {}), as_json=True)
     elif watch:
         print_status(f"note: progress is {UNSIGNED_NOTE}")
         live = LiveView(run_dir)
