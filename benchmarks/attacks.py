@@ -45,7 +45,8 @@ def select_attacks(text: str) -> list[str]:
     """Parse ``--attacks``: a list, ``adaptive``, or an empty string for all other attacks."""
     if text == "adaptive":
         return list(attacks.adaptive())
-    standard = [name for name in attacks.names() if name not in attacks.adaptive()]
+    others = {*attacks.adaptive(), *attacks.known("cheat")}
+    standard = [name for name in attacks.names() if name not in others]
     return text.split(",") if text else standard
 
 

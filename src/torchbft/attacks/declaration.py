@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar, Literal
 
-Kind = Literal["vector", "agent"]
+Kind = Literal["vector", "agent", "cheat"]
 
 
 class Knowledge(StrEnum):
@@ -55,7 +55,8 @@ class Attack:
 
     Attributes:
         name: The name in the registry and on the command line.
-        kind: ``"vector"`` for a gradient attack, ``"agent"`` for a protocol attack.
+        kind: ``"vector"`` for a gradient attack, ``"agent"`` for a protocol attack, ``"cheat"``
+            for an attack that audits are meant to catch.
         knowledge: What the attacker knows.
         leaves: The evidence that the attack leaves; none unless a subclass says otherwise.
         default_strength: Each attack documents its meaning and unit. 0 if it has no strength.

@@ -52,9 +52,24 @@ _ADAPTIVE: dict[str, str] = {
 against them; ``torchbft bench accuracy`` measures their effect."""
 
 
+_CHEATS: dict[str, str] = {
+    "skip_steps": "cheats.training:SkipSteps",
+    "wrong_data": "cheats.training:WrongData",
+    "half_batch": "cheats.training:HalfBatch",
+    "low_precision": "cheats.training:LowPrecision",
+    "foreign_payload": "cheats.training:ForeignPayload",
+    "stale_state": "cheats.training:StaleState",
+    "interpolated": "cheats.training:Interpolated",
+    "no_answer": "cheats.auditing:NoAnswer",
+    "false_accuser": "cheats.auditing:FalseAccuser",
+    "lazy_auditor": "cheats.auditing:LazyAuditor",
+}
+"""Attacks that leave no trace unless the run has audits."""
+
+
 def names() -> tuple[str, ...]:
     """Return the names of all attacks."""
-    return (*_STANDARD, *_ADAPTIVE)
+    return (*_STANDARD, *_ADAPTIVE, *_CHEATS)
 
 
 def adaptive() -> tuple[str, ...]:
@@ -67,10 +82,10 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
 
     Args:
         kind: ``"vector"`` for gradient attacks, ``"agent"`` for protocol attacks (which does not
-            import torch), or None for all.
+            import torch), ``"cheat"`` for attacks on audited training, or None for all.
     """
-    prefix = {"vector": "gradient.", "agent": "protocol.", None: ""}[kind]
-    locations = _STANDARD | _ADAPTIVE
+    prefix = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats.", None: ""}[kind]
+    locations = _STANDARD | _ADAPTIVE | _CHEATS
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 
 
@@ -87,7 +102,7 @@ def get(name: str) -> type[Attack]:
         >>> get("sign-flip").default_strength
         4.0
     """
-    location = (_STANDARD | _ADAPTIVE).get(name.replace("-", "_"))
+    location = (_STANDARD | _ADAPTIVE | _CHEATS).get(name.replace("-", "_"))
     if location is None:
         hint = f"{did_you_mean(name, names())}choose one of {', '.join(names())}"
         raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)

@@ -1,4 +1,4 @@
-"""``torchbft calibrate``: measure the tolerance for comparing inference outputs."""
+"""``torchbft calibrate``: measure the tolerances for inference outputs and for audits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from torchbft.cli.options import TASK_CHOICES, Json, check_choice
-from torchbft.cli.output import print_result, print_status, report_if_slow
+from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
+from torchbft.cli.user_code import user_code_errors
+from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
     from torchbft.bench.calibration import Calibration
@@ -18,7 +20,7 @@ DISTANCES = ("text_and_logits", "relative_l2", "max_abs", "cosine", "kl", "top_k
 
 
 def calibrate(
-    kind: Annotated[str, typer.Argument(help="What to calibrate: distance.")],
+    kind: Annotated[str, typer.Argument(help="What to calibrate: distance or audit.")],
     task: Annotated[str, typer.Option(help=f"Task with the model: {TASK_CHOICES}.")] = "digits",
     state: Annotated[
         Path | None, typer.Option(help="Checkpoint to load. Default: train the model first.")
@@ -32,19 +34,31 @@ def calibrate(
         str, typer.Option(help=f"Distance to write to --out: {', '.join(DISTANCES)}.")
     ] = DISTANCES[0],
     out: Annotated[
-        Path | None, typer.Option(help="Write the tolerance to this file, for torchbft.vote.")
+        Path | None, typer.Option(help="Also write the tolerances to this file.")
     ] = None,
     as_json: Json = False,
+    rounds: Annotated[int, typer.Option(help="For audit: rounds to train and replay.", min=1)] = 8,
+    inner_steps: Annotated[int, typer.Option(help="For audit: steps per round.", min=1)] = 20,
+    batch_size: Annotated[int, typer.Option(help="For audit: samples per batch.", min=1)] = 32,
 ) -> None:
-    """Measure the tolerance for comparing inference outputs.
+    """Measure the tolerance for comparing inference outputs, or for audits.
 
-    Runs a model with the thread counts, SIMD widths, batch sizes and dtypes that honest workers
-    may use, and as a cheating worker that rounds its weights. The tolerance ε is placed between
-    the two. Half of the inputs are held out to test it.
+    distance runs a model with the thread counts, SIMD widths, batch sizes and dtypes that honest
+    workers may use, and as a cheating worker that rounds its weights. The tolerance ε is placed
+    between the two. Half of the inputs are held out to test it.
+
+    audit trains a task, replays it with each thread count and SIMD width, and does the same for
+    the two subtlest cheats. It prints the tolerances for the run file's [audit] table, and exits
+    with 1 if they cannot tell those cheats from honest replays.
 
     Example: torchbft calibrate distance --task digits --out run/distance.json
+
+    For audits: torchbft calibrate audit --task task.py:Mine
     """
-    check_choice("KIND", kind, ("distance",))
+    check_choice("KIND", kind, ("distance", "audit"))
+    if kind == "audit":
+        _calibrate_audit(task, (rounds, inner_steps, batch_size), state, out, as_json)
+        return
     check_choice("--distance", distance, DISTANCES)
     for dtype in dtypes.split(","):
         check_choice("--dtypes", dtype, DTYPES)
@@ -62,6 +76,38 @@ def calibrate(
         calibration.save_calibration(selected, measured, out)
         loader = "torchbft.tensors.verification.tolerance.Tolerance.load"
         print_status(f"wrote the {distance} tolerance; load it with {loader}({str(out)!r})")
+
+
+def _calibrate_audit(
+    task: str, sizes: tuple[int, int, int], state: Path | None, out: Path | None, as_json: bool
+) -> None:
+    if state is not None:
+        what, hint = "applies only to calibrate distance", "raise --rounds to cover later training"
+        raise ConfigError(what, code="conflicting-options", where="--state", hint=hint)
+    with report_if_slow("loading PyTorch"):
+        from torchbft.bench.audit_calibration import calibrate_audit
+
+    with user_code_errors(task):
+        result = calibrate_audit(task, *sizes, lambda line: print_status(f"{line}…"))
+    rows = {f"honest, {setting}": errors for setting, errors in result.honest.items()}
+    rows |= {f"cheat, {name}": errors for name, errors in result.cheats.items()}
+    keys = f"tolerance = {result.tolerance:g}\nround_tolerance = {result.round_tolerance:g}\n"
+    lines = [
+        f"{'relative error':40}{'update':>10}{'worst step':>12}",
+        *(f"{name:40}{errors.update:10.1e}{errors.step:12.1e}" for name, errors in rows.items()),
+        f"{result.escalated:.0%} of the honest replays would be checked step by step",
+        f"\nput this under [audit] in the run file, before the members sign it:\n{keys}",
+    ]
+    print_result(result, as_json=as_json, text="\n".join(lines))
+    if out is not None:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        out.write_text(keys)
+    if not result.is_separated:
+        print_status(
+            "warning: this tolerance protects honest members, but the subtlest cheats may pass;"
+            " exact = true needs no tolerance"
+        )
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 def _row_data(result: Calibration) -> dict[str, Any]:

@@ -16,6 +16,7 @@ import typer
 
 from torchbft import attacks
 from torchbft.cli import finetuning
+from torchbft.cli.audits import AuditRate, Exact, audit_table
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -109,6 +110,8 @@ def demo(
         Path | None,
         typer.Option(help="With --data lora: text file to train on. Default: the Book of Genesis."),
     ] = None,
+    audit_rate: AuditRate = None,
+    exact: Exact = False,
 ) -> None:
     """Train a model on this machine while some of the peers attack.
 
@@ -151,6 +154,7 @@ def demo(
         replace=force,
         model=model,
         text=text,
+        audit=audit_table(audit_rate, exact),
         **sizes,
     )
     result = run_demo(plan, attack, byzantine, strength=strength, references=references)
@@ -255,6 +259,7 @@ def _settings(
         "inner_steps": plan.inner_steps,
         "batch_size": plan.batch_size,
         "liars": list(attackers),
+        "byzantine_peers": list(attackers),
         "oracle": has_oracle,
         "folder": str(plan.out),
     }
@@ -270,6 +275,7 @@ def install_attack(
         close it.
     """
     from torchbft.attacks.adversary import HonestWitness
+    from torchbft.attacks.cheats.training import Cheat
     from torchbft.attacks.gradient.known import StatefulRule
     from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.protocol.agent import Agent
@@ -281,6 +287,9 @@ def install_attack(
         seed = local.plan.seed.to_bytes(8, "big")
         build: Any = peer_builder(kind, seed=seed, attackers=attackers, strength=strength)
         local.builds.update(dict.fromkeys(attackers, build))
+        return None
+    if issubclass(kind, Cheat):
+        local.hooks.update({name: kind(strength) for name in attackers})
         return None
     if not issubclass(kind, VectorAttack):
         what = f"{attack} is neither a gradient attack nor an attack on the round protocol"
@@ -419,6 +428,9 @@ def format_summary(result: Mapping[str, Any]) -> str:
         rows += finetuning.finetuning_summary(result)
     if result.get("codec", DEFAULT_CODEC) != DEFAULT_CODEC:
         rows += [("compression:", describe_compression(result))]
+    if "audit_result" in result:
+        rows += [("audits:", result["audit_result"])]
+        rows += [("evidence:", path) for path in result.get("evidence_files", ())]
     if result["finalized_wrong"]:
         rows += [("SAFETY FAILURE:", "honest peers finalized different blocks or models")]
     rows += [

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
+from torchbft.cli.audits import AuditRate, Exact, audit_table
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -48,12 +49,17 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
-from torchbft.pytorch.runnable import DEFAULT_RULE_MEMBERS, LARGE_RUN_RULE, check_readable
+from torchbft.pytorch.runnable import (
+    DEFAULT_RULE_MEMBERS,
+    LARGE_RUN_RULE,
+    check_auditable,
+    check_readable,
+)
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
-    *("codec", "ledger", "disk_budget", "archive", "members"),
+    *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -121,6 +127,8 @@ def init(
             max=MAX_CONTRIBUTORS,
         ),
     ] = 1,
+    audit_rate: AuditRate = None,
+    exact: Exact = False,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -157,6 +165,7 @@ def init(
             ledger=Ledger(kind=engine),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
+            audit=audit_table(audit_rate, exact),
         )
         if codec != DEFAULT_CODEC:  # the default need not load torch
             from torchbft.tensors.compression.presets import with_codec_preset
@@ -259,6 +268,7 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, is_draft=True)
     else:
+        check_auditable(run)
         print_status("note: without --task, code and data are not pinned and cannot be replayed")
         if run.data.mode == "assigned" and not run.data.samples:
             draft_error(replace(run, data=Data(mode="private")))

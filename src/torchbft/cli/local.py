@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+import msgspec
+
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import print_status, report_if_slow
 from torchbft.cli.pinning import pin_task
@@ -26,6 +28,7 @@ from torchbft.primitives.runspec import (
     LATEST_VERSION,
     NEW_MAX_PAYLOAD_BYTES,
     Aggregation,
+    Audit,
     Data,
     EngineName,
     Ledger,
@@ -84,6 +87,7 @@ class SwarmPlan:
     replace: bool = False
     model: str | None = None
     text: Path | None = None
+    audit: Audit | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -207,6 +211,7 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         ledger=Ledger(kind=plan.kind),
         transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
         storage=Storage(),
+        audit=plan.audit,
     )
     return with_codec_preset(run)
 

@@ -30,7 +30,8 @@ from torchbft.primitives.platforms import check_platform
 
 COMMANDS = (
     *("demo", "init", "request", "admit", "doctor", "up", "join", "status", "leave", "members"),
-    *("void", "report", "verify", "export", "sim", "bench", "calibrate", "serve"),
+    *("void", "report", "verify", "verify_evidence", "export", "sim", "bench", "calibrate"),
+    "serve",
 )
 """In the order in which a new user needs them, which is also the order in ``--help``."""
 ALIASES = {"vote": "members"}
@@ -70,7 +71,7 @@ def build() -> typer.Typer:
 
     functions = {n: getattr(importlib.import_module(f"torchbft.cli.{n}"), n) for n in COMMANDS}
     for name, function in functions.items():
-        app.command(name)(function)
+        app.command(name.replace("_", "-"))(function)
     for alias, name in ALIASES.items():
         app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
     return app

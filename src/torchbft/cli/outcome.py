@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from torchbft.cli.audits import audit_results
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
 from torchbft.primitives.faults import FaultModel
@@ -81,6 +82,7 @@ def assess_run(
         "payload_bytes": max(sizes, default=0),
         **asdict(compression_stats(view)),
         **flagged_peers(view, verdict, honest),
+        **audit_results(verdict, [local.peer_directory(name) for name in honest]),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),

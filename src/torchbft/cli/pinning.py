@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.output import print_status, report_if_slow
@@ -59,9 +60,10 @@ def pin_task(
         ConfigError: The task is broken, or the result cannot be run.
     """
     from torchbft.pytorch.data import dataset_digest
-    from torchbft.pytorch.task import dry_run, load_task, source_digest, start_state
+    from torchbft.pytorch.task import dry_run, exact_version, load_task, source_digest, start_state
 
-    draft_error(replace(run, task=Task(), data=Data(mode="private")))  # before the slow part
+    unpinned = replace(run, task=Task(), data=Data(mode="private"), audit=UNSET)
+    draft_error(unpinned)  # before the slow part
     with user_code_errors(spec):
         task = task or load_task(spec)
         if ".py:" in spec:
@@ -71,6 +73,8 @@ def pin_task(
             data = Data(samples=len(task.train_set), digest=dataset_digest(task.train_set))
     name, root = spec.rpartition(":")[2], state.root().hex()
     run = replace(run, task=Task(name=name, digest=source_digest(task), start_root=root), data=data)
+    if run.audit is not UNSET and run.audit.exact:
+        run = replace(run, audit=replace(run.audit, exact_version=exact_version()))
     if run.version > RUN_FILE_VERSION:  # the first release must be able to read version 1
         run = replace(run, task=replace(run.task, start_checksum=start_checksum(run)))
     if (error := draft_error(run)) and not is_draft:

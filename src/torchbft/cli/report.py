@@ -12,6 +12,7 @@ from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure, print_problems
 from torchbft.report.accusations import ledger_accusations, unverified_reports
+from torchbft.report.audits import audit_view
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
@@ -61,10 +62,12 @@ def report(
         "accusations": ledger_accusations(verdict),
         "unverified_reports": unverified_reports(view, verdict),
         "model": verdict.model if verdict else None,
+        "audits": (audits := audit_view(view, verdict)),
         "sources": {
             **dict.fromkeys(("ordering", "rounds", "unverified_reports", *compression), UNSIGNED),
             **dict.fromkeys(("accusations", "model"), LEDGER),
             "matrix": view.source,
+            "audits": audits.source,
         },
     }
     print_result(data, as_json=as_json, text=str(page))

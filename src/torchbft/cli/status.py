@@ -13,6 +13,7 @@ from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure
 from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
+from torchbft.report.audits import audit_view, describe_audits
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.verify.findings import Verdict
@@ -62,6 +63,8 @@ def status(
         console.print(
             render_status(view, now=now, width=width, ascii_only=ascii_only, verdict=verdict)
         )
+        if audits := audit_view(view, verdict).summary:
+            print_result(None, as_json=False, text=f"audits: {describe_audits(audits)}")
     if view.end and view.end.status == "halted":
         raise typer.Exit(ExitCode.HALTED)
 
@@ -96,6 +99,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "last_round": last_round,
         "ordering": consensus_stats(view, verdict),
         "unverified_reports": unverified_reports(view, verdict),
+        "audits": audit_view(view).summary,
         "end": view.end,
         "run_file_problem": view.spec_problem,
         "peers": {name: _peer_data(peer) for name, peer in view.peers.items()},

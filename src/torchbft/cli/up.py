@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from torchbft.cli.audits import AuditRate, Exact, audit_table
 from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -46,6 +47,8 @@ def up(
         Path | None, typer.Option(help="Run directory. Default: a new one in runs/.")
     ] = None,
     as_json: Json = False,
+    audit_rate: AuditRate = None,
+    exact: Exact = False,
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -71,6 +74,7 @@ def up(
         codec=codec,
         kind=engine,
         voters=voters,
+        audit=audit_table(audit_rate, exact),
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)
@@ -83,6 +87,8 @@ def up(
         text += f", accuracy {result['accuracy']:.1f} %"
     if codec != DEFAULT_CODEC:
         text += f"\ncompression: {describe_compression(result)}"
+    if "audit_result" in result:
+        text += f"\naudits: {result['audit_result']}"
     print_result(result, as_json=as_json, text=f"{text}\nnext: torchbft report {plan.out}")
     if status == "halted":
         _print_trainer_log_tail(plan.out)

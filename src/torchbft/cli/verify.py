@@ -8,6 +8,7 @@ import typer
 
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.report.audits import describe_audits
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import check_holds_run
 
@@ -50,11 +51,13 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         "model": verdict.model,
         "signed_round": last.round if last else None,
         "signed_root": last.root if last else "",
+        "audits": verdict.audits,
     }
     text = describe_failure(verdict)
     if verdict.ok:
         what = "verified" if verdict.model else "verified the ledger only"
         text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
+        text += f"\naudits: {describe_audits(verdict.audits.summary)}" if verdict.audits else ""
     print_result(data, as_json=as_json, text=text)
     if not verdict.ok:
         raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -7,6 +7,7 @@ it, and hands each effect to one of these services:
 - ``ModelService`` aggregates rounds, and fetches the agreed state when this peer is behind.
 - ``TrainerSession`` exchanges rounds and updates with the trainer process.
 - ``MembershipService`` follows membership changes and the operator's proposals.
+- ``AuditService`` keeps and fetches what audits need, and has the trainer run their replays.
 - ``NodeLifecycle`` ends the run and decides when the process exits.
 - ``TelemetrySubscriber`` writes the trace, the status file and the metrics.
 
@@ -35,6 +36,7 @@ from torchbft.net.metering import Meter
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.net.ports import bind_host
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
+from torchbft.node.audit_service import AuditService
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.ipc import IpcEndpoint
@@ -57,6 +59,7 @@ from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
 from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.audit.interface import AuditPlan
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
@@ -160,7 +163,7 @@ class PeerHost:
 
     def _create_services(self, stack: AsyncExitStack, lock: DirectoryLock) -> None:
         run, me, folder, machine = self._run, self._me, self._folder, self._machine
-        store = PayloadStore(folder / "payloads", budget=run.payload_budget)
+        store = PayloadStore(folder / "payloads", budget=run.payload_budget, kept=run.audit_rounds)
         model = ModelStore(run, self._pipeline, folder, store)
         roster = contacts(machine.application.state, self._member, load_contacts(folder))
         endpoint = Endpoint(me, self._identity, roster, run_id=run.run_id, meter=self._meter)
@@ -185,6 +188,7 @@ class PeerHost:
         self._node = node
         self._membership = MembershipService(node, self._member)
         self._payloads = PayloadService(node)
+        self._audits = AuditService(node)
         self._model = ModelService(node, self._payloads)
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
@@ -197,7 +201,8 @@ class PeerHost:
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         emit = self._node.emit
         return {
-            rounds.StartTraining: self._trainer.start_round,
+            rounds.StartTraining: self._start_training,
+            AuditPlan: self._audits.on_plan,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
             rounds.Advance: self._model.advance,
@@ -268,6 +273,10 @@ class PeerHost:
         await self._orderer.start()
         self._orderer.failed.add_done_callback(failed)
 
+    def _start_training(self, effect: rounds.StartTraining) -> None:
+        self._audits.resume()
+        self._trainer.start_round(effect)
+
     def _submit_to_engine(self, effect: peers.SubmitToEngine) -> None:
         if self._orderer is not None:
             self._orderer.on_tx_admitted()
@@ -309,6 +318,7 @@ class PeerHost:
         """Handle a completed download, which is either a state copy or an update."""
         if not self._effects.stopped and not self._model.state_sync.on_stored(root):
             self._payloads.validate(root)
+            self._audits.on_stored(root)
 
     def _on_admin_signal(self) -> None:
         """Pick up what ``torchbft vote`` or ``torchbft void`` left in the peer directory."""

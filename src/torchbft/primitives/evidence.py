@@ -44,11 +44,11 @@ class Fault(StrEnum):
     ABSENT = "absent"
     OVERSIZED = "oversized"
     NORM_OUTLIER = "norm-outlier"
+    FAILED_AUDIT = "failed-audit"  # f+1 replays in exact arithmetic contradict its transcript
 
 
-BANNING_FAULTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE})
-"""Two conflicting signatures for one slot. The member is convicted and loses its place in the run.
-"""
+BANNING_FAULTS = frozenset({Fault.EQUIVOCATION, Fault.DOUBLE_VOTE, Fault.FAILED_AUDIT})
+"""The member is convicted and loses its place in the run."""
 PROVABLE_FAULTS = BANNING_FAULTS | {
     Fault.BAD_OPENING,
     Fault.OUTVOTED,

@@ -191,6 +191,31 @@ class Storage(_Table, frozen=True):
     """Above this size, a member deletes the payloads of the oldest rounds."""
 
 
+class Audit(_Table, frozen=True):
+    """Replays that check the members' training. Needs a task, assigned data and ``version = 2``."""
+
+    rate: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)]
+    """Random replays per update. 1 audits every update."""
+    exact: bool = False
+    """Train in exact arithmetic, so that a failed audit convicts. Otherwise it only suspends."""
+    probation: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 3
+    """How many of each member's first updates are all audited, and how many audits a suspended
+    member must pass.
+    """
+    window: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 16
+    """Rounds for which no payload is pruned, and the shortest suspension after a failed audit."""
+    tolerance: Annotated[float, msgspec.Meta(gt=0.0, lt=1.0)] = 2e-4
+    """The relative error that one step may have. ``torchbft calibrate audit`` measures it."""
+    round_tolerance: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 1e-4
+    """The relative error of a whole update above which its steps are checked one by one."""
+    timeout: Seconds = 10.0
+    """The minimum number of seconds that an audit waits for an answer or a verdict."""
+    exact_version: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """The versions of the exact arithmetic and of torch that all members need. Pinned with the
+    task.
+    """
+
+
 class Member(_Table, frozen=True):
     """One member of the run, written by ``init`` and ``admit``."""
 
@@ -260,6 +285,8 @@ class RunSpec(_Table, frozen=True):
     signatures: tuple[Countersignature, ...] = ()
     storage: Storage | msgspec.UnsetType = msgspec.UNSET
     """Left out of the run id when absent, so run files without it keep their ids."""
+    audit: Audit | msgspec.UnsetType = msgspec.UNSET
+    """Absent in runs without audits."""
 
     @property
     def run_id(self) -> bytes:
@@ -298,6 +325,16 @@ class RunSpec(_Table, frozen=True):
         storage = Storage() if self.storage is msgspec.UNSET else self.storage
         keeps_all = self.version == RUN_FILE_VERSION or storage.archive
         return None if keeps_all else storage.payload_budget_bytes
+
+    @property
+    def audit_rounds(self) -> int:
+        """The past rounds whose payloads audits need, whatever the budget."""
+        return 0 if self.audit is msgspec.UNSET else self.audit.window
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the task is trained in exact arithmetic."""
+        return self.audit is not msgspec.UNSET and self.audit.exact
 
     def member(self, name: str) -> Member:
         """Return the member with this name.
@@ -356,6 +393,8 @@ class RunSpec(_Table, frozen=True):
             )
         if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
             raise _invalid("[storage] needs version = 2, got 1", code="needs-version-2")
+        if self.version == RUN_FILE_VERSION and self.audit is not msgspec.UNSET:
+            raise _invalid("[audit] needs version = 2, got 1", code="needs-version-2")
         for member in self.members:
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)

@@ -179,6 +179,49 @@ class VoteCount(msgspec.Struct, frozen=True):
         return f"{count}; missing: {', '.join(self.missing)}"
 
 
+class MemberAudited(msgspec.Struct, frozen=True):
+    """One member's audit record."""
+
+    name: str
+    status: str
+    """``ok``, ``probation``, ``silent`` (suspended until it answers), ``suspended`` or
+    ``convicted``.
+    """
+    updates: int
+    passed: int
+    failed: int
+    open: int
+    flagged: int
+    """How often other replays contradicted its work as an auditor."""
+    detection: float
+    """The chance that random draws would have caught it by now, had it cheated since probation."""
+
+
+class AuditSummary(msgspec.Struct, frozen=True):
+    """The audits of a run so far, as ``status.json`` holds them."""
+
+    rate: float
+    exact: bool
+    chance: float
+    """The chance that a given update is drawn."""
+    chance_with_colluders: float
+    """The same if the other f - 1 Byzantine members let it pass."""
+    audits: int
+    trained_steps: int
+    replayed_steps: int
+    opened_bytes: int
+    members: tuple[MemberAudited, ...]
+
+    @property
+    def overhead(self) -> float:
+        """The optimizer steps repeated for audits per step of training."""
+        return self.replayed_steps / max(self.trained_steps, 1)
+
+    def with_status(self, *statuses: str) -> list[str]:
+        """Return the names of the members that have one of these statuses."""
+        return [member.name for member in self.members if member.status in statuses]
+
+
 TraceRecord = (
     RunStarted
     | BlockFinalized

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
+from typing import Any, Protocol
 
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.tensors.compression.mask import MaskCodec
@@ -19,6 +21,21 @@ from torchbft.tensors.update import Update
 
 HISTORY_ROUNDS = 16
 """The number of earlier aggregates that a hook is given."""
+
+
+class TrainBatch(Protocol):
+    """Trains on one batch and returns its loss, as ``TaskStep`` does."""
+
+    def __call__(self, batch: Any, *, round: int, index: int, base: int) -> Tensor:
+        """Train on batch ``index`` of a round that began at step ``base``."""
+
+
+def hooked_step(
+    train: TrainBatch, hook: TrainerHook | None, model: nn.Module, optimizer: Optimizer
+) -> TrainBatch:
+    """Return a task's training step, or its replacement if the hook has a ``wrap_step`` method."""
+    wrap = getattr(hook, "wrap_step", None)
+    return train if wrap is None else wrap(train, model, optimizer)
 
 
 class HookRunner:

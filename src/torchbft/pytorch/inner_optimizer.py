@@ -334,13 +334,14 @@ class GradientWatch:
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not has_closure(args, kwargs):
-            self._read(optimizer)
+            self.read(optimizer)
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if has_closure(args, kwargs):
-            self._read(optimizer)
+            self.read(optimizer)
 
-    def _read(self, optimizer: Optimizer) -> None:
+    def read(self, optimizer: Optimizer) -> None:
+        """Capture the gradients that an optimizer's parameters hold now."""
         scale = getattr(optimizer, "grad_scale", None)  # set by a GradScaler on fused optimizers
         found_inf = getattr(optimizer, "found_inf", None)
         if found_inf is not None and float(found_inf) > 0:

@@ -38,6 +38,7 @@ def check_runnable(run: RunSpec) -> None:
     """
     check_readable(run)
     _check_settings(run)
+    check_auditable(run)
     _check_pins(run)
     _check_addresses(run)
     _check_pipeline(run)
@@ -81,6 +82,40 @@ def _check_settings(run: RunSpec) -> None:
         if value >= limit:
             what, hint = f"must be finite, got {value}", "choose a smaller value"
             raise ConfigError(what, code="setting-not-finite", where=key, hint=hint)
+
+
+def check_auditable(run: RunSpec) -> None:
+    """Raise ConfigError if a run has audits, but its training cannot be replayed."""
+    if run.audit is msgspec.UNSET:
+        return
+    if run.data.mode == "private":
+        raise ConfigError(
+            "training on private data cannot be replayed, because no auditor has the samples",
+            code="audit-needs-assigned-data",
+            where="[audit]",
+            hint="share one dataset, or run without audits",
+        )
+    if not (run.task.digest and run.task.start_root):
+        check_not_audited(run)
+    if not run.data.digest or (run.audit.exact and not run.audit.exact_version):
+        raise ConfigError(
+            "audits need it to be pinned, so that every member replays alike",
+            code="audit-not-pinned",
+            where="audit.exact_version" if run.data.digest else "data.digest",
+            hint=repin_command(run),
+        )
+
+
+def check_not_audited(run: RunSpec) -> None:
+    """Raise ConfigError if a run that a plain training loop takes part in has audits."""
+    if run.audit is not msgspec.UNSET:
+        raise ConfigError(
+            "a plain training loop cannot be replayed, so audits need a torchbft.Task",
+            code="audit-needs-task",
+            where="[audit]",
+            hint="pin a task with --task file.py:Class and train it with torchbft join or"
+            " torchbft.train, or run without audits",
+        )
 
 
 def _check_pins(run: RunSpec) -> None:
@@ -166,7 +201,7 @@ def start_checksum(run: RunSpec) -> str:
             where = "aggregation.rule"
             raise ConfigError(error.what, code=error.code, where=where, hint=error.hint) from None
     inputs = (run.seed, run.version, rule_state, run.task.digest, run.task.start_root)
-    return sha256("run/start", wire.encode(inputs)).hex()
+    return sha256("run/start", wire.encode((*inputs, "exact") if run.is_exact else inputs)).hex()
 
 
 def has_stale_start_root(run: RunSpec) -> bool:
@@ -178,7 +213,7 @@ def has_stale_start_root(run: RunSpec) -> bool:
 def stale_start_root_error(run: RunSpec) -> ConfigError:
     """Return the error for a start root that no member's initial model can have."""
     return ConfigError(
-        "is out of date: the seed, version, rule or task changed after it was computed",
+        "is out of date: the seed, version, rule, task or audit.exact has changed since",
         code="stale-start-root",
         where="task.start_root",
         hint=f"one member runs {repin_command(run)}, and the others sign the result",

@@ -46,6 +46,7 @@ from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
+from torchbft.pytorch.runnable import check_not_audited
 from torchbft.pytorch.sampling import RoundBatchSampler
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -84,6 +85,7 @@ class Swarm:
         replayable: The loop runs a ``Task``. Commit to a transcript of each round, and leave
             seeding to the task.
         residual_folder: Where the error-feedback residual is saved. Defaults to ``folder``.
+        local_round: Creates the object that turns a round's steps into an update.
 
     Attributes:
         run: The run's settings.
@@ -137,6 +139,7 @@ class Swarm:
         metrics: Metrics | None = None,
         replayable: bool = False,
         residual_folder: Path | None = None,
+        local_round: Callable[..., LocalRound] = LocalRound,
     ) -> None:
         self.run, self.peer, self.private = run, peer, private
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -150,6 +153,8 @@ class Swarm:
             if not callable(link):
                 on_failure.callback(link.leave)
             _check_data_mode(run, private)
+            if not replayable:
+                check_not_audited(run)
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
             check_model(self.model, optimizers, schedulers)
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
@@ -157,7 +162,7 @@ class Swarm:
             self._opener = _RoundOpener(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
-            self._work = LocalRound(
+            self._work = local_round(
                 self.model,
                 optimizers,
                 schedulers,

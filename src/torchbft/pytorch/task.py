@@ -12,6 +12,7 @@ import importlib.util
 import inspect
 import sys
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from importlib.abc import SourceLoader
 from pathlib import Path
 from types import ModuleType
@@ -20,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft import exact
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
@@ -135,7 +137,20 @@ def build_model(task: Task, run: RunSpec) -> nn.Module:
     """Build the task's model from the run's seed, leaving torch's generator unchanged."""
     with torch.random.fork_rng():
         torch.manual_seed(derive_seed(run, "model"))
-        return task.build_model()
+        with _arithmetic(run):
+            model = task.build_model()
+    if run.is_exact:
+        exact.convert(model)
+    return model
+
+
+def exact_version() -> str:
+    """Return what must be equal wherever exact arithmetic is to give the same bits."""
+    return f"{exact.VERSION}/torch-{torch.__version__.partition('+')[0]}"
+
+
+def _arithmetic(run: RunSpec) -> AbstractContextManager[object]:
+    return exact.arithmetic() if run.is_exact else nullcontext()
 
 
 def start_state(task: Task, run: RunSpec) -> AgreedState:
@@ -161,6 +176,8 @@ class TaskStep:
         self._task, self._model, self._optimizer = task, model, optimizer
         self._run, self._peer = run, peer
         self._rng = torch.Generator()
+        if run.is_exact:
+            exact.convert(model, optimizer)
 
     def __call__(self, batch: Batch, *, round: int, index: int, base: int) -> Tensor:
         """Train on batch ``index`` of a round that began at step ``base``; return its loss."""
@@ -170,11 +187,13 @@ class TaskStep:
             self._optimizer.zero_grad(set_to_none=True)
         seed = derive_seed(self._run, "batch", round, index, peer=self._peer)
         _seed_torch(seed)
-        loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
-        (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
+        with _arithmetic(self._run):
+            loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
+            (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
         if part == accumulate - 1:
             self._set_rate(base + step)
-            self._optimizer.step()
+            with _arithmetic(self._run):
+                self._optimizer.step()
         return loss.detach()
 
     def _set_rate(self, step: int) -> None:
@@ -213,10 +232,11 @@ def dry_run(task: Task, run: RunSpec) -> None:
     """
     with torch.random.fork_rng():
         model = build_model(task, run)
-        task.build_optimizer(model)
+        TaskStep(task, model, task.build_optimizer(model), run, "")
         first = range(min(run.training.batch_size, len(task.train_set)))
         batch = next(Feed(task.train_set, len(first)).batches(first))
-        loss = task.loss(model, batch, torch.Generator().manual_seed(0))
+        with _arithmetic(run):
+            loss = task.loss(model, batch, torch.Generator().manual_seed(0))
         if not isinstance(loss, Tensor) or loss.ndim or not loss.requires_grad:
             raise _return_type_error(task, "loss", "a scalar tensor with a gradient", loss)
         measured: object = evaluate(task, model)

@@ -8,9 +8,12 @@ from pathlib import Path
 import torch
 
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.pytorch.audit.member import join_audits
 from torchbft.pytorch.data import MapStyle
+from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
+from torchbft.pytorch.local_round import LocalRound
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
@@ -127,6 +130,8 @@ def train_with(
         torch.set_num_threads(threads)
         model = build_model(task, run)
         optimizer = task.build_optimizer(model)
+        step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)
+        audits = join_audits(task, run, link, peer, folder, train_set, adversary)
         failed.pop_all()
     private = run.data.mode == "private"
     with Swarm(
@@ -139,6 +144,7 @@ def train_with(
         hook=adversary,
         replayable=True,
         residual_folder=folder,
+        local_round=audits.local_round if audits else LocalRound,
     ) as swarm:
         if folder is not None:
             save_model_config(model, folder)
@@ -156,7 +162,7 @@ def train_with(
 
         swarm.on_round(measure)
         swarm.on_finish(measure)
-        step = TaskStep(task, model, optimizer, run, peer)
+        step = audits.recording(step) if audits else step
         for batch in swarm.batches(task.train_set if train_set is None else train_set):
             base, index = swarm.state.inner_step, swarm.batch_index
             swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))

@@ -3,7 +3,8 @@
 Every ``LEAF_STEPS`` inner steps, a leaf commits to the model and the inner optimizers. The last
 leaf commits to the final model, the residual before and after the round, and the payload, so a
 member cannot train honestly and then submit something else. The root of the leaves is the
-``trace_root`` in the member's commitment. No protocol verifies it yet.
+``trace_root`` in the member's commitment. A run with audits uses ``pytorch.audit`` instead, which
+commits to every step.
 
 Shape suffix: D parameter values.
 """

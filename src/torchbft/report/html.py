@@ -19,6 +19,7 @@ from torchbft._version import __version__
 from torchbft.primitives.faults import FaultModel
 from torchbft.report import formatting, summary
 from torchbft.report.accusations import ledger_accusations, unverified_reports
+from torchbft.report.audits import audit_view
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
@@ -69,6 +70,7 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         overhead=summary.consensus_overhead(view),
         stats=consensus_stats(view, verdict),
         compression=compression_stats(view),
+        audits=audit_view(view, verdict),
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,

@@ -24,6 +24,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.telemetry import (
     VOTED_OUT,
     Accused,
+    AuditSummary,
     BlockFinalized,
     Certified,
     Evaluated,
@@ -79,6 +80,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     connected: tuple[str, ...] = ()
     votes: tuple[VoteCount, ...] = ()
     quorum: int = 0
+    audits: AuditSummary | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -154,10 +154,11 @@ class PayloadStore:
     Args:
         folder: The directory, created if it is missing.
         budget: Bytes of contributions above which old rounds are pruned. None keeps all.
+        kept: Further past rounds that are never pruned.
     """
 
-    def __init__(self, folder: Path, budget: int | None = None) -> None:
-        self.folder, self.budget = folder, budget
+    def __init__(self, folder: Path, budget: int | None = None, kept: int = 0) -> None:
+        self.folder, self.budget, self._kept = folder, budget, kept
         self._round_bytes: Counter[int] = Counter()
         """Bytes in each round's directory, evicted payloads included. Guarded by ``_file_lock``."""
         self._needed_from = 0
@@ -369,7 +370,8 @@ class PayloadStore:
         if self.budget is None:
             return
         with self._file_lock:
-            before = self._needed_from = max(self._needed_from, current - ROUNDS_NEEDED + 1)
+            before = current - ROUNDS_NEEDED + 1
+            self._needed_from = max(self._needed_from, before - self._kept)
             self._evict(
                 lambda r, entry: entry.round < before and not self._is_contribution(r, entry)
             )

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from torchbft.primitives.telemetry import AuditSummary
+
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""
 
@@ -96,6 +98,36 @@ class LedgerFault:
 
 
 @dataclass(frozen=True, slots=True)
+class VerifiedAudit:
+    """One audit, according to the verified blocks.
+
+    Attributes:
+        auditor: The last auditor.
+        outcome: A value of ``AuditOutcome``, ``"open"`` or ``"unanswered"``.
+        disputed: What a panel replayed, such as ``"step 3"``. Empty if there was no panel.
+        failed_by: The panel members whose replay contradicted the member.
+        passed_by: Those whose replay did not.
+    """
+
+    round: int
+    member: str
+    auditor: str
+    outcome: str
+    disputed: str
+    failed_by: tuple[str, ...]
+    passed_by: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedAudits:
+    """A run's audits. ``voting_keys`` has every key of each convicted member, in hex."""
+
+    summary: AuditSummary
+    audits: tuple[VerifiedAudit, ...]
+    voting_keys: dict[str, tuple[str, ...]] = field(hash=False)
+
+
+@dataclass(frozen=True, slots=True)
 class CheckedModel:
     """A checkpoint file that passed verification.
 
@@ -124,7 +156,7 @@ class Verdict:
         checked: How many items of each kind passed, such as ``"blocks"`` or ``"signed roots"``.
         problems: The failed checks, at most ``MAX_PROBLEMS_PER_FILE`` for each file.
         rounds: The rounds, as derived from the ledger.
-        convicted: The members against which the ledger or the logs hold proof of double-signing.
+        convicted: The members against which the ledger or the logs hold proof of a fault.
         head: ``HEIGHT:HASH`` of the last CometBFT block, for ``torchbft join --head``. Empty with
             the embedded ledger.
         not_replayed: Rounds with a signed root whose aggregation was not repeated, because the
@@ -138,6 +170,7 @@ class Verdict:
             nothing about a model, because the ledger verifies without checkpoints.
         faults: The proven faults and the omissions in the verified blocks.
         finished: Whether the verified blocks reach the end of the run.
+        audits: The audits on the ledger, or None if the run has none.
     """
 
     checked: dict[str, int]
@@ -151,6 +184,7 @@ class Verdict:
     model: CheckedModel | None = None
     faults: tuple[LedgerFault, ...] = ()
     finished: bool = False
+    audits: VerifiedAudits | None = None
 
     @property
     def ok(self) -> bool:

@@ -34,6 +34,7 @@ from torchbft.protocols.pbft.state import GENESIS_DIGEST
 from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round.accusations import fault_reports
 from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.audit.events import AuditClosed, AuditorFlagged
 from torchbft.protocols.round.events import (
     Convicted,
     MemberOutcome,
@@ -59,6 +60,7 @@ from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.verify.audits import AuditLog
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -493,10 +495,12 @@ class LedgerReplay:
     faults: list[LedgerFault] = field(default_factory=list)
     unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
+    audits: AuditLog = field(init=False)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
         self.application = create_application(self.run)
+        self.audits = AuditLog(self.findings)
 
     def voting_keys(self, name: str) -> tuple[bytes, ...]:
         """Return every public voting key that a member has had up to the last replayed block."""
@@ -554,6 +558,11 @@ class LedgerReplay:
                 self._record_round(event, round_of(event.round), place)
             case RootSigned():
                 self._on_root_signed(event, place)
+            case AuditClosed() | AuditorFlagged():
+                self.audits.add(event)
+            case Convicted() if event.evidence.fault == Fault.FAILED_AUDIT:
+                self.findings.count("convictions")  # by f + 1 verdicts, which the replay tallied
+                self.convicted.add(event.peer)
             case Convicted():
                 self._check_conviction(event.evidence, place)
 

@@ -24,7 +24,8 @@ It cannot show:
 - That the root of a round that was not replayed follows from its payloads. Only the n − f
   signatures vouch for it. Deleting the entire directories of all holders puts a round into this
   category, but hides nothing more.
-- That a member's data or computation was honest; see ``docs/protocol/threat-model.md``.
+- That a member's data or computation was honest. In a run with audits it checks their draws and
+  verdicts, but repeats no training; see ``docs/protocol/threat-model.md``.
 """
 
 from __future__ import annotations
@@ -160,8 +161,9 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         run_id=run.run_id.hex(),
         pruned=tuple(findings.pruned),
         model=models.model,
-        faults=(*replay.faults, *unbanned),
+        faults=(*replay.faults, *replay.audits.faults(replay.application.state), *unbanned),
         finished=replay.application.state.phase == RoundPhase.FINISHED,
+        audits=replay.audits.result(replay.application.state),
     )
 
 

@@ -28,6 +28,10 @@ ADAPTIVE = {
     *("optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor", "focus"),
 }
 """Adaptive attacks, whose effect is only measured."""
+CHEATS = {
+    *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload", "stale_state"),
+    *("interpolated", "no_answer", "false_accuser", "lazy_auditor"),
+}
 
 
 def table(text: str) -> dict[str, list[str]]:
@@ -52,7 +56,7 @@ def row(attack: type[attacks.Attack]) -> list[str]:
         return "yes" if flag else "–"
 
     return [
-        "gradient" if attack.kind == "vector" else "protocol",
+        {"vector": "gradient", "agent": "protocol", "cheat": "cheat"}[attack.kind],
         knows.value,
         f"{attack.default_strength:g}",
         attack.leaves.value,
@@ -87,7 +91,7 @@ def test_the_example_on_the_page_runs() -> None:
 
 
 def test_the_registry_has_the_standard_and_the_adaptive_attacks() -> None:
-    assert set(attacks.known()) == STANDARD | ADAPTIVE
+    assert set(attacks.known()) == STANDARD | ADAPTIVE | CHEATS
     assert set(attacks.adaptive()) == ADAPTIVE
     assert tuple(attacks.known()) == attacks.names()
     assert {n for n, a in attacks.known().items() if a.bites} >= {

@@ -18,6 +18,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
 from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.audit.summary import audit_notice, summarize
 from torchbft.protocols.round.membership import vote_counts
 from torchbft.protocols.round.state import RoundPhase
 
@@ -110,6 +111,10 @@ class TelemetrySubscriber:
         for count in self._votes:
             if count not in before:
                 recorder.notice(str(count))
+        for text in filter(None, map(audit_notice, block.events)):
+            recorder.notice(text, logging.WARNING)
+        if (audits := summarize(state)) is not None:
+            recorder.status["audits"] = audits
         # The ledger can finish before this peer has computed or fetched the final state.
         phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase
         recorder.update_status(

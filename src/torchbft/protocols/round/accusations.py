@@ -36,10 +36,13 @@ def fault_reports(event: RoundDecided | RoundVoid) -> list[Effect]:
 
 
 def conviction_report(event: Convicted) -> ReportFault:
-    """Return the report for a member that signed two conflicting messages."""
+    """Return the report for a convicted member."""
     evidence = event.evidence
     fault, number = Fault(evidence.fault), Round(evidence.round)
-    return ReportFault(event.peer, number, fault, True, "signed twice", evidence)
+    reason = (
+        "a replay contradicts its transcript" if fault == Fault.FAILED_AUDIT else "signed twice"
+    )
+    return ReportFault(event.peer, number, fault, True, reason, evidence)
 
 
 class EvidenceReporter:

@@ -75,7 +75,7 @@ class RootSigned:
 
 @dataclass(frozen=True, slots=True)
 class Convicted:
-    """The ledger holds proof that a member signed twice. It has no role from the next round on."""
+    """The ledger holds proof of a member's fault. It has no role from the next round on."""
 
     peer: PeerId
     evidence: Evidence

@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from torchbft.protocols.round.audit import queries as audits
+from torchbft.protocols.round.audit import selection as audit_selection
+from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.draws import follow_secrets
 from torchbft.protocols.round.events import Event
 from torchbft.protocols.round.kinds import Step
@@ -31,7 +34,11 @@ class FeatureRules:
     is_busy: Callable[[LedgerState], bool] = lambda state: False
 
 
-RULES: Mapping[type[Feature], FeatureRules] = {}
+RULES: Mapping[type[Feature], FeatureRules] = {
+    AuditSettings: FeatureRules(
+        on_events=audit_selection.on_events, left_out=audits.suspended, is_busy=audits.is_busy
+    ),
+}
 """The rules of each feature by the type of its settings, in the order in which they run."""
 
 

@@ -19,6 +19,8 @@ from torchbft.primitives.ids import Round
 from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.audit import cases
+from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.events import Event, RootSigned
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.progress import stop_voters
@@ -296,6 +298,22 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_stop_error, verify=None, apply=None),
+    m.AuditVerdict: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.verdict_error), verify=None, apply=cases.apply_verdict),
+    m.AuditAnswer: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.answer_error), verify=None, apply=cases.apply_answer),
+    m.AuditOpening: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.opening_error), verify=None, apply=cases.apply_opening),
+    m.AuditTimeout: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(AuditSettings, cases.timeout_error), verify=None, apply=cases.apply_timeout),
 }
 # fmt: on
 

@@ -9,6 +9,7 @@ committed state and on what the peer has seen itself. Its roles are:
   fetch the payloads and attest.
 - ``StateFollower``: upon a decided round, aggregate it, or copy the state if this peer is behind.
 - ``RootCertifier``: upon the new state, vote for its root; upon a quorum, submit the certificate.
+- ``AuditRole``: in a run with audits, answer them, judge them, and vote on their timeouts.
 - ``StallDetector``: report whom a phase waits for, and halt if the run cannot continue.
 
 Every input updates the local facts and then runs all roles in a fixed order, so a restart needs no
@@ -34,6 +35,8 @@ from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import progress
 from torchbft.protocols.round.accusations import EvidenceReporter, conviction_report, fault_reports
 from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.audit.interface import AuditDone, OpeningChecked
+from torchbft.protocols.round.audit.role import AuditRole
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.contributor import Contributor
 from torchbft.protocols.round.kinds import kind_of
@@ -90,6 +93,7 @@ class RoundMachine:
         self._stalls = StallDetector(ctx, self._voter, self._roots)
         self._evidence = EvidenceReporter(ctx)
         self._proposals = MembershipProposals(ctx)
+        self._audits = AuditRole(ctx)
         self._phase: tuple[int, str] | None = None
         self._checked: LedgerState | None = None
         self._void_streak = 0
@@ -142,6 +146,8 @@ class RoundMachine:
                 return ctx.log.sign(m.VoidVote(*ctx.header(event.round), reason))
             case io.SetProposals():
                 self._proposals.replace(event.changes)
+            case AuditDone() | OpeningChecked():
+                self._audits.on_input(event)
             case io.KeyAdded():
                 self._keys.add(event.key)
         return []
@@ -220,6 +226,7 @@ class RoundMachine:
         yield self._voter.vote_timeout(state, now)
         yield self._contributor.offer_payload(state)
         yield self._voter.attest(state, now)
+        yield self._audits.step(state, now)
         yield self._stalls.check_votes(state, now)
         yield self._stalls.check_commitments(state, now)
         yield self._stalls.report_waiting(state, now)

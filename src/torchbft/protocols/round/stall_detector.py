@@ -85,7 +85,8 @@ class StallDetector:
 
     def report_waiting(self, state: LedgerState, now: float) -> list[Effect]:
         """Report whom the phase waits for, at doubling intervals."""
-        if state.phase == RoundPhase.FINISHED or self._ctx.wait_until(self._notice_at, now):
+        is_trained = state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED)
+        if (is_trained and not state.unsigned_round) or self._ctx.wait_until(self._notice_at, now):
             return []
         self._notice_gap = min(2 * self._notice_gap, MAX_NOTICE_GAP)
         self._notice_at = now + self._notice_gap

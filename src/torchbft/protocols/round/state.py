@@ -25,7 +25,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
-from torchbft.protocols.round.audit.records import AuditSettings
+from torchbft.protocols.round.audit.records import AuditSettings, AuditState
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 
@@ -385,6 +385,8 @@ class FeaturedGenesis(VersionedGenesis, frozen=True):
 def features_of(run: RunSpec) -> tuple[Feature, ...]:
     """Return the settings of the optional features that a run file enables."""
     found: list[Feature] = []
+    if (audit := AuditSettings.from_run(run)) is not None:
+        found.append(audit)
     return tuple(found)
 
 
@@ -506,7 +508,7 @@ class SecretHashes(Wire, frozen=True, tag="secrets"):
     hashes: tuple[tuple[Name, bytes], ...] = ()
 
 
-Extension = CountedRounds | StopVoters | SecretHashes
+Extension = CountedRounds | StopVoters | SecretHashes | AuditState
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 
 _E = TypeVar("_E", bound=Extension)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
+from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import HaltError, MisuseError
@@ -203,6 +204,8 @@ class RoundHarness(ClusterObserver):
         ({0: ('a', 'b', 'c', 'd')}, [])
     """
 
+    trace_root = TRACE_ROOT
+
     def __init__(
         self,
         run: RunSpec,
@@ -327,7 +330,7 @@ class RoundHarness(ClusterObserver):
     def application(self, name: PeerId) -> RoundApplication:
         """Return the ledger application of a running peer, honest or Byzantine."""
         machine = self.cluster.nodes[name].machine
-        if not isinstance(machine, PbftPeer | ByzantineWrapper | TwinPeers):
+        if not isinstance(machine, PbftPeer | ByzantineWrapper | TwinPeers | Agent):
             raise MisuseError(f"{name} is not running", code="peer-not-running")
         return machine.application
 
@@ -442,7 +445,7 @@ class RoundHarness(ClusterObserver):
         self.plane.put(peer, root, length)
         if peer in self._malformed:
             self._unreadable.add(root)
-        self.cluster.feed(peer, rounds.Trained(number, length, root, TRACE_ROOT))
+        self.cluster.feed(peer, rounds.Trained(number, length, root, self.trace_root))
 
     def _fetch(self, peer: PeerId, effect: rounds.FetchPayload) -> None:
         root, number = effect.payload_root, effect.round

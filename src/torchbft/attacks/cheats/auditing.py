@@ -1,0 +1,57 @@
+"""Attacks on the audits themselves. The attackers train honestly."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import ClassVar
+
+from torchbft.attacks.declaration import Kind
+from torchbft.attacks.protocol.agent import Agent
+from torchbft.primitives.effects import Effect
+from torchbft.protocols.round.audit.commitments import WITNESS_LOSSES, encode_witness
+from torchbft.protocols.round.audit.interface import AuditDone, AuditPlan, AuditResult, Duty
+
+
+class AuditAgent(Agent):
+    """An agent that does not do the work of some audit duties.
+
+    Attributes:
+        results: What it claims for each of those duties. None stands for saying nothing.
+    """
+
+    kind: ClassVar[Kind] = "cheat"
+    results: ClassVar[dict[Duty, AuditResult | None]]
+
+    def on_effect(self, effect: Effect, now: float) -> list[Effect]:
+        """Take those duties out of a plan, and hand their results to the machine."""
+        if not isinstance(effect, AuditPlan):
+            return [effect]
+        honest = tuple(task for task in effect.tasks if task.duty not in self.results)
+        for task in (task for task in effect.tasks if task not in honest):
+            done = self.machine.handle(AuditDone(task, self.results[task.duty]), now)
+            return self._filter(done, now)  # which includes a plan without that task
+        return [replace(effect, tasks=honest)]
+
+
+class NoAnswer(AuditAgent):
+    """Never answer an audit."""
+
+    name = "no_answer"
+    results: ClassVar = dict.fromkeys((Duty.ANSWER, Duty.OPEN_CARRY, Duty.OPEN_ALL))
+
+
+class FalseAccuser(AuditAgent):
+    """Accuse every audited member of a wrong first step, and vote against it on every panel."""
+
+    name = "false_accuser"
+    results: ClassVar = dict.fromkeys((Duty.REPLAY, Duty.LOCATE, Duty.JUDGE), AuditResult(True, 1))
+
+
+class LazyAuditor(AuditAgent):
+    """Pass every audited member without a replay, and guess its witness."""
+
+    name = "lazy_auditor"
+    results: ClassVar = dict.fromkeys(
+        (Duty.REPLAY, Duty.LOCATE, Duty.JUDGE),
+        AuditResult(witness=encode_witness([1.0] * WITNESS_LOSSES)),
+    )

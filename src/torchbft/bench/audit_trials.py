@@ -1,0 +1,151 @@
+"""Train and audit real rounds without a network, for calibration, benchmarks and tests.
+
+The member and its auditor share one directory, which stands in for the data plane. So rounds that
+one process trained can be audited by another with different CPU settings.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wire import Wire
+from torchbft.protocols.round.assignment import sample_indices
+from torchbft.protocols.round.audit.interface import AuditResult, AuditTask, Duty
+from torchbft.protocols.round.audit.records import AuditSettings, Claim
+from torchbft.protocols.round.audit.selection import LINKS_KEPT
+from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.replica import run_to_end
+from torchbft.pytorch.audit.trial import trial_subject
+from torchbft.pytorch.data import Feed
+from torchbft.pytorch.hooks import hooked_step
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.task import Task, TaskStep, build_model
+from torchbft.storage.audit_files import AuditFiles
+from torchbft.tensors import aggregation
+from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.pipeline import outer_optimizer_for
+
+
+class Presented(Wire, frozen=True):
+    """A claim with the payload roots of its two openings. The first is empty without a carry."""
+
+    claim: Claim
+    carry_opening: bytes
+    full_opening: bytes
+
+
+@dataclass(frozen=True)
+class TrialVerdict:
+    """How an audit went: whether it was disputed, and the step that a panel found wrong."""
+
+    is_disputed: bool
+    wrong_step: int | None = None
+
+
+class SoloMember:
+    """The first member of a run, as if every one of its updates were accepted on its own.
+
+    Args:
+        task: The task to train.
+        run: A run with audits.
+        folder: Receives the member's audit files, its payloads and the agreed states.
+        hook: A simulated attacker.
+
+    Attributes:
+        audits: The member's side of its audits.
+        work: Its round in progress.
+        state: The agreed state.
+    """
+
+    def __init__(
+        self, task: Task, run: RunSpec, folder: Path, hook: TrainerHook | None = None
+    ) -> None:
+        self._run, self._folder, self._hook = run, folder, hook
+        name, model = run.members[0].name, build_model(task, run)
+        optimizer = task.build_optimizer(model)
+        self.state = initial_state(model, run)
+        self.audits = MemberAudits(task, run, name, folder, hook=hook)
+        self.work = self.audits.local_round(
+            model, [optimizer], (), run, start=self.state, hook=hook
+        )
+        step = hooked_step(TaskStep(task, model, optimizer, run, name), hook, model, optimizer)
+        self._step = self.audits.recording(step)
+        self._feed = Feed(task.train_set, run.training.batch_size)
+        self.links: tuple[bytes, ...] = ()
+
+    def train(self, steps: int = 0) -> Claim:
+        """Train the next round, by default with all inner steps, and apply its update."""
+        run, state, work, number = self._run, self.state, self.work, self.state.round
+        claim = trial_subject(run, state, number, steps or run.training.inner_steps).claim
+        positions = [index for part in claim.assignment for index in sample_indices(part)]
+        AuditFiles(self._folder).path("states", state.root()).write_bytes(state.encode())
+        work.begin(RoundStart(number, positions, state, last_accepted=number - 1))
+        for index, batch in enumerate(self._feed.batches(positions)):
+            if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
+                batch = self._hook.batch(*batch)
+            self._step(batch, round=number, index=index, base=state.inner_step)
+            work.batch_done()
+        made = work.finish()
+        payload = bytes(made.payload)
+        (self._folder / payload_root(payload).hex()).write_bytes(payload)
+        inner_step = state.inner_step + run.training.inner_steps
+        self.state, _ = advance(
+            state,
+            [(PeerId(claim.member), work.codec.read(payload, state.layout))],
+            rule=aggregation.get("mean"),
+            f=0,
+            outer=outer_optimizer_for(run),
+            ledger=LedgerFields(number + 1, inner_step, 0, 0, bytes(32), bytes(32)),
+        )
+        work.settle(RoundOutcome(number, True, False, "", self.state))
+        roots = {"payload_root": payload_root(payload), "trace_root": made.trace_root}
+        claim = replace(claim, links=self.links, **roots)
+        self.links = (made.trace_root, *self.links)[:LINKS_KEPT]
+        return claim
+
+    def present(self, claim: Claim) -> Presented:
+        """Write both openings of one of the member's rounds."""
+        settings = AuditSettings.from_run(self._run)
+        assert settings is not None, "the run has audits"
+
+        def opened(duty: Duty) -> bytes:
+            task = AuditTask(0, duty, claim)
+            return run_to_end(self.audits.run_task(task, self._folder)).opening_root
+
+        carry = opened(Duty.OPEN_CARRY) if settings.carries else b""
+        return Presented(claim, carry, opened(Duty.OPEN_ALL))
+
+
+def audit(
+    auditor: MemberAudits, folder: Path, presented: Presented, opening_tx: bytes = b""
+) -> TrialVerdict:
+    """Take a claim through the stages of an audit, with one auditor in every role."""
+    claim = presented.claim
+
+    def do(duty: Duty, opening: bytes, step: int = 0) -> AuditResult:
+        task = AuditTask(0, duty, claim, opening, step, opening_tx)
+        return run_to_end(auditor.run_task(task, folder / claim.payload_root.hex()))
+
+    if not do(Duty.REPLAY, presented.carry_opening).is_failure:
+        return TrialVerdict(is_disputed=False)
+    named = do(Duty.LOCATE, presented.full_opening)
+    has_failed = named.is_failure and do(Duty.JUDGE, presented.full_opening, named.step).is_failure
+    return TrialVerdict(True, named.step if has_failed else None)
+
+
+def save_presented(folder: Path, rounds: list[Presented]) -> None:
+    """List a directory's rounds for another process."""
+    (folder / "rounds.json").write_bytes(msgspec.json.encode(rounds))
+
+
+def load_presented(folder: Path) -> list[Presented]:
+    """Return the rounds that ``save_presented`` listed."""
+    return msgspec.json.decode((folder / "rounds.json").read_bytes(), type=list[Presented])

@@ -1,0 +1,54 @@
+"""The audit options of ``init``, ``up`` and ``demo``, and the audits' part of their results."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import Audit
+from torchbft.report.audits import describe_audits
+from torchbft.verify.findings import Verdict
+
+AuditRate = Annotated[
+    float | None,
+    typer.Option(help="Audit this fraction of the updates by replaying them, such as 0.05."),
+]
+Exact = Annotated[
+    bool,
+    typer.Option(
+        "--exact", help="With --audit-rate: train in exact arithmetic, so that audits can convict."
+    ),
+]
+
+
+def audit_table(rate: float | None, exact: bool) -> Audit | msgspec.UnsetType:
+    """Return the run file's ``[audit]`` table. Raises ConfigError for invalid options."""
+    if rate is not None and not 0 <= rate <= 1:
+        what, hint = f"must be between 0 and 1, got {rate}", "0.05 audits 5 % of the updates"
+        raise ConfigError(what, code="invalid-audit-rate", where="--audit-rate", hint=hint)
+    if exact and not rate:
+        what, hint = "has no effect without audits", "add --audit-rate 0.05"
+        raise ConfigError(what, code="conflicting-options", where="--exact", hint=hint)
+    return Audit(rate=rate, exact=exact) if rate else msgspec.UNSET
+
+
+def audit_results(verdict: Verdict, directories: list[Path]) -> dict[str, Any]:
+    """Return the ``--json`` keys about audits. ``directories`` are those of the honest peers."""
+    if verdict.audits is None:
+        return {"suspended": [], "audit_overhead": 0.0}
+    summary = verdict.audits.summary
+    results: dict[str, Any] = {
+        "suspended": summary.with_status("suspended", "silent"),
+        "flagged_auditors": [member.name for member in summary.members if member.flagged],
+        "audit_overhead": summary.overhead,
+        "audits": summary,
+        "audit_result": describe_audits(summary),
+    }
+    if summary.exact:  # every honest panel member wrote the same file
+        copies = (path for folder in directories for path in folder.glob("evidence/*.evidence"))
+        results["evidence_files"] = sorted({path.name: str(path) for path in copies}.values())
+    return results

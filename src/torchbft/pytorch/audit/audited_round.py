@@ -1,0 +1,197 @@
+"""A round of local training that commits to every step. Members and auditors run the same class.
+
+Such a round depends only on the agreed state, the assignment, and the *carry*: the residual, the
+gradient average and any kept optimizer state that the member's last accepted update left behind.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.audit.commitments import encode_witness, witness_batches
+from torchbft.pytorch.audit import snapshots
+from torchbft.pytorch.audit.opening import Transcript
+from torchbft.pytorch.audit.snapshots import GRADIENT, OPTIMIZER, Snapshot
+from torchbft.pytorch.links.base import RoundStart
+from torchbft.pytorch.local_round import LocalRound, standard_tensor_defaults
+from torchbft.pytorch.optimizer_state import hookable
+from torchbft.pytorch.task import derive_seed
+from torchbft.tensors.compression import Residual
+from torchbft.tensors.layout import StateLayout
+
+_VECTORS = ("residual", "momentum")
+
+
+class AuditedRound(LocalRound):
+    """A ``LocalRound`` whose trace root commits to the state after each step, and to its carry.
+
+    Args:
+        model: The task's model.
+        optimizers: Its one optimizer.
+        run: The run's settings.
+        options: As for ``LocalRound``.
+
+    Attributes:
+        member: The member whose batches are seeded.
+        transcript: The transcript of the last finished round.
+        carry: What that round leaves behind if it is accepted. Valid until the next round begins.
+        keeps_gradient: Copy each step's gradient to ``gradient``.
+        substitute: A gradient that the optimizer gets instead of the computed one.
+        is_optimizing: Whether the last step has reached the optimizer.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], run: RunSpec, **options: Any
+    ) -> None:
+        (self.optimizer,) = optimizers
+        if (target := hookable(self.optimizer)) is None:
+            what = f"{type(self.optimizer).__name__} has no step hooks to read gradients with"
+            hint = "use a torch.optim.Optimizer"
+            raise ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
+        target.register_step_pre_hook(self._before_step)  # first, so that others see a substitute
+        super().__init__(
+            model, optimizers, (), run, **options | {"traced": False, "residual_folder": None}
+        )
+        self._run, self.member = run, ""
+        self._rates = [group["lr"] for group in self.optimizer.param_groups]
+        self._parameters: Snapshot = {}
+        self._buffers: list[str] = []
+        self._digests: list[bytes] = []
+        self._losses: list[Tensor] = []
+        self._gradient_digest = snapshots.digest({})
+        self.transcript: Transcript | None = None
+        self.carry: Snapshot = {}
+        self.gradient: Snapshot = {}
+        self.substitute: Snapshot | None = None
+        self.keeps_gradient = self.is_optimizing = False
+
+    @standard_tensor_defaults()
+    def begin_with(self, start: RoundStart, carry: Snapshot) -> None:
+        """Begin a round from a carry. Raises DecodeError if that does not fit the model."""
+        layout = start.state.layout
+        live = layout.tensors_of(self.model)
+        self._buffers = [s.name for s in layout.all_tensors if s.kind != "parameter"]
+        trained = (s.name for s in layout.all_tensors if s.kind == "parameter")
+        self._parameters = {
+            name: live[name]
+            for name in trained
+            if name in layout.slices or live[name].requires_grad
+        }
+        self._submitted, self._digests, self._losses, self.transcript = None, [], [], None
+        self._load_carry(carry, layout)
+        for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
+            group["lr"] = rate
+        self.optimizer.zero_grad(set_to_none=True)
+        LocalRound.begin(self, start)
+        self.seed_batch()
+
+    def _load_carry(self, carry: Snapshot, layout: StateLayout) -> None:
+        self._inner.reset()
+        names = {name.partition("/")[2] for name in carry if not name.startswith(OPTIMIZER)}
+        self._sent = layout.select(names & self._parameters.keys())
+        is_used = (not self.codec.lossless, self._training.contribution == "momentum")
+        vectors, used = [], 0
+        for kind, wanted in zip(_VECTORS, is_used, strict=True):
+            parts = [carry.get(f"{kind}/{spec.name}") for spec in self._sent.tensors]
+            sizes = [(torch.float32, (spec.size,)) for spec in self._sent.tensors]
+            found = [(part.dtype, part.shape) for part in parts if part is not None]
+            is_present = wanted and bool(found) and found == sizes
+            vectors.append(torch.cat([p for p in parts if p is not None]) if is_present else None)
+            used += len(parts) * is_present
+        if self._training.inner_state == "keep":
+            snapshots.load_optimizer_state(self.optimizer, self._parameters, carry)
+            used += len(snapshots.part(carry, OPTIMIZER))
+        if used != len(carry):
+            raise DecodeError("the carried state does not fit the run", code="opening-malformed")
+        self._residual = None if vectors[0] is None else Residual(vectors[0])
+        self._momentum_D = vectors[1]
+
+    def seed_batch(self) -> None:
+        """Seed torch's generator for reading the next batch, in case the dataset augments it."""
+        seed = derive_seed(self._run, "read", self._round, self.batches, peer=self.member)
+        torch.default_generator.manual_seed(seed)
+
+    def record(self, loss: Tensor) -> None:
+        """Note the loss of the batch in progress, for the witness."""
+        self._losses.append(loss)
+
+    def batch_done(self) -> None:
+        """Count a batch, and commit to the state if it ends an optimizer step."""
+        super().batch_done()
+        if self.batches % self._training.accumulate == 0:
+            state = snapshots.digest(self.snapshot())
+            self._digests.append(snapshots.join_digests(self._gradient_digest, state))
+        self.seed_batch()
+
+    @property
+    def last_digest(self) -> bytes:
+        """The ``step_digest`` of the last step."""
+        return self._digests[-1]
+
+    def snapshot(self) -> Snapshot:
+        """Return the live weights, buffers and optimizer state."""
+        found = {f"weight/{name}": tensor for name, tensor in self._parameters.items()}
+        if self._buffers:  # a module may replace its buffers
+            live = self._state.layout.tensors_of(self.model)
+            found |= {f"buffer/{name}": live[name] for name in self._buffers}
+        return found | snapshots.optimizer_state(self.optimizer, self._parameters)
+
+    @standard_tensor_defaults()
+    def jump(self, step: int, state: Snapshot) -> None:
+        """Continue from the state after a step. Raises DecodeError if it does not fit the model."""
+        self.optimizer.state.clear()
+        own = self.snapshot()
+        for name, tensor in own.items():
+            found = state.get(name)
+            if found is None or (found.dtype, found.shape) != (tensor.dtype, tensor.shape):
+                what = f"the state after step {step} does not have the model's {name[:80]!r}"
+                raise DecodeError(what, code="opening-malformed")
+            tensor.detach().copy_(found)
+        snapshots.load_optimizer_state(self.optimizer, self._parameters, state)
+        self.batches = step * self._training.accumulate
+        if self._gradients is not None:
+            self._gradients.clear()
+            self._set_gradient(state)
+            self._gradients.read(self.optimizer)
+
+    def _set_gradient(self, state: Snapshot) -> None:
+        for name, parameter in self._parameters.items():
+            found = state.get(GRADIENT + name)
+            fits = found is not None and (found.dtype, found.shape) == (
+                parameter.dtype,
+                parameter.shape,
+            )
+            parameter.grad = found.to(parameter.device, copy=True) if fits else None
+
+    def _before_step(self, *_: Any) -> None:
+        self.is_optimizing = True
+        gradient = {
+            GRADIENT + name: values.to_dense() if values.is_sparse else values
+            for name, parameter in self._parameters.items()
+            if (values := parameter.grad) is not None
+        }
+        self._gradient_digest = snapshots.digest(gradient)
+        self.gradient = snapshots.copied(gradient) if self.keeps_gradient else {}
+        if self.substitute is not None:
+            self._set_gradient(self.substitute)
+
+    def _trace_root(self, payload: bytes | memoryview, unsent_D: Tensor | None) -> bytes:
+        self.carry = {}
+        for kind, values_D in zip(_VECTORS, (unsent_D, self._momentum_D), strict=True):
+            if values_D is not None:
+                parts = self._sent.group("parameter")
+                self.carry |= {f"{kind}/{spec.name}": values_D[place] for spec, place in parts}
+        if self._training.inner_state == "keep":
+            self.carry |= snapshots.optimizer_state(self.optimizer, self._parameters)
+        losses = self._losses or [torch.tensor(math.nan)]
+        witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
+        self.transcript = Transcript(tuple(self._digests), witness, snapshots.digest(self.carry))
+        return self.transcript.root()

@@ -1,0 +1,150 @@
+"""The training state after a step as named tensors: capture, hash, restore and compare it.
+
+Names are ``weight/NAME``, ``buffer/NAME``, ``gradient/NAME`` and ``optimizer/KEY/NAME``, where NAME
+is the tensor's name in the model. The state that is carried between rounds has ``residual/NAME``,
+``momentum/NAME`` and the optimizer's entries.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import lru_cache
+
+import torch
+from blake3 import blake3
+from torch import Tensor
+from torch.optim import Optimizer
+
+from torchbft.primitives import wire
+from torchbft.primitives.digests import blake3_digest
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.tensors.state_root import tensor_view
+
+Snapshot = dict[str, Tensor]
+
+GRADIENT, OPTIMIZER = "gradient/", "optimizer/"
+
+ROUNDING_ULPS = 4
+"""Differences of this many units in the last place of a value are rounding, not computation."""
+
+_KEY = blake3_digest("audit/snapshot")
+_SCALARS = {"#int": (int, torch.int64), "#float": (float, torch.float64)}
+"""A Python number in an optimizer's state is stored as a tensor, with its type after the key."""
+
+
+def digest(snapshot: Mapping[str, Tensor]) -> bytes:
+    """Return the digest of the names, types, shapes and values of tensors on any device."""
+    hasher = blake3(key=_KEY)
+    for name in sorted(snapshot):
+        tensor = snapshot[name]
+        hasher.update(_header(name, tensor.dtype, tensor.shape))
+        hasher.update(tensor_view(tensor if tensor.is_cpu else tensor.cpu()))
+    return hasher.digest()
+
+
+@lru_cache(maxsize=1 << 14)
+def _header(name: str, dtype: torch.dtype, shape: torch.Size) -> bytes:
+    return wire.encode((name, str(dtype), tuple(shape)))
+
+
+def step_digest(snapshot: Snapshot) -> bytes:
+    """Return the digest that a transcript holds for a step."""
+    gradient = part(snapshot, GRADIENT)
+    rest = {name: tensor for name, tensor in snapshot.items() if name not in gradient}
+    return join_digests(digest(gradient), digest(rest))
+
+
+def join_digests(gradient: bytes, state: bytes) -> bytes:
+    """Return ``step_digest`` from its halves. The gradient is hashed before the optimizer runs."""
+    return blake3(gradient + state, key=_KEY).digest()
+
+
+def part(snapshot: Snapshot, prefix: str) -> Snapshot:
+    """Return the tensors whose names start with ``prefix``."""
+    return {name: tensor for name, tensor in snapshot.items() if name.startswith(prefix)}
+
+
+def copied(snapshot: Snapshot) -> Snapshot:
+    """Return a copy on the CPU that later steps do not change."""
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in snapshot.items()}
+
+
+def optimizer_state(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> Snapshot:
+    """Return an optimizer's state without copying it.
+
+    Raises:
+        ConfigError: It holds something other than tensors and numbers.
+    """
+    found: Snapshot = {}
+    for name, parameter in parameters.items() if optimizer.state else ():
+        for key, value in optimizer.state.get(parameter, {}).items():
+            if isinstance(value, Tensor):
+                found[f"{OPTIMIZER}{key}/{name}"] = value.to_dense() if value.is_sparse else value
+            elif (suffix := f"#{type(value).__name__}") in _SCALARS:
+                number = torch.tensor(value, dtype=_SCALARS[suffix][1], device="cpu")
+                found[f"{OPTIMIZER}{key}{suffix}/{name}"] = number
+            elif value is not None:
+                raise ConfigError(
+                    f"{type(optimizer).__name__} keeps a {type(value).__name__} as its state"
+                    f" {key!r}, but an audit can open only tensors and numbers",
+                    where="[audit]",
+                    hint="use another optimizer, such as SGD or AdamW, or remove [audit]",
+                    code="not-replayable",
+                )
+    return found
+
+
+def load_optimizer_state(
+    optimizer: Optimizer, parameters: Mapping[str, Tensor], snapshot: Snapshot
+) -> None:
+    """Copy a snapshot's optimizer entries into the optimizer.
+
+    Raises:
+        DecodeError: An entry belongs to no parameter.
+    """
+    on_device = any(g.get("fused") or g.get("capturable") for g in optimizer.param_groups)
+    for entry, tensor in part(snapshot, OPTIMIZER).items():
+        key, _, name = entry.removeprefix(OPTIMIZER).partition("/")
+        key, mark, kind = key.partition("#")
+        if name not in parameters or (mark and (mark + kind not in _SCALARS or tensor.dim())):
+            raise DecodeError(f"{entry[:80]!r} is no optimizer state", code="opening-malformed")
+        device = "cpu" if key == "step" and not on_device else parameters[name].device
+        value = tensor.item() if mark else tensor.to(device, copy=True)
+        optimizer.state[parameters[name]][key] = value
+
+
+def has_nan(snapshot: Snapshot) -> bool:
+    """Return whether any value is NaN."""
+    return any(tensor.is_floating_point() and tensor.isnan().any() for tensor in snapshot.values())
+
+
+def distance(claimed: Snapshot, own: Snapshot, before: Snapshot) -> float:
+    """Return how far a claimed state is from a replayed one, relative to the replay's own change.
+
+    Weights, buffers, gradients and each key of the optimizer are measured separately, by Euclidean
+    norm, and the largest ratio counts. Other names, types or shapes are infinitely far.
+
+    Args:
+        claimed: The member's state.
+        own: The replayed state.
+        before: The state that both started from. A missing tensor counts as zero.
+    """
+    if claimed.keys() != own.keys():
+        return math.inf
+    errors, changes = defaultdict[str, float](float), defaultdict[str, float](float)
+    for name, ours in own.items():
+        theirs, old = claimed[name], before.get(name)
+        if (theirs.dtype, theirs.shape) != (ours.dtype, ours.shape):
+            return math.inf
+        group = name.rpartition("/")[0] if name.startswith(OPTIMIZER) else name.partition("/")[0]
+        values = ours.double()
+        change = values if old is None or old.shape != ours.shape else values - old.double()
+        changes[group] += float(change.nan_to_num(0, 0, 0).square().sum())
+        if not torch.equal(theirs, ours):
+            ulp = torch.finfo(ours.dtype).eps if ours.is_floating_point() else 0.0
+            excess = (theirs.double() - values).abs() - ROUNDING_ULPS * ulp * values.abs()
+            errors[group] += float(excess.where(theirs != ours, 0).clamp(min=0).square().sum())
+    ratios = [e / changes[g] if changes[g] else math.inf for g, e in errors.items() if e != 0]
+    return math.inf if any(map(math.isnan, ratios)) else math.sqrt(max(ratios, default=0.0))

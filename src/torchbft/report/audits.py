@@ -1,0 +1,66 @@
+"""The audits of a run, from the verified ledger or else from the nodes' unsigned status files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import msgspec
+
+from torchbft.primitives.telemetry import AuditSummary
+from torchbft.report.run_view import LEDGER, UNSIGNED, RunView
+from torchbft.verify.findings import Verdict, VerifiedAudit
+
+
+@dataclass(frozen=True, slots=True)
+class AuditView:
+    """What a report shows of the audits.
+
+    Attributes:
+        note: Why there is no summary, or else empty.
+        overhead: Optimizer steps repeated for audits per step of training.
+        audits: Every audit. Empty without a verified ledger.
+        source: ``LEDGER`` or ``UNSIGNED``.
+    """
+
+    note: str = ""
+    summary: AuditSummary | None = None
+    overhead: float | None = None
+    audits: tuple[VerifiedAudit, ...] = ()
+    source: str = UNSIGNED
+
+
+def audit_view(view: RunView, verdict: Verdict | None = None) -> AuditView:
+    """Return the audits of a run. Without a verdict, take the median node's status."""
+    if verdict is not None and verdict.audits is not None:
+        summary = verdict.audits.summary
+        return AuditView("", summary, summary.overhead, verdict.audits.audits, LEDGER)
+    statuses = (peer.status for peer in view.peers.values() if peer.status)
+    found = sorted((s.audits for s in statuses if s.audits), key=lambda one: one.replayed_steps)
+    if found and (view.spec is None or view.spec.audit is not msgspec.UNSET):
+        summary = found[len(found) // 2]
+        return AuditView("", summary, summary.overhead)
+    return AuditView(_why_none(view))
+
+
+def _why_none(view: RunView) -> str:
+    run, unchecked = view.spec, "Nothing checked that the members really trained"
+    if run is None or run.audit is not msgspec.UNSET:
+        return "No audit has been recorded."
+    if run.data.mode == "private":
+        return f"{unchecked}: training on private data cannot be replayed."
+    if not run.task.digest:
+        return f"{unchecked}: a plain training loop cannot be replayed. Audits need a Task."
+    return f"{unchecked}: audits are off. Create a run with --audit-rate to switch them on."
+
+
+def describe_audits(summary: AuditSummary) -> str:
+    """Return the number, the cost and the consequences of a run's audits as one line."""
+    parts = [f"{summary.audits} at a cost of {summary.overhead:.1%} more steps"]
+    names = {
+        "convicted": summary.with_status("convicted"),
+        "suspended": summary.with_status("suspended"),
+        "suspended until they answer": summary.with_status("silent"),
+        "contradicted as auditors": [member.name for member in summary.members if member.flagged],
+    }
+    parts += [f"{label}: {', '.join(found)}" for label, found in names.items() if found]
+    return "; ".join(parts if parts[1:] else [*parts, "no member failed"])

@@ -1,0 +1,288 @@
+"""Real rounds through every stage of an audit: honest ones, cheats, and malformed openings."""
+
+import io
+import math
+import random
+
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import nn
+
+import torchbft
+from audit_tasks import Normed, Plain, tiny_run
+from checks import raises
+from torchbft import attacks
+from torchbft.attacks.adversary import Adversary
+from torchbft.bench.audit_trials import SoloMember, audit
+from torchbft.primitives import wire
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
+from torchbft.protocols.round.audit.interface import AuditTask, Duty
+from torchbft.pytorch.audit import snapshots
+from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
+from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.opening import OpeningHeader, read_opening
+from torchbft.pytorch.audit.replica import Replica, run_to_end
+from torchbft.pytorch.audit.trial import check_replayable, train_trial, trial_subject
+from torchbft.pytorch.solo import SoloNode
+
+CHEATS = (
+    *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload"),
+    *("stale_state", "interpolated", "label_flip", "backdoor", "gaussian"),
+)
+EXACT = {"exact": True}
+
+
+def hook_of(name):
+    kind = attacks.get(name)
+    return kind() if kind.kind == "cheat" else Adversary(kind(), n=4, f=1, seed=b"seed")
+
+
+def do(auditor, duty, presented, step=0):
+    task = AuditTask(0, duty, presented.claim, presented.full_opening, step)
+    return run_to_end(auditor.run_task(task, None))
+
+
+@pytest.mark.parametrize(
+    ("task", "settings"),
+    [
+        (Plain, {"accumulate": 2}),
+        (Normed, {"codec": "int8", "inner_state": "keep"}),
+        (Plain, {"codec": "mask"}),
+        (Normed, {"codec": "sparseloco"}),
+        (Plain, {"contribution": "momentum", "inner_steps": 1}),
+        (Plain, {"contribution": "gradient", "inner_steps": 1, "audit": EXACT}),
+        (Plain, {"codec": "mask", "inner_state": "keep", "audit": EXACT}),
+    ],
+)
+def test_an_honest_member_passes_every_stage(task, settings, tmp_path):
+    run = tiny_run(**settings)
+    member = SoloMember(task(), run, tmp_path)
+    auditor = MemberAudits(task(), run, "auditor", tmp_path)
+    check_replayable(auditor.replica, run)
+    first, short = member.train(), member.train(steps=1)
+    for presented in map(member.present, (member.train(), short, first)):
+        assert not audit(auditor, tmp_path, presented).is_disputed
+    presented = member.present(member.train())
+    assert not do(auditor, Duty.LOCATE, presented).is_failure
+    for step in range(presented.claim.steps + 2):
+        assert not do(auditor, Duty.JUDGE, presented, step).is_failure
+
+
+@pytest.mark.parametrize("name", CHEATS)
+def test_a_cheat_fails_in_the_tolerance_tier(name, tmp_path):
+    run = tiny_run()
+    member = SoloMember(Plain(), run, tmp_path, hook_of(name))
+    member.train()
+    presented = member.present(member.train())
+    step = audit(MemberAudits(Plain(), run, "auditor", tmp_path), tmp_path, presented).wrong_step
+    assert step in ((4,) if name in ("foreign_payload", "gaussian") else (1, 2, 3))
+
+
+@pytest.mark.parametrize(
+    ("name", "step"), [("low_precision", 1), ("interpolated", 2), ("foreign_payload", 4)]
+)
+def test_the_exact_tier_names_the_first_wrong_step(name, step, tmp_path):
+    run = tiny_run(audit=EXACT)
+    member = SoloMember(Plain(), run, tmp_path, hook_of(name))
+    presented = member.present(member.train())
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    assert audit(auditor, tmp_path, presented).wrong_step == step
+
+
+class Drifting(Normed):
+    """Stands for other hardware: its activations have other rounding errors."""
+
+    def loss(self, model, batch, rng):
+        return super().loss(model, (batch[0] * (1 + 2**-23), batch[1]), rng)
+
+
+def test_drift_escalates_and_does_not_fail(tmp_path):
+    """AdamW turns the noise in a structurally zero gradient into steps of full size."""
+    run = tiny_run()
+    member = SoloMember(Drifting(), run, tmp_path)
+    auditor = MemberAudits(Normed(), run, "auditor", tmp_path)
+    verdict = audit(auditor, tmp_path, member.present(member.train()))
+    assert (verdict.is_disputed, verdict.wrong_step) == (True, None)
+
+
+def test_a_flipped_relu_does_not_fail_but_would_without_probing():
+    class OnTheKink(Plain):
+        offset = 0.0
+
+        def build_model(self):
+            model = nn.Sequential(nn.Linear(6, 3), nn.ReLU())
+            model[0].weight.data[0], model[0].bias.data[0] = 0.0, -0.5
+            model[0].weight.data[0, 0] = 0.5
+            return model
+
+        def loss(self, model, batch, rng):
+            x = batch[0].clone()
+            x[0, 0] = 1 + self.offset
+            return super().loss(model, (x, batch[1]), rng)
+
+    run, drifting = tiny_run(inner_steps=1), OnTheKink()
+    drifting.offset = 2**-23
+    member, auditor = Replica(drifting, run), Replica(OnTheKink(), run)
+    trial = train_trial(member, trial_subject(run, member.initial, 0, 1))
+    assert run_to_end(auditor.step_error(trial.subject, trial.read(), 1, math.inf)) > 0.01
+    assert run_to_end(auditor.worst_step(trial.subject, trial.read(), 2e-4)) is None
+
+
+def forge_carry(member, claim, change, *, commit):
+    """Replace what a round left behind. With ``commit``, the ledger holds the forged root."""
+    record, carry = member.work.own.load(claim.trace_root)
+    forged = change(snapshots.copied(carry))
+    transcript = replace(record.transcript, carry_root=snapshots.digest(forged))
+    member.work.own.save(claim.round, replace(record, transcript=transcript), forged)
+    if commit:
+        member.links = (transcript.root(), *member.links[1:])
+    return replace(claim, trace_root=transcript.root())
+
+
+@pytest.mark.parametrize("settings", [{"codec": "int8"}, {"inner_state": "keep"}])
+@pytest.mark.parametrize("commit", [False, True])
+def test_a_carry_that_was_forged_in_an_unaudited_round(settings, commit, tmp_path):
+    """A swap breaks the chain to the next round. A committed forgery is that round's cheat."""
+    run = tiny_run(**settings)
+    member = SoloMember(Plain(), run, tmp_path)
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    forged = forge_carry(
+        member, member.train(), lambda c: {k: v + 1 for k, v in c.items()}, commit=commit
+    )
+    later = audit(auditor, tmp_path, member.present(member.train()))
+    assert later.wrong_step == (None if commit else 0)
+    if commit:
+        assert audit(auditor, tmp_path, member.present(forged)).wrong_step == 4
+
+
+def test_a_carry_that_crashes_the_optimizer_fails_the_audit(tmp_path):
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(Plain(), run, tmp_path)
+    first, second = member.train(), member.train()
+    forged = forge_carry(member, first, lambda c: dict.fromkeys(c, torch.ones(5)), commit=True)
+    record, carry = member.work.own.load(second.trace_root)
+    member.work.own.save(1, replace(record, previous=forged.trace_root), carry)
+    claim = replace(second, links=(forged.trace_root,))
+    root = run_to_end(member.audits.run_task(AuditTask(0, Duty.OPEN_CARRY, claim), None))
+    task = AuditTask(0, Duty.REPLAY, claim, root.opening_root)
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    assert run_to_end(auditor.run_task(task, None)).is_failure
+
+
+def test_a_restarted_member_answers_and_continues_its_chain(tmp_path):
+    run = tiny_run("mask", inner_state="keep")
+    before = SoloMember(Plain(), run, tmp_path)
+    before.train()
+    old = before.train()
+    after = SoloMember(Plain(), run, tmp_path)
+    after.state, after.links = before.state, before.links
+    new = after.train()
+    assert new == before.train()
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    assert not any(audit(auditor, tmp_path, after.present(c)).is_disputed for c in (old, new))
+
+
+def test_damage_on_the_auditors_own_disk_is_not_blamed_on_the_member(tmp_path):
+    run = tiny_run()
+    member = SoloMember(Plain(), run, tmp_path)
+    presented = member.present(member.train())
+    (tmp_path / "audits" / "openings" / presented.full_opening.hex()).write_bytes(b"damaged")
+    with raises(StorageError, "corrupt-file"):
+        do(MemberAudits(Plain(), run, "auditor", tmp_path), Duty.JUDGE, presented, 1)
+
+
+@pytest.fixture(scope="module")
+def trial():
+    run = tiny_run()
+    replica = Replica(Plain(), run)
+    return train_trial(replica, trial_subject(run, replica.initial, 0, 3))
+
+
+def bundle(sections):
+    file = io.BytesIO()
+    writer = BundleWriter(file)
+    for section in sections:
+        writer.add_snapshot(section) if isinstance(section, dict) else writer.add([section])
+    writer.close()
+    return file.getbuffer()
+
+
+def changed(section, value):
+    return {name: torch.full_like(t, value) for name, t in read_snapshot(section).items()}
+
+
+def other_witness(section):
+    header = wire.decode(section, OpeningHeader)
+    return wire.encode(replace(header, transcript=replace(header.transcript, witness=b"")))
+
+
+@pytest.mark.parametrize(
+    ("code", "change"),
+    [
+        ("opening-malformed", lambda s: [*s[:-1], b"junk"]),
+        ("opening-malformed", lambda s: [s[0], s[1][:-4], *s[2:]]),
+        ("opening-wrong-length", lambda s: s[1:]),
+        ("opening-wrong-length", lambda s: s[-1:]),
+        ("opening-not-finite", lambda s: [s[0], changed(s[1], math.nan), *s[2:]]),
+        ("opening-not-committed", lambda s: [s[0], changed(s[1], 1.0), *s[2:]]),
+        ("opening-not-committed", lambda s: [*s[:-1], other_witness(s[-1])]),
+        ("opening-not-chained", lambda s: [{"residual/x": torch.ones(1)}, *s[1:]]),
+        ("opening-oversized", lambda s: [bytes(1 << 20), *s[1:]]),
+    ],
+)
+def test_a_bad_opening_gives_one_error(trial, code, change):
+    claim, layout = trial.subject.claim, trial.subject.state.layout
+    data = bundle(change(read_sections(trial.opening)))
+    with raises(DecodeError, code):
+        read_opening(data, claim, layout, is_full=True, is_exact=False)
+
+
+def test_no_changed_byte_gives_another_state_or_another_exception(trial):
+    claim, layout = trial.subject.claim, trial.subject.state.layout
+    draws, original = random.Random(0), trial.read()
+    for _ in range(150):
+        data = bytearray(trial.opening)
+        data[draws.randrange(len(data))] ^= 1 << draws.randrange(8)
+        try:
+            found = read_opening(memoryview(data), claim, layout, is_full=True, is_exact=False)
+        except DecodeError:
+            continue
+        assert found.transcript == original.transcript
+    assert payload_root(trial.payload) == claim.payload_root
+
+
+def test_the_distance_matches_a_float64_oracle():
+    before, own, claimed = torch.randn(3, 50, generator=torch.Generator().manual_seed(0))
+    found = snapshots.distance({"weight/w": claimed}, {"weight/w": own}, {"weight/w": before})
+    oracle = (claimed.double() - own).norm() / (own.double() - before).norm()
+    assert found == pytest.approx(float(oracle), rel=1e-5)
+
+
+class Unseeded(Plain):
+    def loss(self, model, batch, rng):
+        return super().loss(model, batch, rng) * (1 + random.random())
+
+
+class HiddenState(Plain):
+    def build_optimizer(self, model):
+        class Counting(torch.optim.SGD):
+            def step(self, closure=None):
+                for group in self.param_groups:
+                    group["weight_decay"] += 0.5
+                return super().step(closure)
+
+        return Counting(model.parameters(), lr=0.1)
+
+
+@pytest.mark.parametrize("task", [Unseeded, HiddenState])
+def test_a_task_that_would_fail_its_own_audit_is_rejected_before_it_joins(task):
+    with raises(ConfigError, "not-replayable"):
+        check_replayable(Replica(task(), tiny_run()), tiny_run())
+
+
+def test_a_plain_loop_cannot_join_an_audited_run():
+    run, model = tiny_run(), nn.Linear(2, 2)
+    with raises(ConfigError, "audit-needs-task"):
+        torchbft.join(run, model, torch.optim.SGD(model.parameters()), link=SoloNode(run))
