@@ -25,6 +25,7 @@ nav:
       - guides/finetuning.md
       - guides/choosing-a-rule.md
       - guides/compression.md
+      - guides/audits.md
       - guides/ddp-backend.md
       - guides/inference.md
       - guides/membership.md
@@ -48,6 +49,7 @@ nav:
       - protocol/threat-model.md
       - protocol/round.md
       - protocol/compression.md
+      - protocol/audits.md
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md

@@ -56,7 +56,9 @@ def evidence(run, tmp_path_factory):
     return evidence_against(run, tmp_path_factory.mktemp("evidence"), Interpolated())
 
 
-@pytest.mark.parametrize(("cheat", "step"), [(LowPrecision, 1), (Interpolated, 2), (ForeignPayload, 4)])
+@pytest.mark.parametrize(
+    ("cheat", "step"), [(LowPrecision, 1), (Interpolated, 2), (ForeignPayload, 4)]
+)
 def test_evidence_proves_the_wrong_step(torchbft, run, tmp_path, cheat, step):
     path = evidence_against(run, tmp_path, cheat())
     ran = torchbft("verify-evidence", str(path), "--task", TASK, "--json")
@@ -120,7 +122,10 @@ def test_evidence_runs_no_code_that_the_user_did_not_name(torchbft, evidence, tm
         (("--audit-rate", "5", "--task", TASK), "invalid-audit-rate"),
         (("--audit-rate", "nan", "--task", TASK), "invalid-audit-rate"),
         (("--exact", "--task", TASK), "conflicting-options"),
-        (("--audit-rate", "1", "--exact", "--task", TASK.replace("Plain", "Normed")), "inexact-layer"),
+        (
+            ("--audit-rate", "1", "--exact", "--task", TASK.replace("Plain", "Normed")),
+            "inexact-layer",
+        ),
     ],
 )
 def test_init_rejects_what_cannot_be_audited(torchbft, tmp_path, options, code):
@@ -130,7 +135,9 @@ def test_init_rejects_what_cannot_be_audited(torchbft, tmp_path, options, code):
 
 def test_init_writes_the_audit_table(torchbft, tmp_path):
     path = tmp_path / "run.toml"
-    ran = torchbft("init", str(path), "--name", "a", "--task", TASK, "--audit-rate", "0.05", "--exact")
+    ran = torchbft(
+        "init", str(path), "--name", "a", "--task", TASK, "--audit-rate", "0.05", "--exact"
+    )
     assert ran.code == 0, ran.err
     run = load_run(path)
     assert (run.audit.rate, run.is_exact, bool(run.audit.exact_version)) == (0.05, True, True)

@@ -164,12 +164,10 @@ class AuditedRound(LocalRound):
 
     def _set_gradient(self, state: Snapshot) -> None:
         for name, parameter in self._parameters.items():
-            found = state.get(GRADIENT + name)
-            fits = found is not None and (found.dtype, found.shape) == (
-                parameter.dtype,
-                parameter.shape,
-            )
-            parameter.grad = found.to(parameter.device, copy=True) if fits else None
+            found, parameter.grad = state.get(GRADIENT + name), None
+            if found is not None and found.dtype == parameter.dtype:
+                fits = found.shape == parameter.shape
+                parameter.grad = found.to(parameter.device, copy=True) if fits else None
 
     def _before_step(self, *_: Any) -> None:
         self.is_optimizing = True

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.primitives import wire
-from torchbft.primitives.digests import blake3_digest, payload_root
+from torchbft.primitives.digests import Buffer, blake3_digest, payload_root
 from torchbft.primitives.errors import DecodeError, StorageError, TorchbftError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, RunSpec, dump_run, parse_run
@@ -72,7 +72,7 @@ def write_evidence(
     entries = {name: tensor_file.TensorEntry.of(values) for name, values in (before or {}).items()}
     header = EvidenceHeader(dump_run(run), task.claim, task.opening_tx, step)
     state = b"".join(tensor_file.encode(entries, {}))
-    sections = [opening, start.encode(), state, wire.encode(header)]
+    sections: list[Buffer] = [opening, start.encode(), state, wire.encode(header)]
 
     def fill(temporary: Path) -> None:
         with temporary.open("wb") as file:
