@@ -30,7 +30,7 @@ from torchbft.primitives.platforms import check_platform
 
 COMMANDS = (
     *("demo", "init", "request", "admit", "doctor", "up", "join", "status", "leave", "members"),
-    *("void", "report", "verify", "verify_evidence", "export", "sim", "bench", "calibrate"),
+    *("void", "report", "verify", "verify-evidence", "export", "sim", "bench", "calibrate"),
     "serve",
 )
 """In the order in which a new user needs them, which is also the order in ``--help``."""
@@ -69,9 +69,12 @@ def build() -> typer.Typer:
     ) -> None:
         pass
 
-    functions = {n: getattr(importlib.import_module(f"torchbft.cli.{n}"), n) for n in COMMANDS}
+    modules = {name: name.replace("-", "_") for name in COMMANDS}
+    functions = {
+        n: getattr(importlib.import_module(f"torchbft.cli.{m}"), m) for n, m in modules.items()
+    }
     for name, function in functions.items():
-        app.command(name.replace("_", "-"))(function)
+        app.command(name)(function)
     for alias, name in ALIASES.items():
         app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
     return app

@@ -32,7 +32,7 @@ def verify_evidence(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Decide whether an evidence file proves that a member did not do its training.
+    """Decide offline whether an audit's evidence proves a fault.
 
     Checks the member's own signature and every hash, then replays the one accused step in exact
     arithmetic. It trusts no auditor, and runs no code but a built-in task or the one in --task,

@@ -103,7 +103,8 @@ def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, nam
     assert shown.code == 0
     assert "Example: torchbft " + name in " ".join(shown.out.split())
     assert "--json" in shown.out
-    function = getattr(importlib.import_module(f"torchbft.cli.{name}"), name)
+    module = name.replace("-", "_")
+    function = getattr(importlib.import_module(f"torchbft.cli.{module}"), module)
     first = (inspect.getdoc(function) or "").splitlines()[0]
     assert first.endswith(".")
     assert len(first) <= 66, "must fit the list of commands without being cut off"
