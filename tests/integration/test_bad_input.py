@@ -165,7 +165,7 @@ def test_a_corrupt_log_is_reported_and_not_truncated(
     intact = path.read_bytes()
     at = 120
     path.write_bytes(intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :])
-    stderr = rejected("node-start-failed", exit_code=4)
+    stderr = rejected("corrupt-log", exit_code=4)
     assert f"{path}: " in stderr
     assert "at byte " in stderr
     assert path.stat().st_size == len(intact)

@@ -14,7 +14,6 @@ from torchbft.cli.member_files import find_member, read_untrusted, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
 from torchbft.cli.pinning import draft_error, refresh_pin
-from torchbft.cli.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
@@ -22,6 +21,7 @@ from torchbft.cli.run_summary import (
     record_signed,
     signed_settings,
 )
+from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
@@ -88,7 +88,7 @@ def admit(
     for where, request in requests:
         request.check(run, where)
         run = with_member(run, request.member, where)
-    _check_own_entry(run, me, keys)
+    check_own_entry(run, me, keys)
     previous = last_signed(directory, me, original)
     is_vouched = bool(original.countersigned_by())
     run = refresh_pin(run, task, previous, force=repin, is_vouched=is_vouched)
@@ -98,13 +98,14 @@ def admit(
     print_status(format_run(run, previous))
     if unfinished is None:
         run = run.signed(me, keys.identity)
-    write_atomic(run_file, _edited_text(text, run, str(run_file)))
+    write_atomic(run_file, edited_text(text, run, str(run_file)))
     if unfinished is None:
         record_signed(directory, run)
     _print_outcome(run, previous, unfinished, as_json=as_json)
 
 
-def _check_own_entry(run: RunSpec, me: str, keys: PeerKeys) -> None:
+def check_own_entry(run: RunSpec, me: str, keys: PeerKeys) -> None:
+    """Raise ConfigError unless the run file lists member ``me`` with these keys."""
     keys.check(run, me)
     expected, member = connection_id(keys.identity), run.member(me)
     if run.ledger.kind == "cometbft" and member.validator and member.ledger_id != expected:
@@ -116,7 +117,7 @@ def _check_own_entry(run: RunSpec, me: str, keys: PeerKeys) -> None:
         )
 
 
-def _edited_text(text: str, run: RunSpec, where: str) -> str:
+def edited_text(text: str, run: RunSpec, where: str) -> str:
     """Return the run file's text with the values of ``run``, after reading it back."""
     from torchbft.primitives.toml_edit import update_toml
 

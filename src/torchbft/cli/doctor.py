@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 from typing import Annotated
@@ -103,6 +103,7 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
         run = load_run(run_file)
     except TorchbftError as error:
         yield _failure("run file", error)
+        yield replace(found := _check_binary(), state=OK if found.state == OK else WARN)
         yield from _check_machine(run_file.parent)
         return
     yield CheckResult("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
@@ -163,7 +164,7 @@ def _forecast(
             with user_code_errors(task):
                 model = forecasts.size_from_task(run, task)
         if model is None:
-            return None, [CheckResult("forecast", OK, "skipped: the model size is unknown", hint)]
+            return None, []
         forecast = forecasts.forecast(run, model)
     except TorchbftError as error:
         return None, [CheckResult("forecast", WARN, f"skipped: {error}", error.hint or hint)]
@@ -250,7 +251,7 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
             yield CheckResult(path.name, OK, f"{count} records")
         except CorruptLogError as error:
             yield _failure(path.name, error)
-    yield _check_clock_skew(run, me, directory)
+    yield from _check_clock_skew(run, me, directory)
 
 
 def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:
@@ -263,8 +264,13 @@ def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:
     return _attempt(f"port {port}", check)
 
 
-def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
+def _check_binary() -> CheckResult:
     from torchbft.cometbft.binary import COMETBFT_VERSION, find_binary
+
+    return _attempt("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
+
+
+def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
     from torchbft.cometbft.genesis import chain_id
     from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
     from torchbft.cometbft.privval.sign_state import SignState, state_path
@@ -277,7 +283,7 @@ def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[Check
         state.close()
         return f"signed up to height {state.last.height}"
 
-    yield _attempt("CometBFT", lambda: f"{COMETBFT_VERSION} at {find_binary()}")
+    yield _check_binary()
     yield _check_own_port(me.host, me.ledger_address[1], directory)
     if not home.is_fresh:
         yield _attempt("genesis", lambda: home.check(run))
@@ -285,22 +291,24 @@ def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[Check
             yield _attempt("signing state", check_sign_state)
 
 
-def _check_clock_skew(run: RunSpec, me: Member, directory: Path) -> CheckResult:
+def _check_clock_skew(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
     """Compare the clock with those of reachable validators. Only CometBFT depends on it."""
     from torchbft.net import clock_skew
 
     check = "clock of others"
     try:
         identity = PeerKeys.load(directory).identity
-    except ConfigError as error:
-        return CheckResult(check, WARN, "skipped: needs this member's keys", error.hint)
+    except ConfigError:  # reported by the check of the keys
+        return
     others = [member for member in run.validators if member.name != me.name]
     readings = asyncio.run(clock_skew.read_clocks(others, run.run_id, identity))
     skew = clock_skew.estimate_skew(readings, run.validator_faults.f)
-    if skew is None:
-        return CheckResult(check, OK, f"no skew against {len(readings)} reachable members")
-    detail = f"this machine's clock is {clock_skew.describe_skew(skew)}"
-    return CheckResult(check, FAIL if run.ledger.kind == "cometbft" else WARN, detail, _SYNC_CLOCK)
+    if skew is not None:
+        detail = f"this machine's clock is {clock_skew.describe_skew(skew)}"
+        state = FAIL if run.ledger.kind == "cometbft" else WARN
+        yield CheckResult(check, state, detail, _SYNC_CLOCK)
+    elif readings:
+        yield CheckResult(check, OK, f"no skew against {len(readings)} reachable members")
 
 
 def check_reachability(

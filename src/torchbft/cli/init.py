@@ -186,8 +186,8 @@ def init(
         if is_runnable:
             record_signed(directory, run)
         print_status(
-            f"wrote {run_file}, a new run with {name} as its first member; send it to the others\n"
-            "hint: to join an existing run instead, copy its run file here and run torchbft request"
+            f"wrote {run_file}, a new run with {name} as its first member\n"
+            "next: torchbft invite NAME..., or send the file to the others for torchbft request"
         )
         if not ledger and engine == "cometbft":
             print_status(

@@ -1,4 +1,4 @@
-"""``torchbft join``: start this member's node and train a task until the run ends."""
+"""``torchbft join``: use a token if given, then start this member's node and train a task."""
 
 from __future__ import annotations
 
@@ -6,84 +6,199 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from torchbft.cli.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName
 from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
+from torchbft.cli.pinning import check_pinned_task
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, parse_address
+from torchbft.node.invitations.token import is_token, parse_token
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.pytorch.runnable import builtin_task, check_runnable
+from torchbft.report.formatting import without_countdown
+from torchbft.report.run_view import PeerView, RunView
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
-
-if TYPE_CHECKING:
-    from torchbft.report.run_view import RunView
 
 QUIET_SECONDS, MAX_QUIET_SECONDS = 10.0, 300.0
 """A round that takes longer is reported. The interval then doubles, up to the limit."""
 
+TaskFile = Annotated[
+    str, typer.Option(help="Your copy of the task, as file.py:Class. Not needed if built in.")
+]
+PrivateData = Annotated[
+    Path | None,
+    typer.Option(help="This member's private data: a safetensors file with tensors x and y."),
+]
+ListenAddress = Annotated[
+    str, typer.Option(help="HOST:PORT to listen on. Default: the address in the run file.")
+]
+MetricsPort = Annotated[
+    int,
+    typer.Option(
+        help="Serve Prometheus metrics on this loopback port, and CometBFT's on the next one;"
+        " 0 disables them.",
+        min=0,
+        max=65_534,
+    ),
+]
+Threads = Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)]
+Train = Annotated[
+    bool, typer.Option(help="With --no-train, stop once an invitation has produced the run file.")
+]
+
+
+@dataclass(frozen=True)
+class TrainingOptions:
+    """The options of ``join`` and ``invite`` that say how this member trains."""
+
+    task: str
+    data: Path | None
+    listen: str
+    head: str
+    metrics: int
+    threads: int
+    train: bool
+
+    def is_training(self, run: RunSpec) -> bool:
+        """Return whether an invitation is followed by training, and not by the user's script."""
+        return self.train and bool(self.task or run.task.name)
+
+    def address(self, member: Member) -> tuple[str, int]:
+        """Return the address that the member's node binds."""
+        return parse_address(self.listen) if self.listen else (bind_host(member.host), member.port)
+
+    def check(self, run: RunSpec) -> None:
+        """Raise ConfigError if an invitation to ``run`` could not be followed by training."""
+        if self.is_training(run):
+            _task_to_train(run, self)
+            if self.data is not None:
+                _load_shard(self.data)
+
 
 def join(
-    run_file: RunFile = DEFAULT_RUN_FILE,
-    task: Annotated[
-        str, typer.Option(help="Your copy of the task, as file.py:Class. Not needed if built in.")
-    ] = "",
-    data: Annotated[
-        Path | None,
-        typer.Option(help="This member's private data: a safetensors file with tensors x and y."),
-    ] = None,
-    listen: Annotated[
-        str, typer.Option(help="HOST:PORT to listen on. Default: the address in the run file.")
-    ] = "",
+    run_file: Annotated[
+        Path,
+        typer.Argument(metavar="RUN.TOML|TOKEN", help="The run file, or a token from an inviter."),
+    ] = DEFAULT_RUN_FILE,
+    task: TaskFile = "",
+    data: PrivateData = None,
+    listen: ListenAddress = "",
     head: Annotated[
         str,
         typer.Option(help="HEIGHT:HASH of a trusted CometBFT block, to start from a snapshot."),
     ] = "",
-    metrics: Annotated[
-        int,
-        typer.Option(
-            help="Serve Prometheus metrics on this loopback port, and CometBFT's on the next one;"
-            " 0 disables them.",
-            min=0,
-            max=65_534,
-        ),
-    ] = 0,
+    metrics: MetricsPort = 0,
     name: MemberName = "",
-    threads: Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)] = 1,
+    threads: Threads = 1,
     as_json: Json = False,
+    host: Annotated[
+        str | None,
+        typer.Option(help="With a token: the address at which others reach this member."),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(help="With a token: the node's TCP port. Default: 7700.", min=1, max=65_535),
+    ] = None,
+    ledger_port: Annotated[
+        int | None,
+        typer.Option(help="With a token: CometBFT's port. Default: --port + 1.", min=0, max=65_535),
+    ] = None,
+    vote: Annotated[
+        bool | None, typer.Option(help="With a token: be a validator (the default), or not.")
+    ] = None,
+    behind_nat: Annotated[
+        bool,
+        typer.Option("--behind-nat", help="With a token: open no port, and so have no vote."),
+    ] = False,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--dir", help="With a token: where run.toml and peers/ go. Default: here."),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="With a token: sign without asking.")] = False,
+    train: Train = True,
 ) -> None:
-    """Start this member's node and train until the run ends.
+    """Join a run, and train until it ends.
+
+    With a token from torchbft invite, this first creates your keys, shows the run file, asks
+    whether to sign it, and saves it as run.toml. If the run has no task, it stops there, and you
+    run your own script.
 
     Peers never send code to each other. Unless the task is built in, pass your own copy with
     --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
     state. Press Ctrl-C to leave cleanly.
 
-    Example: torchbft join run.toml --task task.py:Digits --listen [::]:7700
+    Example: torchbft join TOKEN --host b.example.org --task task.py:Digits
     """
-    run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    options = TrainingOptions(task, data, listen, head, metrics, threads, train)
+    guest = GuestOptions(name, directory, host, port, ledger_port, vote, behind_nat, yes)
     if head:
         from torchbft.cometbft.sync.state_sync import parse_head
 
         parse_head(head)
-    spec = task or _builtin_task(run)
-    if (data is not None) != (run.data.mode == "private"):
+    if is_token(str(run_file)):
+        check = partial(_check_invited_run, options)
+        run_file, name = enrol(parse_token(str(run_file)), guest, check)
+        return train_or_explain(run_file, name, options, as_json=as_json)
+    if guest != GuestOptions(name, yes=yes) or not train:
+        raise ConfigError(
+            "the options for a new member, such as --host, --dir and --no-train, need a token",
+            code="conflicting-options",
+            hint="omit them; the run file already has this member's settings",
+        )
+    _train(run_file, name, options, as_json=as_json)
+
+
+def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> None:
+    """Raise what would keep this member from training, while its token is still unused."""
+    options.check(run)
+    if member.port:
+        check_port(*options.address(member))
+    if run.task.digest and (spec := options.task or builtin_task(run)):
+        with report_if_slow("loading PyTorch and the task"):
+            check_pinned_task(run, spec)
+
+
+def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool) -> None:
+    """After an invitation, train the run's task, or else print the next step."""
+    run = load_run(run_file)
+    if options.is_training(run):
+        return _train(run_file, name, options, as_json=as_json)
+    script = f'run your script, which calls torchbft.join("{run_file}", model, optimizer)'
+    print_status(f"next: {f'torchbft join {run_file}' if run.task.name else script}")
+    result = {"name": name, "run_file": str(run_file), "run_id": run.run_id.hex()}
+    print_result(result, as_json=as_json)
+
+
+def _task_to_train(run: RunSpec, options: TrainingOptions) -> str:
+    spec = options.task or _builtin_task(run)
+    if (options.data is not None) != (run.data.mode == "private"):
         raise ConfigError(
             f"the run's data mode is {run.data.mode!r}",
             code="data-mode-mismatch",
             where="--data",
             hint="--data is required for a run with private data, and not allowed otherwise",
         )
+    return spec
+
+
+def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool) -> None:
+    run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    spec, data, threads = _task_to_train(run, options), options.data, options.threads
     # Checked last, because taking the lock stops a node that is still running without a trainer.
-    _check_node_can_start(run, me, directory, listen, metrics)
+    _check_node_can_start(run, me, directory, options)
     with ExitStack() as starting:
         starting.enter_context(interruptible_start(directory))
         with report_if_slow("loading PyTorch and the task"):
@@ -100,7 +215,7 @@ def join(
         log, run_dir = directory / "node.log", run_file.parent
         print_status(f"joining {run.name} as {me}; node log: {log}")
         with _live_progress(run_dir, run, me):
-            link = connect(run_file, directory, listen, head, metrics)
+            link = connect(run_file, directory, options.listen, options.head, options.metrics)
             starting.close()
             over = train_with(
                 loaded, link, run, peer=me, train_set=shard, threads=threads, folder=directory
@@ -121,7 +236,7 @@ def join(
 
 
 def _check_node_can_start(
-    run: RunSpec, me: PeerId, directory: Path, listen: str, metrics: int
+    run: RunSpec, me: PeerId, directory: Path, options: TrainingOptions
 ) -> None:
     """Raise the node's startup errors here, before slow imports and not only in its log."""
     run.check_signed()
@@ -131,9 +246,8 @@ def _check_node_can_start(
     PeerKeys.load(directory).check(run, me, directory)
     with report_if_slow("waiting for the previous node to stop"):
         DirectoryLock(directory).release()
-    host, port = parse_address(listen) if listen else (bind_host(member.host), member.port)
-    check_port(host, port)
-    if metrics:
+    check_port(*options.address(member))
+    if metrics := options.metrics:
         check_port("127.0.0.1", metrics)
         if run.ledger.kind == "cometbft":
             check_port("127.0.0.1", metrics + 1)
@@ -161,7 +275,7 @@ def _live_progress(run_dir: Path, run: RunSpec, me: str) -> Iterator[None]:
 
     done = threading.Event()
     live = LiveView(run_dir, run.training.rounds, history=False, run=run)
-    waits = _WaitReporter(me, time.monotonic())
+    waits = _WaitReporter(me, time.monotonic(), has_notices=not live.is_terminal)
 
     def follow() -> None:
         with live:
@@ -179,33 +293,52 @@ def _live_progress(run_dir: Path, run: RunSpec, me: str) -> Iterator[None]:
 
 
 class _WaitReporter:
-    """Says what the node is doing whenever no round has ended for a while."""
+    """Says what the node is doing when no round has ended for a while, unless that is known.
 
-    def __init__(self, me: str, now: float) -> None:
-        self._me, self._round = me, -1
+    Args:
+        me: This member's name.
+        now: The current time.
+        has_notices: The node's notices are printed anyway.
+    """
+
+    def __init__(self, me: str, now: float, *, has_notices: bool = False) -> None:
+        self._me, self._round, self._has_notices = me, -1, has_notices
         self._since, self._due, self._interval = now, now + QUIET_SECONDS, QUIET_SECONDS
+        self._shown, self._shown_at = "", now
 
     def new_line(self, view: RunView, now: float) -> str:
         """Return the line to print at time ``now``, or ``""`` if none is due."""
         if view.last_round != self._round:
             self._round, self._since, self._due = view.last_round, now, now + self._interval
+            self._shown, self._shown_at = "", now
         if now < self._due:
             return ""
+        state = self._describe(view)
+        if state in ("", self._shown) and now - self._shown_at < MAX_QUIET_SECONDS:
+            return ""
         self._interval = min(2 * self._interval, MAX_QUIET_SECONDS)
-        self._due = now + self._interval
-        phase, waiting_for, _ = view.current_phase()
-        line = f"no round has ended for {now - self._since:.0f} s; phase: {phase}"
-        if waiting_for:
-            line += f"; waiting for {', '.join(waiting_for)}"
-        if (peer := view.peers.get(self._me)) is None:
-            return line
-        if peer.status is not None and len(view.members) > 1:
-            line += f"; connected to {', '.join(peer.status.connected) or 'no other member'}"
+        self._shown, self._shown_at, self._due = state, now, now + self._interval
+        return f"no round has ended for {now - self._since:.0f} s; {state or 'still waiting'}"
+
+    def _describe(self, view: RunView) -> str:
+        """Return what the node waits for, or ``""`` if a printed notice has said it."""
+        peer = view.peers.get(self._me) or PeerView(self._me)
+        is_alone = not (peer.status and peer.status.connected) and len(view.members) > 1
+        if is_alone and self._me not in view.members:
+            return f"{self._me} is waiting to be voted in, or cannot reach any member"
         ended_at = max((ended.at for ended in peer.rounds.values()), default=0.0)
-        notices = [notice.text for notice in peer.notices if notice.at > ended_at]
-        # The terminal view shows no notices, and the one about a missing state comes only once.
-        cause = next((text for text in reversed(notices) if "fetching" in text), "")
-        return f"{line}; {cause or notices[-1]}" if notices else line
+        notices = [notice for notice in peer.notices if notice.at > ended_at]
+        # The notice about a missing state comes only once, and explains the later ones.
+        causes = [n for n in notices if "fetching" in n.text] or [
+            n for n in notices if n.waiting_for
+        ]
+        if causes:
+            return "" if self._has_notices else without_countdown(causes[-1].text)
+        phase, waiting_for, _ = view.current_phase()
+        line = f"phase: {phase}" + (
+            f"; waiting for {', '.join(waiting_for)}" if waiting_for else ""
+        )
+        return f"{line}; connected to no other member" if is_alone and peer.status else line
 
 
 def _load_shard(path: Path) -> Any:

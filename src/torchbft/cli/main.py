@@ -29,7 +29,8 @@ from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_er
 from torchbft.primitives.platforms import check_platform
 
 COMMANDS = (
-    *("demo", "init", "request", "admit", "doctor", "up", "join", "status", "leave", "members"),
+    *("demo", "init", "invite", "request", "admit", "install"),
+    *("doctor", "up", "join", "status", "leave", "members"),
     *("void", "report", "verify", "verify-evidence", "export", "sim", "bench", "calibrate"),
     "serve",
 )

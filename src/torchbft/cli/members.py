@@ -14,22 +14,16 @@ import typer
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
-from torchbft.cli.request import MAX_REQUEST_BYTES, parse_request
 from torchbft.node import admin
+from torchbft.node.invitations.candidates import find_candidate, is_candidate_name
+from torchbft.node.invitations.request import MAX_REQUEST_BYTES, parse_request
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, RunSpec, load_run, voted_body
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.round.changes import (
-    Admit,
-    Change,
-    Remove,
-    Rotate,
-    describe_change,
-    is_certified,
-)
+from torchbft.protocols.round.changes import Admit, Change, Remove, Rotate, describe_change
 from torchbft.report.run_view import read_status
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder
@@ -63,8 +57,9 @@ def members(
         str,
         typer.Argument(
             metavar="TARGET",
-            help="For admit, a request file. For remove, a member's name. For rotate, another"
-            " member's key file, or your own name to generate a new key.",
+            help="For admit, the name of a newcomer that used a token, or a request file. For"
+            " remove, a member's name. For rotate, another member's key file, or your own name to"
+            " generate a new key.",
         ),
     ],
     withdraw: Annotated[
@@ -88,7 +83,7 @@ def members(
     if action is MembershipAction.REMOVE:
         change = _removal(target)
     elif action is MembershipAction.ADMIT:
-        change = _admission(run, target)
+        change = _admission(run, directory, target)
     elif target == me:
         change = _own_rotation(run, directory, identity, run_file.parent / f"{me}.key.toml")
     else:
@@ -128,43 +123,11 @@ def _removal(name: str) -> Remove:
         ) from None
 
 
-def _admission(run: RunSpec, path: str) -> Admit:
-    request = parse_request(read_untrusted(Path(path), MAX_REQUEST_BYTES), path)
-    request.check(run, path)
-    member = request.member
-    if run.ledger.kind == "cometbft" and not member.ledger_id:
-        raise ConfigError(
-            f"{member.name!r} has no ledger_id, which CometBFT requires",
-            code="ledger-id",
-            where=path,
-            hint="ask the member to run torchbft init and torchbft request again",
-        )
-    change = Admit(
-        member.name,
-        bytes.fromhex(member.identity),
-        bytes.fromhex(member.voting),
-        bytes.fromhex(request.admission),
-        member.host,
-        member.port,
-        member.power,
-        member.contributor,
-        member.validator,
-        member.ledger_id,
-        member.ledger_port,
-    )
-    try:
-        wire.decode(wire.encode(change), Admit)  # the ledger's limits are stricter than the file's
-    except DecodeError as error:
-        what = f"the ledger would reject this request: {error}"
-        raise ConfigError(what, code="invalid-request", where=path) from None
-    if not is_certified(run.run_id, change.identity, change):
-        raise ConfigError(
-            f"{member.name!r} created this request from a different version of the run file",
-            code="stale-request",
-            where=path,
-            hint="send the member the signed run file and ask for a new request",
-        )
-    return change
+def _admission(run: RunSpec, directory: Path, target: str) -> Admit:
+    if is_candidate_name(target) and not os.path.lexists(target):
+        return find_candidate(directory, target)
+    request = parse_request(read_untrusted(Path(target), MAX_REQUEST_BYTES), target)
+    return request.to_change(run, target)
 
 
 def _own_rotation(run: RunSpec, directory: Path, identity: SigningKey, out: Path) -> Rotate:

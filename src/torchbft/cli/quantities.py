@@ -1,4 +1,4 @@
-"""Parse numbers with a unit: byte sizes (``20GB``) and parameter counts (``7B``)."""
+"""Parse numbers with a unit: byte sizes (``20GB``), counts (``7B``) and times (``30m``)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ MAX_QUANTITY = 2**62
 
 _QUANTITY = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,19})?) ?([a-z]*)")
 _COUNT_UNITS = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "t": 10**12}
+_TIME_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _BYTE_UNITS = {
     "": 1,
     "b": 1,
@@ -33,6 +34,15 @@ def parse_bytes(text: str, option: str) -> int:
 def parse_count(text: str, option: str) -> int:
     """Parse a count such as ``7B``. Raises ConfigError, which names ``option``, if invalid."""
     return _parse(text, option, _COUNT_UNITS, "use a count such as 50000, 20M or 7B")
+
+
+def parse_seconds(text: str, option: str, limit: int) -> int:
+    """Parse a time such as ``30m``. Raises ConfigError if it is invalid or above ``limit``."""
+    hint = "use a time such as 90s, 30m, 24h or 7d"
+    if (seconds := _parse(text, option, _TIME_UNITS, hint)) > limit:
+        what = f"must be at most {limit:,} seconds, got {text!r}"
+        raise ConfigError(what, code="invalid-quantity", where=option, hint=hint)
+    return seconds
 
 
 def _parse(text: str, option: str, units: Mapping[str, int], hint: str) -> int:

@@ -12,79 +12,17 @@ import typer
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
-from torchbft.node.launch import PeerKeys
-from torchbft.primitives import wire
-from torchbft.primitives.errors import ConfigError, DecodeError
-from torchbft.primitives.keys import verify
-from torchbft.primitives.runspec import (
-    VOTED_DOMAIN,
-    Hex32,
-    Hex64,
-    Member,
-    RunSpec,
-    load_run,
-    voted_body,
+from torchbft.node.invitations.request import (
+    MAX_REQUEST_BYTES,
+    JoinRequest,
+    parse_request,
+    sign_request,
 )
-from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
+from torchbft.node.launch import PeerKeys
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.storage.keystore import create_rotated_key, save_contact
-
-REQUEST_DOMAIN = "run/request"
-MAX_REQUEST_BYTES = 64 * 1024
-"""Ample for one member entry and two signatures."""
-
-
-class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """``NAME.request.toml``: a member entry, signed by that member for one run.
-
-    Attributes:
-        run: The run's name.
-        seed: The run's seed. Unlike the run id, it stays the same while members are added.
-        member: The entry to add to the run file.
-        admission: Certificate of the voting key for the current run id (``voted_body``). It is
-            used if the member is admitted by vote during the run.
-        signature: The identity key's signature of ``body``.
-    """
-
-    run: str
-    seed: Hex32
-    member: Member
-    admission: Hex64
-    signature: Hex64
-
-    @property
-    def body(self) -> bytes:
-        """The signed bytes."""
-        entry = msgspec.to_builtins(self.member, order="sorted")
-        return wire.encode((self.run, self.seed, entry, self.admission))
-
-    def check(self, run: RunSpec, where: str) -> None:
-        """Raise ConfigError unless this is a correctly signed request for one vote in ``run``."""
-        if self.seed != run.seed:
-            raise ConfigError(
-                f"the request is for run {self.run!r} (seed {self.seed[:8]}…), not for"
-                f" {run.name!r} (seed {run.seed[:8]}…)",
-                code="wrong-run",
-                where=where,
-                hint="ask the member to replace their run file with yours and rerun torchbft"
-                " request",
-            )
-        identity, signature = bytes.fromhex(self.member.identity), bytes.fromhex(self.signature)
-        forms = (msgspec.structs.replace(self, run=title) for title in unicode_forms(self.run))
-        if not any(verify(identity, REQUEST_DOMAIN, form.body, signature) for form in forms):
-            raise ConfigError(
-                f"invalid signature from {self.member.name!r}",
-                code="bad-request-signature",
-                where=where,
-                hint="the request was modified after signing; ask the member to send it again",
-            )
-        if self.member.power != 1:  # easy to overlook when signing the run file
-            raise ConfigError(
-                f"{self.member.name!r} requests voting power {self.member.power:,}; it must be 1",
-                code="invalid-request-power",
-                where=where,
-                hint="ask for a request with power = 1; to weight votes, edit the run file before"
-                " it is signed",
-            )
 
 
 def request(
@@ -153,20 +91,4 @@ def _sign_request(run: RunSpec, directory: Path, *, new_key: bool) -> JoinReques
             hint=f"recreate it: torchbft init --name {directory.name} --host HOST --port PORT",
         ) from None
     member = msgspec.structs.replace(member, voting=voting or member.voting)
-    body = voted_body(run.run_id, member.name, bytes.fromhex(member.voting))
-    admission = identity.sign(VOTED_DOMAIN, body).hex()
-    unsigned = JoinRequest(
-        run=run.name, seed=run.seed, member=member, admission=admission, signature="0" * 128
-    )
-    signature = identity.sign(REQUEST_DOMAIN, unsigned.body).hex()
-    return msgspec.structs.replace(unsigned, signature=signature)
-
-
-def parse_request(text: str, where: str) -> JoinRequest:
-    """Parse a request file. Raises ConfigError, which names ``where``, if it is malformed."""
-    try:
-        return decode_toml(text, JoinRequest)
-    except DecodeError as error:
-        what = f"not a valid request: {error}"
-        hint = error.hint or "create one with torchbft request run.toml"
-        raise ConfigError(what, code="invalid-request", where=where, hint=hint) from None
+    return sign_request(run, member, identity)

@@ -72,8 +72,8 @@ def _differences(key: str, old: Any, new: Any) -> Iterator[SettingChange]:
         yield SettingChange(key, old, new)
 
 
-def format_run(run: RunSpec, previous: RunSpec | None) -> str:
-    """Return a line for each table and member, followed by the changes since ``previous``."""
+def format_settings(run: RunSpec) -> str:
+    """Return a line for each table and member."""
     settings, faults = signed_settings(run), run.contributor_faults
     members = settings.pop("members")
     tables = {key: settings.pop(key) for key in list(settings) if isinstance(settings[key], dict)}
@@ -81,6 +81,12 @@ def format_run(run: RunSpec, previous: RunSpec | None) -> str:
     lines += [f"  [{key}] {_format(table)}" for key, table in tables.items()]
     lines += [f"  member {name}: {_format(member)}" for name, member in members.items()]
     lines += [f"  tolerates {faults.f} of {faults.n} contributors; a round needs {run.m_min}"]
+    return "\n".join(lines)
+
+
+def format_run(run: RunSpec, previous: RunSpec | None) -> str:
+    """Return the settings, followed by the changes since ``previous``."""
+    lines = [format_settings(run)]
     if previous is None:
         lines += ["there is no earlier signature of yours to compare with"]
     elif changes := changed_settings(previous, run):

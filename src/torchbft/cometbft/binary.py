@@ -20,9 +20,7 @@ MODULE = "github.com/cometbft/cometbft"
 BINARY_ENV_VAR = "TORCHBFT_COMETBFT"
 TOOLS = Path(__file__).resolve().parents[3] / ".tools"
 """Where ``make cometbft`` installs the binary in a source checkout."""
-INSTALL_HINT = (
-    f"run `make cometbft` in a checkout, or `go install {MODULE}/cmd/cometbft@{COMETBFT_VERSION}`"
-)
+INSTALL_HINT = "run `torchbft install cometbft` (or `make cometbft` in a checkout)"
 
 _MAGIC = b"\xff Go buildinf:"
 _ALIGNMENT = 16
@@ -35,19 +33,23 @@ MAX_TEXT_BYTES = 1 << 20
 """CometBFT's module list is about 20 KB."""
 
 
+def install_path() -> Path:
+    """Return where ``torchbft install cometbft`` puts the pinned version for this user."""
+    data = os.environ.get("XDG_DATA_HOME") or os.path.expanduser("~/.local/share")
+    return Path(data).absolute() / "torchbft" / f"cometbft-{COMETBFT_VERSION}" / "cometbft"
+
+
 def find_binary() -> Path:
-    """Return the binary from ``$TORCHBFT_COMETBFT``, the checkout's ``.tools`` or ``PATH``.
+    """Return the binary from ``$TORCHBFT_COMETBFT``, ``TOOLS``, ``install_path`` or ``PATH``.
 
     Raises:
         ConfigError: There is none, or the first one found is not the pinned version.
     """
-    local = TOOLS / "cometbft"
-    path = os.environ.get(BINARY_ENV_VAR) or (
-        local if local.is_file() else shutil.which("cometbft")
-    )
+    local = next(filter(os.path.isfile, (TOOLS / "cometbft", install_path())), None)
+    path = os.environ.get(BINARY_ENV_VAR) or local or shutil.which("cometbft")
     if path is None:
         raise ConfigError(
-            "CometBFT is not installed, but this run uses it for consensus",
+            "CometBFT is not installed; a run on it needs it at every validator",
             where="ledger",
             code="cometbft-missing",
             hint=f"{INSTALL_HINT}, or set {BINARY_ENV_VAR} to the binary's path",

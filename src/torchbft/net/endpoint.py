@@ -31,7 +31,13 @@ from torchbft.net.aead import KeyExchange
 from torchbft.net.framing import recv_exactly
 from torchbft.net.metering import Meter, set_congestion_control
 from torchbft.net.ports import format_address, listening_sockets
-from torchbft.net.preamble import PREAMBLE_BYTES, PreambleReader, encode_preamble
+from torchbft.net.preamble import (
+    GUEST_SERVICE,
+    MAGIC,
+    PREAMBLE_BYTES,
+    PreambleReader,
+    encode_preamble,
+)
 from torchbft.net.tasks import TaskSet
 from torchbft.net.tls import client_context, raw_public, server_context
 from torchbft.net.tunnel import ANSWER, TUNNEL, Tunnels
@@ -142,6 +148,8 @@ class Endpoint:
         self.me, self.run_id, self.meter = me, run_id, meter
         self._key, self._congestion = key, congestion
         self._services: dict[str, ProtocolFactory] = {}
+        self.on_guest: Callable[[socket.socket, bytes, str], None] | None = None
+        """Takes over the connections of token holders; see ``GuestServer.accept``."""
         self._sockets: list[socket.socket] = []
         self._limiter, self._handshakes = HandshakeLimiter(), TaskSet()
         self._contexts: dict[str | None, ssl.SSLContext] = {}
@@ -250,7 +258,10 @@ class Endpoint:
         """Authenticate an accepted connection and pass it to its service, or close it."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                public, service = self._preambles.read(await recv_exactly(sock, PREAMBLE_BYTES))
+                preamble = await recv_exactly(sock, PREAMBLE_BYTES)
+                if self.on_guest is not None and preamble[len(MAGIC)] == GUEST_SERVICE:
+                    return self.on_guest(sock, preamble, host)
+                public, service = self._preambles.read(preamble)
                 # Others can request call-backs, and must not use up this member's rate limit.
                 if service != ANSWER or not self.tunnels.is_calling(self._names[public]):
                     self._limiter.claim(public, host)

@@ -22,6 +22,8 @@ PUBLIC_KEY_BYTES = 32
 MAGIC = b"torchbft/1 hello"
 PREAMBLE_BYTES = len(MAGIC) + 1 + PUBLIC_KEY_BYTES + SIGNATURE_BYTES
 _DOMAIN = "endpoint/introduction"
+GUEST_SERVICE = 32
+"""The service number of a dialer that is not a member but holds a token (``guests.py``)."""
 
 
 def encode_preamble(key: SigningKey, listener: bytes, service: int) -> bytes:

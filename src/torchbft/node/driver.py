@@ -39,6 +39,7 @@ from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
 from torchbft.node.audit_service import AuditService
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
+from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.jobs import JobQueue
 from torchbft.node.lifecycle import NodeLifecycle
@@ -187,6 +188,10 @@ class PeerHost:
         )
         self._node = node
         self._membership = MembershipService(node, self._member)
+        self._invitations = InvitationService(
+            node, self._member, self._identity, self._membership.reload
+        )
+        stack.push_async_callback(self._invitations.close)
         self._payloads = PayloadService(node)
         self._audits = AuditService(node)
         self._model = ModelService(node, self._payloads)
@@ -284,6 +289,7 @@ class PeerHost:
     def _on_block(self, block: peers.BlockCommitted) -> None:
         self._payloads.follow_round()
         self._membership.update_roster()
+        self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
             self._lifecycle.voted_out()
         self._node.emit(block)

@@ -28,7 +28,13 @@ from typing import Annotated
 import msgspec
 
 from torchbft.primitives import wire
-from torchbft.primitives.errors import ConfigError, DecodeError, HaltError, StorageError
+from torchbft.primitives.errors import (
+    ConfigError,
+    DecodeError,
+    HaltError,
+    StorageError,
+    TorchbftError,
+)
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 
 MAX_HEADER_BYTES = 64 * 1024
@@ -128,7 +134,7 @@ class CloseRound(wire.Wire, frozen=True, tag="close"):
 class EndRun(wire.Wire, frozen=True, tag="over"):
     """Node to trainer: the run is over. Blob: the agreed state.
 
-    If the node could not start, there is no blob, and ``reason`` and ``hint`` are the error's.
+    If the node could not start, there is no blob, and the other three fields are the error's.
     If it halted later because of its disk, ``code`` is ``StorageError.code``.
     """
 
@@ -176,7 +182,8 @@ def startup_failure(error: BaseException) -> EndRun:
     kinds = {ConfigError: "refused", StorageError: "storage"}
     status = next((name for kind, name in kinds.items() if isinstance(error, kind)), "halted")
     hint = str(getattr(error, "hint", ""))
-    return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS])
+    code = error.code if isinstance(error, TorchbftError) else ""
+    return EndRun(status, str(error)[:MAX_TEXT_CHARS], hint[:MAX_TEXT_CHARS], code)
 
 
 def stopped_while_starting() -> HaltError:

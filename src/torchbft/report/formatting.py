@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -89,6 +90,11 @@ def accusation_reason(accusation: Accusation) -> str:
     if not accusation.absent:
         return accusation.reason
     return "never contributed" if accusation.source == LEDGER else "never connected"
+
+
+def without_countdown(notice: str) -> str:
+    """Remove the time left from a notice about a wait, so that its repetitions are equal."""
+    return re.sub(r", at most \d+ s more$", "", notice)
 
 
 def format_rounds(rounds: Iterable[int]) -> str:

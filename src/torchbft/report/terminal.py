@@ -34,6 +34,7 @@ from torchbft.report.formatting import (
     format_rounds,
     format_seconds,
     legend,
+    without_countdown,
 )
 from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
@@ -43,6 +44,8 @@ REFRESH_SECONDS = 0.5
 TREND_ROUNDS = 12
 MAX_FAULT_LINES = 8
 """Lines about accused and excluded peers. The HTML report lists all of them."""
+CATCH_UP_SECONDS = 30.0
+"""While a member catches up, its progress is printed at most this often."""
 UNSIGNED_NOTE = "from unsigned traces; torchbft verify checks the ledger"
 _COLOURS = {"ok": "green", "low": "yellow", "warn": "magenta", "bad": "bold red"}
 _BARS = "▁▂▃▄▅▆▇█"
@@ -83,6 +86,11 @@ class LiveView:
     def view(self) -> RunView:
         """The run as of the last refresh."""
         return self._follower.view
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the view is redrawn in place. It then shows no notices."""
+        return self._console.is_terminal
 
     def __enter__(self) -> LiveView:
         if self._console.is_terminal:
@@ -168,7 +176,8 @@ def _headline(view: RunView, total: int, now: float) -> Text:
         line.append(printable(f", waiting for {', '.join(waiting_for)}"), "yellow")
     if deadline is not None and now:
         line.append(f" (timeout in {max(0.0, deadline - now):.0f} s)")
-    line.append(f"   {_minutes(_elapsed(view, now))} elapsed")
+    if any(peer.started for peer in view.peers.values()):
+        line.append(f"   {_minutes(_elapsed(view, now))} elapsed")
     if not end and (remaining := _remaining(view, total - done)):
         line.append(f", about {_minutes(remaining)} left")
     return line
@@ -206,7 +215,7 @@ def _quorum_line(view: RunView, now: float) -> Text:
         line.append("void" if ended.void else accepted, "bold red" if margin < 0 else "")
     if now and not view.end:
         line.append(f"   active {view.active_peers(now)}/{len(view.members_of(ended))}")
-    if cost := view.cost(view.last_round):
+    if (cost := view.cost(view.last_round)) and cost.consensus is not None:
         line.append(f"   consensus {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line
 
@@ -218,7 +227,8 @@ def _ledger_lines(view: RunView) -> Iterator[Text]:
         line = f"ledger {stats.engine}   {stats.blocks} blocks"
         if stats.blocks_per_round is not None:
             line += f", {stats.blocks_per_round:g} per round"
-        line += f", {format_seconds(stats.seconds_per_block)} each"
+        if stats.seconds_per_block:
+            line += f", {format_seconds(stats.seconds_per_block)} each"
         if stats.proposer_failures:
             line += f"   proposer failures: {stats.proposer_failures}"
         yield Text(printable(line))
@@ -328,12 +338,17 @@ def _fault_lines(view: RunView, matrix: Matrix, verdict: Verdict | None) -> Iter
 
 
 class _LineLog:
-    """Output for pipes and log files: one line for each round, notice and report of a fault."""
+    """Output for pipes and log files: one line for each round, notice and report of a fault.
+
+    Rounds that were only caught up on share one line. A wait is reported when it changes.
+    """
 
     def __init__(self, total: int) -> None:
         self._total = total
         self._next_round = 0
         self._printed: Counter[str] = Counter()
+        self._missed: list[RoundEnded] = []
+        self._missed_at, self._last_wait = 0.0, ""
 
     def new_lines(self, view: RunView, *, final: bool) -> list[str]:
         """Return the lines that have not been returned before."""
@@ -343,9 +358,25 @@ class _LineLog:
                 continue
             if not (final or _is_complete(view, ended)):
                 break
-            lines.append(round_line(view, ended, self._total or view.total_rounds))
             self._next_round = ended.round + 1
+            if _was_missed(view, ended):
+                self._missed_at = self._missed_at if self._missed else time.monotonic()
+                self._missed.append(ended)
+            else:
+                lines += self._catch_up_lines(view)
+                lines.append(round_line(view, ended, self._total or view.total_rounds))
+        if final or time.monotonic() - self._missed_at >= CATCH_UP_SECONDS:
+            lines += self._catch_up_lines(view)
         return lines
+
+    def _catch_up_lines(self, view: RunView) -> list[str]:
+        """Return at most one line, for the missed rounds that have not been printed."""
+        missed, self._missed, total = self._missed, [], self._total or view.total_rounds
+        if len(missed) < 2:
+            return [round_line(view, ended, total) for ended in missed]
+        first, last, void = missed[0].round, missed[-1].round, sum(r.void for r in missed)
+        line = f"caught up on rounds {first} to {last} ({view.rounds_used(last)}/{total or '?'})"
+        return [f"{line}, {void} void" if void else line]
 
     def _new_notices(self, view: RunView) -> list[str]:
         """Return new notices. One that several peers wrote is printed once per repetition."""
@@ -357,7 +388,20 @@ class _LineLog:
             for item in unverified_reports(view)
         )
         new, self._printed = counts - self._printed, counts
-        return list(new)
+        waits = {n.text for peer in view.peers.values() for n in peer.notices if n.waiting_for}
+        lines = []
+        for text in new:
+            before = self._last_wait
+            self._last_wait = without_countdown(text) if text in waits else before
+            if text not in waits or self._last_wait != before:
+                lines.append(text)
+        return lines
+
+
+def _was_missed(view: RunView, ended: RoundEnded) -> bool:
+    """Return whether no local peer took part in a round, as when it is replayed from the ledger."""
+    is_timed = any(r.consensus_seconds is not None for r in view.round_records(ended.round))
+    return not is_timed and all(ended.round not in p.evaluations for p in view.peers.values())
 
 
 def _is_complete(view: RunView, ended: RoundEnded) -> bool:
@@ -377,8 +421,8 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
         parts.append(f"loss {loss:.4f}")
     if (accuracy := median(each.accuracy for each in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
-    cost = view.cost(number)
-    parts.append(f"consensus {format_seconds(cost.consensus if cost else None)}")
+    if (cost := view.cost(number)) and cost.consensus is not None:
+        parts.append(f"consensus {format_seconds(cost.consensus)}")
     without_update = (ContributionOutcome.ABSENT, ContributionOutcome.ABSTAINED)
     rejected = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"rejected {', '.join(rejected)}"] if rejected else []

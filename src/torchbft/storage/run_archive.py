@@ -25,6 +25,7 @@ NOT_ARCHIVED = (
     "*.toml",
     "*.tmp",
     "contacts",
+    "invitations",
     "lock",
     "starting",
     "node.log",

@@ -289,7 +289,7 @@ def test_clock_skew_fails_with_cometbft_and_warns_otherwise(
     async def readings(*_: object) -> list[ClockReading]:
         return [ClockReading(other, 61.0, 0.0)]
 
-    assert states(run_file)["clock of others"] == "ok"
+    assert "clock of others" not in states(run_file), "no member has answered"
     monkeypatch.setattr(clock_skew, "read_clocks", readings)
     result = result_of(run_file, "clock of others")
     assert result.state == state

@@ -110,10 +110,10 @@ def test_a_payload_above_the_runs_limit_is_a_warning(torchbft: Torchbft, run_fil
     )
 
 
-def test_without_a_size_there_is_a_hint_and_no_forecast(torchbft: Torchbft, run_file: Path) -> None:
+def test_without_a_size_no_forecast_is_mentioned(torchbft: Torchbft, run_file: Path) -> None:
     ran = torchbft("doctor", run_file, "--json")
     assert ran.data["forecast"] is None
-    assert "--parameters" in ran.data["findings"][-1]["hint"]
+    assert "forecast" not in states(ran)
 
 
 def test_the_size_comes_from_the_start_file_then_from_the_newest_checkpoint(

@@ -380,12 +380,14 @@ def test_a_damaged_copy_is_reported_as_a_run_file(torchbft: Torchbft, members: M
     torchbft("admit", *files).assert_error("run-file-invalid", files[1], "line")
 
 
-def test_a_wait_is_reported_at_growing_intervals_with_its_cause(tmp_path: Path) -> None:
+def test_a_wait_is_reported_with_its_cause_and_rarely_repeated(tmp_path: Path) -> None:
     peer = PeerView("a", notices=[Notice(at=1.0, text="fetching the state from b")])
     view, waits = RunView(tmp_path, {"a": peer}), _WaitReporter("a", 0.0)
-    lines = {now: line for now in range(100) if (line := waits.new_line(view, now))}
-    assert list(lines) == [10, 30, 70]
+    lines = {now: line for now in range(700) if (line := waits.new_line(view, now))}
+    assert list(lines) == [10, 310, 610]
     assert all("fetching the state from b" in line for line in lines.values())
+    waits = _WaitReporter("a", 0.0, has_notices=True)
+    assert not any(waits.new_line(view, now) for now in range(100)), "the notice was printed"
     waits = _WaitReporter("a", 0.0)
     for now in range(0, 100, 5):
         peer.add(RoundEnded(at=2.0, round=now, void=False, accepted=("a",), root="aa" * 32))

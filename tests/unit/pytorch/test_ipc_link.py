@@ -189,12 +189,13 @@ def test_a_startup_failure_is_raised_with_its_original_type(
         peer.link.start(state_of())
     assert type(caught.value) is raised
     assert caught.value.hint == getattr(error, "hint", "")
+    assert caught.value.code == getattr(error, "code", "node-start-failed")
 
 
 def test_a_startup_failure_is_received_after_the_node_has_exited(node: MakeNode) -> None:
-    peer = node(send(startup_failure(ConfigError("not in the roster", hint="ask"))))
+    peer = node(send(startup_failure(ConfigError("not in the roster", code="not-a-member"))))
     peer.wait()
-    with raises(ConfigError, "node-start-failed") as caught:
+    with raises(ConfigError, "not-a-member") as caught:
         peer.link.start(state_of())
     assert "not in the roster" in str(caught.value)
 

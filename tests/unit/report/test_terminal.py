@@ -194,7 +194,7 @@ def test_an_unmeasured_round_is_not_shown_as_zero(make_run: Make) -> None:
     with view:
         view.refresh()
     printed = [line for line in stream.getvalue().splitlines() if line.startswith("round")]
-    assert ["not measured" in line for line in printed] == [False, True, False]
+    assert ["consensus" in line for line in printed] == [True, False, True]
     partial = load_run_view(run_dir)
     assert [cost.round for cost in partial.measured_costs()] == [0, 2]
     complete = load_run_view(make_run(3))

@@ -49,9 +49,10 @@ class ProcessLink:
             raise HaltError(NODE_ENDED, where="join", hint="see node.log", code="node-exited")
         if isinstance(delivery.message, ipc.EndRun):
             rejection = delivery.message
-            raise _JOIN_ERRORS.get(rejection.status, HaltError)(
-                rejection.reason, hint=rejection.hint, code="node-start-failed"
-            )
+            kind = _JOIN_ERRORS.get(rejection.status, HaltError)
+            if rejection.code:
+                raise kind(rejection.reason, hint=rejection.hint, code=rejection.code)
+            raise kind(rejection.reason, hint=rejection.hint, code="node-start-failed")
         if not isinstance(delivery.message, ipc.BeginRun):
             raise _unexpected(delivery)
         start = _read_state(delivery, initial, 1) if delivery.blobs[1:] else initial

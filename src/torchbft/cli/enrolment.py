@@ -1,0 +1,395 @@
+"""The guest's side of an invitation: from a token to a run file that this member has confirmed.
+
+The inviter is not trusted. Whatever it sends is checked, and shown before anything is signed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import typer
+from msgspec.structs import replace
+
+from torchbft.cli.init import DEFAULT_PORT
+from torchbft.cli.member_files import to_toml, write_atomic
+from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine
+from torchbft.cli.output import ExitCode, print_status
+from torchbft.cli.run_summary import (
+    changed_settings,
+    format_run,
+    format_settings,
+    last_signed,
+    record_signed,
+)
+from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
+from torchbft.net.ports import format_address, free_ports, is_loopback
+from torchbft.node.invitations.desk import (
+    NEW_TOKEN_HINT,
+    PROOF_DOMAIN,
+    Offer,
+    Query,
+    Rejection,
+    expired_error,
+    text_digest,
+)
+from torchbft.node.invitations.request import candidate_id, sign_request
+from torchbft.node.invitations.token import Token
+from torchbft.node.launch import KEY_FILES, PeerKeys
+from torchbft.primitives import wire
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.ids import parse_peer_id
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import (
+    HOST,
+    SIGN_DOMAIN,
+    Member,
+    RunSpec,
+    dump_run,
+    load_run,
+    new_member,
+    parse_run,
+)
+from torchbft.primitives.toml import decode_toml
+from torchbft.pytorch.runnable import check_runnable, run_warnings
+from torchbft.storage.keystore import own_entry, rotated_keys, save_contact
+
+POLL_SECONDS = 1.0
+"""Pause between two queries. The inviter allows one handshake per second."""
+CONTACT_SECONDS = 20.0
+"""How long the first contact is retried. It covers the start of the inviter's node."""
+MAX_REJECTIONS = 3
+"""Rejected handshakes at first contact after which the token counts as unknown."""
+RECEIPT_FILE = "used-token.toml"
+"""In the peer directory: the public guest key of the token by which this member joined."""
+
+
+@dataclass(frozen=True)
+class GuestOptions:
+    """The options of ``torchbft join TOKEN`` that describe the new member. None means not given."""
+
+    name: str = ""
+    directory: Path | None = None
+    host: str | None = None
+    port: int | None = None
+    ledger_port: int | None = None
+    vote: bool | None = None
+    behind_nat: bool = False
+    yes: bool = False
+
+
+def enrol(
+    token: Token, options: GuestOptions, check: Callable[[RunSpec, Member], None]
+) -> tuple[Path, str]:
+    """Use a token, and return the path of the run file and this member's name.
+
+    Nothing is written, and the token stays unused, until ``check`` has accepted the run. Calling
+    this again in the same directory continues where it stopped.
+
+    Args:
+        token: The token.
+        options: The new member's settings.
+        check: Raises if this machine cannot take part in a run as this member.
+
+    Raises:
+        ConfigError: The token is rejected, or the inviter misbehaves.
+    """
+    name = _own_name(token, options.name)
+    run_file = (options.directory or Path()) / DEFAULT_RUN_FILE
+    directory = run_file.parent / "peers" / name
+    receipt, guest = directory / RECEIPT_FILE, token.guest_key.public.hex()
+    with suppress(OSError):
+        if guest.encode() in receipt.read_bytes() and run_file.exists():
+            print_status(f"{name} has already joined with this token; continuing with {run_file}")
+            return run_file, name
+    has_keys = (directory / KEY_FILES[0]).exists()
+    if time.time() >= token.expires and not has_keys:
+        raise expired_error(token.expires)
+    keys = PeerKeys.load(directory) if has_keys else PeerKeys.generate()
+    member = _own_entry(token, options, name, keys, directory)
+    inviter = _InviterLink(token, keys.identity)
+    inviter.ask()
+    enrolment = _Enrolment(inviter, run_file, member, keys, options.yes, check)
+    run = enrolment.complete()
+    write_atomic(receipt, f'guest = "{guest}"\nrun_id = "{run.run_id.hex()}"\n')
+    return run_file, name
+
+
+def _own_name(token: Token, name: str) -> str:
+    if not (token.name or name):
+        what, hint = "the token does not name a member", "choose a name with --name"
+        raise ConfigError(what, code="name-required", hint=hint)
+    if token.name and name not in ("", token.name):
+        what = f"the token is for {token.name!r}, not for {name!r}"
+        raise ConfigError(what, code="token-for-another", hint=f"omit --name, or {NEW_TOKEN_HINT}")
+    return parse_peer_id(token.name or name)
+
+
+def _own_entry(
+    token: Token, options: GuestOptions, name: str, keys: PeerKeys, directory: Path
+) -> Member:
+    """Build this member's entry from the options, then its earlier entry, then the defaults."""
+    fields: dict[str, Any] = {"port": DEFAULT_PORT}
+    if (earlier := own_entry(directory)) and (earlier[0].host or not options.host):
+        fields = {k: getattr(earlier[0], k) for k in ("host", "port", "ledger_port", "validator")}
+    elif is_loopback(token.host) and options.host is None:
+        fields["host"] = token.host
+        if options.port is None:  # several members share this machine
+            fields["port"], fields["ledger_port"] = free_ports(2)
+    given = {"host": options.host, "port": options.port, "ledger_port": options.ledger_port}
+    fields |= {k: v for k, v in (*given.items(), ("validator", options.vote)) if v is not None}
+    if options.behind_nat:
+        if options.vote or any(value is not None for value in given.values()):
+            what = "a member behind NAT has no --host, --port, --ledger-port or --vote"
+            raise ConfigError(what, code="conflicting-options", hint="omit them, or --behind-nat")
+        fields = {"host": "", "port": 0, "validator": False}
+    elif "host" not in fields or options.host == "":
+        raise ConfigError(
+            "the other members need this machine's address",
+            code="host-required",
+            where="--host",
+            hint="pass --host HOST [--port PORT], or --behind-nat if it has no open port",
+        )
+    if re.match(HOST, fields["host"]) is None:
+        what, hint = f"invalid host {fields['host'][:60]!r}", "use an ASCII name or an IP address"
+        raise ConfigError(what, code="invalid-host", where="--host", hint=hint)
+    voting = (keys.voting, *rotated_keys(directory))[-1]
+    return new_member(name, keys.identity, voting, **fields)
+
+
+class _InviterLink:
+    """Repeats ``query`` until the inviter answers, and keeps its last offer and run file."""
+
+    offer: Offer
+    run: RunSpec
+
+    def __init__(self, token: Token, identity: SigningKey) -> None:
+        guest = token.guest_key
+        self.token, self.where = token, f"the inviter at {format_address(token.host, token.port)}"
+        self.query = Query(identity.public, identity.sign(PROOF_DOMAIN, guest.public))
+        self._client = GuestClient(guest, token.host, token.port, token.inviter)
+
+    def ask(self) -> None:
+        """Get the next offer. After the first one, an outage of the inviter is waited out."""
+        began, failures, rejections = time.monotonic(), 0, 0
+        while (error := self.try_to_ask()) is not None:
+            failures, rejections = failures + 1, rejections + isinstance(error, GuestRejectedError)
+            is_late = time.monotonic() - began >= CONTACT_SECONDS
+            if self.query.known is None and (is_late or rejections >= MAX_REJECTIONS):
+                raise self._contact_error(error)
+            if failures == MAX_REJECTIONS:
+                print_status(f"waiting for {self.where} ({_describe(error)})")
+            time.sleep(POLL_SECONDS)
+
+    def try_to_ask(self) -> Exception | None:
+        """Send the query once. Return a connection error, and raise a rejection."""
+        try:
+            data = asyncio.run(self._client.ask(wire.encode(self.query)))
+            reply: Offer | Rejection = wire.decode(data, Offer | Rejection, limit=MAX_REPLY_BYTES)  # type: ignore[arg-type]
+        except (OSError, UnicodeError, GuestRejectedError) as error:
+            return error
+        except DecodeError as error:
+            raise self.misbehaviour(f"sent a malformed reply: {error}") from None
+        if isinstance(reply, Rejection):
+            raise ConfigError(reply.what, code=reply.code, where=self.where, hint=reply.hint)
+        if reply.run or self.query.known is None:
+            try:
+                self.run = parse_run(reply.run)
+            except ConfigError as error:
+                raise self.misbehaviour(f"sent an invalid run file: {error.what}") from None
+            self.query = replace(self.query, known=text_digest(reply.run))
+        self.offer = reply
+        return None
+
+    def entry(self) -> Member:
+        """Return the inviter's entry, which must have the token's key."""
+        with suppress(DecodeError):
+            entry = decode_toml(self.offer.inviter, Member)
+            if entry.identity == self.token.inviter.hex():
+                return replace(entry, host=self.token.host, port=self.token.port)
+        raise self.misbehaviour("sent an invalid entry of its own")
+
+    def misbehaviour(self, what: str) -> ConfigError:
+        """Return the error for something that an honest inviter of this version never does."""
+        hint = "check that you both run the same version of torchbft; if so, do not trust it"
+        return ConfigError(what, code="bad-inviter", where=self.where, hint=hint)
+
+    def _contact_error(self, error: Exception) -> ConfigError:
+        if time.time() >= self.token.expires:
+            return expired_error(self.token.expires)
+        if isinstance(error, GuestRejectedError):
+            what = "does not know this token: it was altered, or another member listens there"
+            return ConfigError(what, code="token-unknown", where=self.where, hint=NEW_TOKEN_HINT)
+        return ConfigError(
+            f"cannot be reached ({_describe(error)})",
+            code="inviter-unreachable",
+            where=self.where,
+            hint="a token works only while torchbft invite or the inviter's node is running, with"
+            " its port open; if the run has started without you, someone else used the token",
+        )
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
+    return getattr(error, "strerror", None) or str(error) or "timed out"
+
+
+@dataclass(frozen=True)
+class _Enrolment:
+    """The steps after the inviter's first offer."""
+
+    inviter: _InviterLink
+    run_file: Path
+    member: Member
+    keys: PeerKeys
+    yes: bool
+    check: Callable[[RunSpec, Member], None]
+
+    @property
+    def directory(self) -> Path:
+        return self.run_file.parent / "peers" / self.member.name
+
+    def complete(self) -> RunSpec:
+        """Become a member or a candidate, and return the run file after saving it."""
+        inviter, run, me = self.inviter, self.inviter.run, self.member
+        self._check_run(run)
+        print_status(f"{inviter.entry().name} invites {me.name} to run {run.name!r}")
+        is_founder = any(each.voting == me.voting for each in run.members)
+        if inviter.offer.stage == "running" and not is_founder:
+            return self._apply_for_vote(run)
+        self._send_request(run)
+        run = self._sign(run)
+        write_atomic(self.run_file, dump_run(run))
+        with suppress(ConfigError):
+            inviter.try_to_ask()  # so that the founder knows that this member has the file
+        print_status(f"all {len(run.members)} members have signed; saved {self.run_file}")
+        return run
+
+    def _check_run(self, run: RunSpec) -> None:
+        """Check that the run can be saved and joined here."""
+        if self.run_file.exists():
+            old, inviter = load_run(self.run_file), self.inviter.token.inviter.hex()
+            signers = {old.member(name).identity for name in old.countersigned_by()}
+            if old.run_id != run.run_id and not (old.seed == run.seed and signers <= {inviter}):
+                raise ConfigError(
+                    f"already holds another run ({old.name!r}, id {old.run_id.hex()[:16]}…)",
+                    code="run-exists",
+                    where=str(self.run_file),
+                    hint="pass --dir with another directory, or move this file away",
+                )
+        if self.member.validator:
+            installed_engine(run.ledger.kind)
+        self.check(run, self.member)
+
+    def _send_request(self, run: RunSpec) -> None:
+        """Save the keys and the entry, and only then bind the token to them."""
+        if not (self.directory / KEY_FILES[0]).exists():
+            self.keys.save(self.directory)
+        write_atomic(self.directory / "member.toml", to_toml(self.member))
+        request = to_toml(sign_request(run, self.member, self.keys.identity))
+        self.inviter.query = replace(self.inviter.query, request=request)
+        self.inviter.ask()
+        self.inviter.query = replace(self.inviter.query, request="")
+
+    def _apply_for_vote(self, run: RunSpec) -> RunSpec:
+        run.check_signed()
+        change = sign_request(run, self.member, self.keys.identity).to_change(run, "request")
+        self._confirm(run, "Ask to join this run?")
+        self._send_request(run)
+        save_contact(self.directory, self.inviter.entry())
+        if not self.run_file.exists() or load_run(self.run_file) != run:
+            write_atomic(self.run_file, dump_run(run))
+        print_status(
+            f"saved {self.run_file}; the inviter has voted for {self.member.name}. Ask the other"
+            f" members to run:\n  torchbft members run.toml admit {candidate_id(change)}"
+        )
+        return run
+
+    def _sign(self, checked: RunSpec) -> RunSpec:
+        """Wait for the complete roster, sign it, and return it once every member has signed."""
+        inviter, shown = self.inviter, ""
+        signed: RunSpec | None = None
+        while True:
+            run, stage = inviter.run, inviter.offer.stage
+            if stage != "gathering" and (signed is None or signed.run_id != run.run_id):
+                self._check_roster(run, signed)
+                if replace(run, members=checked.members).run_id != checked.run_id:
+                    self._check_run(checked := run)
+                if self.member.name not in run.countersigned_by():
+                    self._confirm(run, "Sign this run file?")
+                record_signed(self.directory, signed := run)
+                signature = self.keys.identity.sign(SIGN_DOMAIN, run.run_id)
+                inviter.query = replace(inviter.query, signature=signature)
+            elif stage == "running":
+                self._check_unanimous(run)
+                return run
+            else:
+                if (waiting_for := " ".join(inviter.offer.waiting_for.split())) not in ("", shown):
+                    print_status(f"waiting for {(shown := waiting_for)}")
+                time.sleep(POLL_SECONDS)
+            inviter.ask()
+
+    def _check_roster(self, run: RunSpec, signed: RunSpec | None) -> None:
+        me, inviter = self.member, self.inviter
+        if all(replace(each, power=me.power) != me for each in run.members):
+            raise inviter.misbehaviour(f"sent a run file without {me.name!r} as requested")
+        if all(each.identity != inviter.token.inviter.hex() for each in run.members):
+            raise inviter.misbehaviour("sent a run file in which it is not a member")
+        if signed is not None and self.yes:
+            keys = ", ".join(change.key for change in changed_settings(signed, run)[:8])
+            raise ConfigError(
+                f"changed the run file after you signed it: {keys}",
+                code="run-changed",
+                where=inviter.where,
+                hint="run torchbft join TOKEN again, without --yes, to review the changes",
+            )
+        check_runnable(run)
+
+    def _check_unanimous(self, run: RunSpec) -> None:
+        """A quorum is not enough: a member that has not signed may have signed another file."""
+        if missing := sorted({each.name for each in run.members} - {*run.countersigned_by()}):
+            raise ConfigError(
+                f"declared the run file final without the signature of {', '.join(missing)}",
+                code="signatures-missing",
+                where=self.inviter.where,
+                hint=f"ask them whether they were shown run {run.run_id.hex()[:16]}… too",
+            )
+
+    def _confirm(self, run: RunSpec, question: str) -> None:
+        """Show the run, and return only if the user agrees to it."""
+        previous = last_signed(self.directory, self.member.name, run)
+        print_status(format_run(run, previous) if previous else format_settings(run))
+        for warning in run_warnings(run):
+            print_status(f"warning: {warning}")
+        if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
+            print_status(f"warning: votes are weighted: {', '.join(heavy)}")
+        print_status(
+            f"the run id is {run.run_id.hex()}\ncompare it with the other members directly: only"
+            " that shows that these keys are theirs"
+        )
+        if self.yes or _is_confirmed(question):
+            return
+        self.inviter.query = replace(self.inviter.query, signature=None, declined=True)
+        self.inviter.try_to_ask()
+        print_status("declined; to reconsider, run the same command again")
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _is_confirmed(question: str) -> bool:
+    sys.stderr.write(f"{question} [y/N] ")
+    sys.stderr.flush()
+    answer = sys.stdin.readline(100) if sys.stdin is not None else ""
+    if not (answer and sys.stdin.isatty()):
+        print_status("")
+    if not answer:
+        what, hint = "there is no input to confirm with", "run it in a terminal, or pass --yes"
+        raise ConfigError(what, code="confirmation-required", hint=hint)
+    return answer.strip().lower() in ("y", "yes")

@@ -1,0 +1,1 @@
+"""Invitations: tokens, and the exchange by which their holders join a run."""

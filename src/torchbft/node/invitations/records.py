@@ -1,0 +1,105 @@
+"""The invitations that a member has issued, one file each in its peer directory.
+
+A file holds no secret: a token is derived from it and the member's identity key.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import tomli_w
+
+from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest
+from torchbft.node.invitations.token import SECRET_BYTES, Token, UnixTime
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import Hex32
+from torchbft.primitives.toml import decode_toml, read_text
+from torchbft.storage.fsync import replace_file
+
+INVITATIONS_DIR = "invitations"
+
+
+class Invitation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the inviter knows about one token.
+
+    Attributes:
+        name: The invited name, or empty for any.
+        seed: The seed of the run.
+        run_id: The run's id. Empty until the founders have signed.
+        request: The request of the member that used the token.
+    """
+
+    host: str
+    port: int
+    name: str
+    expires: UnixTime
+    nonce: Hex32
+    seed: Hex32
+    run_id: str = ""
+    revoked: bool = False
+    request: JoinRequest | None = None
+
+    @property
+    def holder(self) -> str:
+        """The name that used the token or may use it, or empty if any may."""
+        return self.request.member.name if self.request else self.name
+
+    def is_expired(self, now: float) -> bool:
+        """Return whether the token is unused and can no longer be used."""
+        return self.request is None and now >= self.expires
+
+
+class InvitationStore:
+    """Reads and writes invitations, which are named by their public guest key.
+
+    Args:
+        folder: The inviter's peer directory.
+        identity: Its identity key.
+    """
+
+    def __init__(self, folder: Path, identity: SigningKey) -> None:
+        self._directory, self._identity = folder / INVITATIONS_DIR, identity
+
+    def token(self, invitation: Invitation) -> Token:
+        """Return the token of an invitation."""
+        secret = sha256("invitation/secret", self._identity.seed(), invitation.nonce.encode())
+        return Token(
+            invitation.host,
+            invitation.port,
+            self._identity.public,
+            invitation.name or None,
+            invitation.expires,
+            secret[:SECRET_BYTES],
+        )
+
+    def save(self, invitation: Invitation) -> None:
+        """Create or replace an invitation durably. Raises StorageError."""
+        path = self._directory / f"{self.token(invitation).guest_key.public.hex()}.toml"
+        text = tomli_w.dumps(msgspec.to_builtins(invitation))
+        self._directory.mkdir(exist_ok=True)
+        replace_file(path, lambda temporary: temporary.write_text(text, encoding="utf-8"))
+
+    def load(self, guest: bytes) -> Invitation | None:
+        """Return the invitation with this public guest key, if there is a readable one."""
+        return _read(self._directory / f"{guest.hex()}.toml")
+
+    def load_all(self) -> list[Invitation]:
+        """Return the readable invitations that are not revoked, in a stable order."""
+        found = (_read(path) for path in sorted(self._directory.glob("*.toml")))
+        return [each for each in found if each is not None and not each.revoked]
+
+
+def _read(path: Path) -> Invitation | None:
+    with suppress(DecodeError):
+        return decode_toml(read_text(path, MAX_REQUEST_BYTES), Invitation)
+    return None
+
+
+def format_time(at: float) -> str:
+    """Format a Unix time in UTC."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))

@@ -1,0 +1,109 @@
+"""Serve invitations from a running node: a guest's request becomes this member's vote."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from torchbft.net.guests import GuestServer
+from torchbft.node.context import NodeContext
+from torchbft.node.invitations.candidates import load_candidates, save_candidates
+from torchbft.node.invitations.desk import (
+    NEW_TOKEN_HINT,
+    InvitationDesk,
+    Query,
+    Stage,
+    wrong_run_error,
+)
+from torchbft.node.invitations.records import Invitation, InvitationStore
+from torchbft.node.invitations.request import JoinRequest, candidate_id
+from torchbft.primitives.errors import ConfigError, StorageError
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import Member, RunSpec
+from torchbft.protocols.round.changes import Admit
+from torchbft.protocols.round.membership import change_error, is_in_force
+from torchbft.protocols.round.messages import MembershipVote
+from torchbft.protocols.round.state import RoundPhase
+from torchbft.storage.keystore import load_proposals, save_proposal
+
+
+class InvitationService(InvitationDesk):
+    """Answers this member's guests on the node's port, and publishes pending admissions.
+
+    Args:
+        node: The node's shared resources.
+        own: This member's entry.
+        identity: Its identity key.
+        on_proposal: Called after a vote has been saved in the peer directory.
+    """
+
+    def __init__(
+        self, node: NodeContext, own: Member, identity: SigningKey, on_proposal: Callable[[], None]
+    ) -> None:
+        super().__init__(InvitationStore(node.folder, identity), node.run, own)
+        self._node, self._on_proposal = node, on_proposal
+        self._candidates = load_candidates(node.folder)
+        self._server = GuestServer(identity, self)
+        node.control.endpoint.on_guest = self._server.accept
+
+    async def close(self) -> None:
+        """Drop the guests' connections."""
+        await self._server.close()
+
+    def check_invitation(self, invitation: Invitation) -> None:
+        """See ``InvitationDesk``."""
+        is_founder = invitation.request and invitation.request.member in self.run.members
+        if invitation.run_id != self.run.run_id.hex() and not is_founder:
+            raise wrong_run_error()
+
+    def admit(self, invitation: Invitation, request: JoinRequest) -> None:
+        """Vote for the guest. A token yields only one vote, so its request cannot be changed."""
+        if invitation.request is not None:
+            what = "the token was already used, with another address, role or voting key"
+            hint = f"join with the same options as before, or {NEW_TOKEN_HINT}"
+            raise ConfigError(what, code="token-used", hint=hint)
+        node, change = self._node, request.to_change(self.run, "request")
+        if error := self._admission_error(change):
+            what = f"{change.name!r} cannot be admitted: {error}"
+            raise ConfigError(what, code="not-admissible", hint="the token is still unused")
+        save_proposal(node.folder, change)
+        self.store.save(replace(invitation, request=request))
+        node.notice(f"{change.name} used its token; this member votes for {candidate_id(change)}")
+        self._on_proposal()
+
+    def _admission_error(self, change: Admit) -> str | None:
+        state = self._node.state
+        me = state.current.member(self._node.me)
+        if state.phase == RoundPhase.FINISHED:
+            return "the run has finished"
+        if me is None or not me.validator:
+            return "the inviter is not a validator, so it cannot propose a member"
+        address = change.host.lower(), change.port
+        for member in state.members:
+            is_other = not member.left and member.name != change.name
+            if is_other and all(address) and address == (member.host.lower(), member.port):
+                return f"{member.name} has the same host and port"
+        return change_error(state, change)
+
+    def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
+        """See ``InvitationDesk``."""
+        return "running", self.run, ""
+
+    def publish_candidates(self) -> None:
+        """After a block, save the admissions that have a vote, and log those that are new."""
+        node, state = self._node, self._node.state
+        slots = (*state.current.slots, *(state.previous.slots if state.previous else ()))
+        changes = {s.statement.change for s in slots if isinstance(s.statement, MembershipVote)}
+        pending = (c for c in changes if isinstance(c, Admit) and not is_in_force(state, c))
+        before, self._candidates = self._candidates, tuple(sorted(pending, key=candidate_id))
+        if before == self._candidates:
+            return
+        with suppress(StorageError):  # the next change is written again
+            save_candidates(node.folder, self._candidates)
+        me, seen = state.current.member(node.me), {*before, *load_proposals(node.folder)}
+        for change in self._candidates if me is not None and me.validator else ():
+            if change not in seen:
+                command = f"torchbft members run.toml admit {candidate_id(change)}"
+                node.notice(f"{change.name} asks to join; if you know it, run: {command}")

@@ -1,0 +1,90 @@
+"""The one-time token that ``torchbft invite`` prints and ``torchbft join`` takes.
+
+Its text is ``PREFIX``, then in base32 the wire encoding of a ``Token`` and a checksum. The checksum
+catches damage in transit. A deliberate change yields another guest key, which the inviter rejects.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from typing import Annotated
+
+import msgspec
+
+from torchbft.primitives import wire
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.telemetry import MAX_TIMESTAMP
+from torchbft.protocols.round.changes import Host, Port
+
+PREFIX = "tbft1"
+SECRET_BYTES, CHECKSUM_BYTES = 16, 4
+MAX_TOKEN_CHARS = 1024
+"""Ample for the longest host name."""
+
+UnixTime = Annotated[int, msgspec.Meta(ge=0, le=int(MAX_TIMESTAMP))]
+
+
+class Token(wire.Wire, frozen=True):
+    """The content of a token.
+
+    Attributes:
+        host: The inviter's host.
+        port: Its node's port.
+        inviter: Its public identity key.
+        name: The only name that may use the token, or None for any.
+        expires: When the inviter stops accepting a first use.
+        secret: Known only to the inviter and the holder.
+    """
+
+    host: Host
+    port: Port
+    inviter: wire.Bytes32
+    name: wire.Name | None
+    expires: UnixTime
+    secret: Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+
+    @property
+    def guest_key(self) -> SigningKey:
+        """The key with which the holder connects. It depends on every field."""
+        return SigningKey.derive(sha256("invitation/token", wire.encode(self)), "invitation/guest")
+
+    def text(self) -> str:
+        """Return the token as it is printed."""
+        body = wire.encode(self)
+        checksum = sha256("invitation/checksum", body)[:CHECKSUM_BYTES]
+        return PREFIX + base64.b32encode(body + checksum).decode().rstrip("=").lower()
+
+    def __repr__(self) -> str:
+        return f"Token(inviter={self.inviter.hex()[:16]}…)"
+
+
+def is_token(argument: str) -> bool:
+    """Return whether a command-line argument is meant as a token, even a damaged one."""
+    looks_like_one = re.match(rf"\s*({PREFIX}|\w{{80}})", argument, re.IGNORECASE)
+    is_path = argument.endswith(".toml") or os.path.lexists(argument)
+    return looks_like_one is not None and not is_path
+
+
+def parse_token(text: str) -> Token:
+    """Parse a token. Line breaks that a mail program inserted are ignored.
+
+    Raises:
+        ConfigError: It is not exactly what ``Token.text`` returns.
+    """
+    text = "".join(text[: 2 * MAX_TOKEN_CHARS].split()).lower()
+    digits = text.removeprefix(PREFIX).upper()
+    try:
+        body = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
+        if (token := wire.decode(body, Token)).text() == text:
+            return token
+    except (ValueError, DecodeError):
+        pass
+    raise ConfigError(
+        "the token was altered or is incomplete: its checksum does not match",
+        code="token-altered",
+        hint=f"copy all of it again, from {PREFIX} on, or ask for a new one",
+    )
