@@ -29,6 +29,7 @@ nav:
       - guides/ddp-backend.md
       - guides/inference.md
       - guides/membership.md
+      - guides/run-file-by-hand.md
       - guides/cometbft.md
       - guides/storage.md
       - guides/monitoring.md
@@ -50,6 +51,7 @@ nav:
       - protocol/round.md
       - protocol/compression.md
       - protocol/audits.md
+      - protocol/invitations.md
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md

@@ -86,7 +86,7 @@ class GuestOptions:
 
 
 def enrol(
-    token: Token, options: GuestOptions, check: Callable[[RunSpec, Member], None]
+    token: Token, options: GuestOptions, check: Callable[[RunSpec, Member], bool]
 ) -> tuple[Path, str]:
     """Use a token, and return the path of the run file and this member's name.
 
@@ -96,7 +96,8 @@ def enrol(
     Args:
         token: The token.
         options: The new member's settings.
-        check: Raises if this machine cannot take part in a run as this member.
+        check: Raises if this machine cannot take part in a run as this member. Returns whether
+            a node starts next, in which case a newcomer first waits for the members' votes.
 
     Raises:
         ConfigError: The token is rejected, or the inviter misbehaves.
@@ -117,8 +118,11 @@ def enrol(
     inviter = _InviterLink(token, keys.identity)
     inviter.ask()
     enrolment = _Enrolment(inviter, run_file, member, keys, options.yes, check)
+    starts_node = enrolment.check_run(inviter.run)
     run = enrolment.complete()
     write_atomic(receipt, f'guest = "{guest}"\nrun_id = "{run.run_id.hex()}"\n')
+    if starts_node:
+        inviter.wait_for_votes()
     return run_file, name
 
 
@@ -175,6 +179,7 @@ class _InviterLink:
         self.token, self.where = token, f"the inviter at {format_address(token.host, token.port)}"
         self.query = Query(identity.public, identity.sign(PROOF_DOMAIN, guest.public))
         self._client = GuestClient(guest, token.host, token.port, token.inviter)
+        self._shown = ""
 
     def ask(self) -> None:
         """Get the next offer. After the first one, an outage of the inviter is waited out."""
@@ -187,6 +192,21 @@ class _InviterLink:
             if failures == MAX_REJECTIONS:
                 print_status(f"waiting for {self.where} ({_describe(error)})")
             time.sleep(POLL_SECONDS)
+
+    def pause(self) -> None:
+        """Say whom the last offer waits for, if that is news, and wait until the next query."""
+        if (waiting_for := " ".join(self.offer.waiting_for.split())) not in ("", self._shown):
+            self._shown = waiting_for
+            print_status(f"waiting for {waiting_for}")
+        time.sleep(POLL_SECONDS)
+
+    def wait_for_votes(self) -> None:
+        """Return once the guest is voted in. If the inviter is gone, the node finds out instead."""
+        answered = time.monotonic()
+        while self.offer.waiting_for and time.monotonic() - answered < CONTACT_SECONDS:
+            self.pause()
+            if self.try_to_ask() is None:
+                answered = time.monotonic()
 
     def try_to_ask(self) -> Exception | None:
         """Send the query once. Return a connection error, and raise a rejection."""
@@ -251,7 +271,7 @@ class _Enrolment:
     member: Member
     keys: PeerKeys
     yes: bool
-    check: Callable[[RunSpec, Member], None]
+    check: Callable[[RunSpec, Member], bool]
 
     @property
     def directory(self) -> Path:
@@ -260,7 +280,6 @@ class _Enrolment:
     def complete(self) -> RunSpec:
         """Become a member or a candidate, and return the run file after saving it."""
         inviter, run, me = self.inviter, self.inviter.run, self.member
-        self._check_run(run)
         print_status(f"{inviter.entry().name} invites {me.name} to run {run.name!r}")
         is_founder = any(each.voting == me.voting for each in run.members)
         if inviter.offer.stage == "running" and not is_founder:
@@ -273,8 +292,8 @@ class _Enrolment:
         print_status(f"all {len(run.members)} members have signed; saved {self.run_file}")
         return run
 
-    def _check_run(self, run: RunSpec) -> None:
-        """Check that the run can be saved and joined here."""
+    def check_run(self, run: RunSpec) -> bool:
+        """Check that the run can be saved and joined here, and return the result of ``check``."""
         if self.run_file.exists():
             old, inviter = load_run(self.run_file), self.inviter.token.inviter.hex()
             signers = {old.member(name).identity for name in old.countersigned_by()}
@@ -287,7 +306,7 @@ class _Enrolment:
                 )
         if self.member.validator:
             installed_engine(run.ledger.kind)
-        self.check(run, self.member)
+        return self.check(run, self.member)
 
     def _send_request(self, run: RunSpec) -> None:
         """Save the keys and the entry, and only then bind the token to them."""
@@ -315,14 +334,14 @@ class _Enrolment:
 
     def _sign(self, checked: RunSpec) -> RunSpec:
         """Wait for the complete roster, sign it, and return it once every member has signed."""
-        inviter, shown = self.inviter, ""
+        inviter = self.inviter
         signed: RunSpec | None = None
         while True:
             run, stage = inviter.run, inviter.offer.stage
             if stage != "gathering" and (signed is None or signed.run_id != run.run_id):
                 self._check_roster(run, signed)
                 if replace(run, members=checked.members).run_id != checked.run_id:
-                    self._check_run(checked := run)
+                    self.check_run(checked := run)
                 if self.member.name not in run.countersigned_by():
                     self._confirm(run, "Sign this run file?")
                 record_signed(self.directory, signed := run)
@@ -332,9 +351,7 @@ class _Enrolment:
                 self._check_unanimous(run)
                 return run
             else:
-                if (waiting_for := " ".join(inviter.offer.waiting_for.split())) not in ("", shown):
-                    print_status(f"waiting for {(shown := waiting_for)}")
-                time.sleep(POLL_SECONDS)
+                inviter.pause()
             inviter.ask()
 
     def _check_roster(self, run: RunSpec, signed: RunSpec | None) -> None:

@@ -14,7 +14,7 @@ from torchbft.cli.output import print_status
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.guests import GuestServer
 from torchbft.net.metering import Meter
-from torchbft.node.invitations.desk import InvitationDesk, Query, Stage, wrong_run_error
+from torchbft.node.invitations.desk import MAX_LISTED, InvitationDesk, Query, Stage, wrong_run_error
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.node.invitations.request import JoinRequest
 from torchbft.primitives.errors import ConfigError
@@ -26,8 +26,6 @@ from torchbft.pytorch.runnable import check_runnable
 POLL_SECONDS = 0.1
 LINGER_SECONDS = 30.0
 """How long guests have to fetch the signed file. Later ones get it from the founder's node."""
-MAX_LISTED = 8
-"""Names in a line about whom the run waits for."""
 
 
 class FoundingDesk(InvitationDesk):

@@ -161,14 +161,15 @@ def join(
     _train(run_file, name, options, as_json=as_json)
 
 
-def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> None:
-    """Raise what would keep this member from training, while its token is still unused."""
+def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> bool:
+    """Raise what would keep this member from training, and return whether it trains next."""
     options.check(run)
     if member.port:
         check_port(*options.address(member))
     if run.task.digest and (spec := options.task or builtin_task(run)):
         with report_if_slow("loading PyTorch and the task"):
             check_pinned_task(run, spec)
+    return options.is_training(run)
 
 
 def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool) -> None:

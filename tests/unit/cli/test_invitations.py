@@ -271,7 +271,7 @@ def test_a_quorum_on_one_file_does_not_hide_a_member_that_signed_another(founder
     def join(token: str) -> str:
         options = enrolment.GuestOptions(directory=founder.root / token[-8:], yes=True)
         with pytest.raises(ConfigError) as caught:
-            enrolment.enrol(parse_token(token), options, lambda run, member: None)
+            enrolment.enrol(parse_token(token), options, lambda run, member: False)
         return caught.value.code
 
     tokens = founder.tokens("b", "c", "d")

@@ -24,6 +24,8 @@ from torchbft.primitives.runspec import Member, RunSpec, dump_run
 
 PROOF_DOMAIN = "invitation/holder"
 NEW_TOKEN_HINT = "ask the inviter for a new token"
+MAX_LISTED = 8
+"""Names in a line about whom a guest waits for."""
 
 Stage = Literal["gathering", "signing", "running"]
 """The founder waits for requests, or collects signatures; or the run file is final."""
@@ -56,7 +58,7 @@ class Offer(wire.Wire, frozen=True, tag="offer"):
     Attributes:
         run: The run file, or empty if it is the one that the guest knows.
         inviter: The inviter's ``Member`` entry as TOML. It may have joined after the run began.
-        waiting_for: Whose requests or signatures are missing, for display.
+        waiting_for: Whose requests, signatures or votes are missing, or empty if none is.
     """
 
     stage: Stage

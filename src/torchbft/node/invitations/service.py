@@ -11,6 +11,7 @@ from torchbft.net.guests import GuestServer
 from torchbft.node.context import NodeContext
 from torchbft.node.invitations.candidates import load_candidates, save_candidates
 from torchbft.node.invitations.desk import (
+    MAX_LISTED,
     NEW_TOKEN_HINT,
     InvitationDesk,
     Query,
@@ -22,8 +23,8 @@ from torchbft.node.invitations.request import JoinRequest, candidate_id
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, RunSpec
-from torchbft.protocols.round.changes import Admit
-from torchbft.protocols.round.membership import change_error, is_in_force
+from torchbft.protocols.round.changes import Admit, describe_change
+from torchbft.protocols.round.membership import change_error, is_in_force, vote_counts
 from torchbft.protocols.round.messages import MembershipVote
 from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.keystore import load_proposals, save_proposal
@@ -88,8 +89,21 @@ class InvitationService(InvitationDesk):
         return change_error(state, change)
 
     def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
-        """See ``InvitationDesk``."""
-        return "running", self.run, ""
+        """See ``InvitationDesk``. The guest waits for the votes that are still missing."""
+        state, request = self._node.state, invitation.request
+        if request is None or request.member in self.run.members:
+            return "running", self.run, ""
+        change = request.to_change(self.run, "request")
+        if change in state.passed or is_in_force(state, change):
+            return "running", self.run, ""
+        if state.phase == RoundPhase.FINISHED:
+            what = f"the run finished before {change.name!r} was admitted"
+            raise ConfigError(what, code="run-finished", hint="ask to be invited to the next run")
+        count = next((c for c in vote_counts(state) if c.change == describe_change(change)), None)
+        if count is None or count.votes >= count.needed:
+            return "running", self.run, "the members' votes"
+        missing = ", ".join(count.missing[:MAX_LISTED])
+        return "running", self.run, f"votes ({count.votes} of {count.needed}; missing: {missing})"
 
     def publish_candidates(self) -> None:
         """After a block, save the admissions that have a vote, and log those that are new."""
