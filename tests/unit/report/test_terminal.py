@@ -125,7 +125,7 @@ def test_each_round_uses_its_own_membership(make_run: Make) -> None:
     with view:
         view.refresh()
     assert re.search(r"^round 1 .* accepted \d/7 ", stream.getvalue(), re.MULTILINE)
-    assert re.search(r"^round 2 .* accepted 10/10 ", stream.getvalue(), re.MULTILINE)
+    assert re.search(r"^round 2 .* accepted 10/10$", stream.getvalue(), re.MULTILINE)
 
 
 def make_absent(
