@@ -191,10 +191,16 @@ class TaskStep:
             loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
             (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
         if part == accumulate - 1:
-            self._set_rate(base + step)
             with _arithmetic(self._run):
+                self._set_rate(base + step)
                 self._optimizer.step()
         return loss.detach()
+
+    def skip(self, base: int, steps: int) -> None:
+        """Leave the learning rate as the first ``steps`` steps of a round would."""
+        with _arithmetic(self._run):
+            for step in range(base, base + steps):
+                self._set_rate(step)
 
     def _set_rate(self, step: int) -> None:
         rate = self._task.learning_rate(step)

@@ -88,8 +88,8 @@ class Replica:
         claim, work = subject.claim, self.work
         self._subject, self._hook, work.member = subject, hook, claim.member
         self._positions = [index for part in claim.assignment for index in sample_indices(part)]
-        honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
-        self._train = hooked_step(honest, hook, self._model, work.optimizer)
+        self._honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
+        self._train = hooked_step(self._honest, hook, self._model, work.optimizer)
         work.keeps_gradient, work.substitute = False, None
         work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
 
@@ -145,10 +145,7 @@ class Replica:
         self.begin(subject)
         if state is not None:
             self.work.jump(step, state)
-            rates = (self._task.learning_rate(subject.state.inner_step + i) for i in range(step))
-            rate = next((rate for rate in reversed(list(rates)) if rate is not None), None)
-            for group in self.work.optimizer.param_groups if rate is not None else ():
-                group["lr"] = rate
+            self._honest.skip(subject.state.inner_step, step)
 
     def is_encoding(self, transcript: Transcript) -> bool:
         """Return whether the model's state encodes to exactly the claimed payload and carry."""
