@@ -29,6 +29,7 @@ nav:
       - guides/ddp-backend.md
       - guides/inference.md
       - guides/membership.md
+      - guides/stake.md
       - guides/run-file-by-hand.md
       - guides/cometbft.md
       - guides/storage.md
@@ -49,6 +50,7 @@ nav:
   - Protocol:
       - protocol/threat-model.md
       - protocol/round.md
+      - protocol/credit.md
       - protocol/compression.md
       - protocol/audits.md
       - protocol/invitations.md

@@ -174,6 +174,7 @@ def allowed_values(kind: schema.Type) -> str:
         "FloatType": "number",
         "StrType": "string",
         "BoolType": "boolean",
+        "DictType": "table",
     }
     return ", ".join([names[type(kind).__name__], *bounds])
 

@@ -47,6 +47,9 @@ _ADAPTIVE: dict[str, str] = {
     "drift": "gradient.bounded:Drift",
     "backdoor": "gradient.poisoning:Backdoor",
     "focus": "gradient.focus:Focus",
+    "free_rider": "gradient.free_riding:FreeRider",
+    "stale_copy": "gradient.free_riding:StaleCopy",
+    "colluding_scorers": "protocol.scoring:ColludingScorers",
 }
 """Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee
 against them; ``torchbft bench accuracy`` measures their effect."""

@@ -28,6 +28,8 @@ from torchbft.cli.options import (
     RuleName,
     Seed,
     TaskName,
+    WithCredit,
+    WithStake,
     installed_engine,
 )
 from torchbft.cli.outcome import (
@@ -40,7 +42,9 @@ from torchbft.cli.outcome import (
 from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
+from torchbft.protocols.credit.rows import AccountRow
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
+from torchbft.report.accounts import format_accounts
 from torchbft.report.run_view import load_run_view
 
 if TYPE_CHECKING:
@@ -112,6 +116,8 @@ def demo(
     ] = None,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    credit: WithCredit = False,
+    stake: WithStake = False,
 ) -> None:
     """Train a model on this machine while some of the peers attack.
 
@@ -155,6 +161,8 @@ def demo(
         model=model,
         text=text,
         audit=audit_table(audit_rate, exact),
+        credit=credit,
+        stake=stake,
         **sizes,
     )
     result = run_demo(plan, attack, byzantine, strength=strength, references=references)
@@ -321,13 +329,15 @@ def _adversaries(
     from torchbft.attacks.oracle import Oracle, create_directory
 
     oracle = None
-    if kind(strength).knowledge is Knowledge.OMNISCIENT:
+    # With credit, the question is what a real copycat earns, and commit-reveal gives it no oracle.
+    knowledge = Knowledge.HISTORY if local.run.scoring and kind.name == "copycat" else None
+    attack = partial(kind, strength, knowledge=knowledge) if knowledge else partial(kind, strength)
+    if attack().knowledge is Knowledge.OMNISCIENT:
         oracle = Oracle(create_directory(), local.without(attackers))
     seed = local.plan.seed.to_bytes(8, "big")
     adversary = partial(Adversary, n=len(local.names), f=len(attackers), oracle=oracle)
     return {
-        name: adversary(kind(strength), seed=seed + name.encode(), rule=make_rule())
-        for name in attackers
+        name: adversary(attack(), seed=seed + name.encode(), rule=make_rule()) for name in attackers
     }, oracle
 
 
@@ -442,4 +452,7 @@ def format_summary(result: Mapping[str, Any]) -> str:
         ("time:", f"{result['swarm_seconds']} s for the run, {result['seconds']} s in total"),
         ("report:", result["report"]),
     ]
-    return "\n".join(f"{label:17}{value}" for label, value in rows)
+    lines = [f"{label:17}{value}" for label, value in rows]
+    if "accounts" in result:
+        lines += ["", format_accounts(msgspec.convert(result["accounts"], dict[str, AccountRow]))]
+    return "\n".join(lines)

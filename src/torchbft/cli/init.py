@@ -23,6 +23,8 @@ from torchbft.cli.options import (
     Rounds,
     RuleName,
     RunFile,
+    WithCredit,
+    WithStake,
     parse_engine,
 )
 from torchbft.cli.output import print_result, print_status, report_if_slow
@@ -33,6 +35,7 @@ from torchbft.net.ports import is_loopback
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
+from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
     MAX_CONTRIBUTORS,
@@ -60,6 +63,7 @@ DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
     *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
+    *("credit", "stake"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -129,6 +133,8 @@ def init(
     ] = 1,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    credit: WithCredit = False,
+    stake: WithStake = False,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -166,6 +172,7 @@ def init(
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
             audit=audit_table(audit_rate, exact),
+            **default_tables(credit=credit, stake=stake),
         )
         if codec != DEFAULT_CODEC:  # the default need not load torch
             from torchbft.tensors.compression.presets import with_codec_preset

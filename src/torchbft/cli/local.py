@@ -24,6 +24,7 @@ from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
     NEW_MAX_PAYLOAD_BYTES,
@@ -68,6 +69,8 @@ class SwarmPlan:
         replace: Overwrite an earlier demo in ``out``, once all settings have been validated.
         model: Pretrained model for the task ``lora``; None means its default.
         text: Text file for the task ``lora``; None means its default.
+        credit: Add a ``[credit]`` table with its defaults.
+        stake: Add ``[credit]`` and ``[stake]``.
     """
 
     out: Path
@@ -88,6 +91,8 @@ class SwarmPlan:
     model: str | None = None
     text: Path | None = None
     audit: Audit | msgspec.UnsetType = msgspec.UNSET
+    credit: bool = False
+    stake: bool = False
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -212,6 +217,7 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
         storage=Storage(),
         audit=plan.audit,
+        **default_tables(credit=plan.credit, stake=plan.stake),
     )
     return with_codec_preset(run)
 

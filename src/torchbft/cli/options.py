@@ -58,6 +58,12 @@ RuleName = Annotated[
     ),
 ]
 CodecName = Annotated[str, typer.Option(help=f"Codec for updates: {', '.join(CODECS)}.")]
+WithCredit = Annotated[
+    bool, typer.Option("--credit", help="Score how much each member's updates lower the loss.")
+]
+WithStake = Annotated[
+    bool, typer.Option("--stake", help="Also bond stake, pay by credit, and slash proven faults.")
+]
 LedgerName = Annotated[
     str, typer.Option(help="Consensus engine: embedded (the built-in PBFT) or cometbft.")
 ]

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from msgspec import to_builtins
+
 from torchbft.cli.audits import audit_results
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
@@ -86,6 +88,7 @@ def assess_run(
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),
+        **({"accounts": to_builtins(verdict.accounts.accounts)} if verdict.accounts else {}),
     }
 
 

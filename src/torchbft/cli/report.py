@@ -11,6 +11,7 @@ import typer
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure, print_problems
+from torchbft.report.accounts import accounts_view
 from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.compression import compression_stats
@@ -70,6 +71,8 @@ def report(
             "audits": audits.source,
         },
     }
+    if (accounts := accounts_view(view, verdict)) is not None:
+        data |= {"accounts": accounts.accounts, "sybil_cost": accounts.f_plus_one}
     print_result(data, as_json=as_json, text=str(page))
     if verdict is not None and not verdict.ok:
         print_problems(verdict)

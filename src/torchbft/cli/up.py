@@ -21,6 +21,8 @@ from torchbft.cli.options import (
     RuleName,
     Seed,
     TaskName,
+    WithCredit,
+    WithStake,
     installed_engine,
 )
 from torchbft.cli.outcome import assess_run, describe_compression, outcome_exit_code
@@ -49,6 +51,8 @@ def up(
     as_json: Json = False,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    credit: WithCredit = False,
+    stake: WithStake = False,
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -75,6 +79,8 @@ def up(
         kind=engine,
         voters=voters,
         audit=audit_table(audit_rate, exact),
+        credit=credit,
+        stake=stake,
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)

@@ -53,6 +53,8 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         "signed_root": last.root if last else "",
         "audits": verdict.audits,
     }
+    if verdict.accounts is not None:
+        data["accounts"] = verdict.accounts.accounts
     text = describe_failure(verdict)
     if verdict.ok:
         what = "verified" if verdict.model else "verified the ledger only"

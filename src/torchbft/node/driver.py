@@ -38,6 +38,7 @@ from torchbft.net.ports import bind_host
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
 from torchbft.node.audit_service import AuditService
 from torchbft.node.context import HostedPeer, NodeContext
+from torchbft.node.credit import CreditService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
@@ -59,6 +60,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
+from torchbft.protocols.credit.interface import ScoreUpdates, StakeOrderEnded
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.audit.interface import AuditPlan
 from torchbft.storage.atomic_file import load_value, save_value
@@ -192,6 +194,7 @@ class PeerHost:
             node, self._member, self._identity, self._membership.reload
         )
         stack.push_async_callback(self._invitations.close)
+        self._credit = CreditService(node)
         self._payloads = PayloadService(node)
         self._audits = AuditService(node)
         self._model = ModelService(node, self._payloads)
@@ -217,6 +220,8 @@ class PeerHost:
             rounds.Halt: self._lifecycle.halt,
             rounds.Finished: self._lifecycle.finish,
             rounds.ProposalStatus: self._membership.on_proposal_status,
+            ScoreUpdates: self._credit.score,
+            StakeOrderEnded: self._credit.on_order_ended,
             peers.EraseKey: self._membership.erase_key,
             peers.BlockCommitted: self._on_block,
             peers.SubmitToEngine: self._submit_to_engine,
@@ -244,6 +249,7 @@ class PeerHost:
         node.emit(StatusChanged({"phase": "starting", "round": 0}, urgent=True))
         self._effects.start(node.machine, node.control, self._handlers(), self._logs)
         self._membership.reload()
+        self._credit.reload()
         if node.model.ready:
             self._model.publish_state()
         if self._run.ledger.kind != "embedded":
@@ -292,6 +298,7 @@ class PeerHost:
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
             self._lifecycle.voted_out()
+        self._credit.on_block(block)
         self._node.emit(block)
         self._payloads.on_block(block)
 
@@ -329,6 +336,7 @@ class PeerHost:
     def _on_admin_signal(self) -> None:
         """Pick up what ``torchbft vote`` or ``torchbft void`` left in the peer directory."""
         self._membership.reload()
+        self._credit.reload()
         reason, unsigned = pop_void_request(self._folder), self._node.state.unsigned_round
         if reason is None:
             return

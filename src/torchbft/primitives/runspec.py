@@ -21,6 +21,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.incentives import Credit, Stake, incentives_error
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
@@ -287,6 +288,8 @@ class RunSpec(_Table, frozen=True):
     """Left out of the run id when absent, so run files without it keep their ids."""
     audit: Audit | msgspec.UnsetType = msgspec.UNSET
     """Absent in runs without audits."""
+    credit: Credit | msgspec.UnsetType = msgspec.UNSET
+    stake: Stake | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:
@@ -335,6 +338,13 @@ class RunSpec(_Table, frozen=True):
     def is_exact(self) -> bool:
         """Whether the task is trained in exact arithmetic."""
         return self.audit is not msgspec.UNSET and self.audit.exact
+
+    @property
+    def scoring(self) -> Credit | None:
+        """The ``[credit]`` table, its defaults if there is only ``[stake]``, or else None."""
+        if self.credit is not msgspec.UNSET:
+            return self.credit
+        return None if self.stake is msgspec.UNSET else Credit()
 
     def member(self, name: str) -> Member:
         """Return the member with this name.
@@ -403,6 +413,8 @@ class RunSpec(_Table, frozen=True):
                     f"invalid voting_certificate of {member.name!r}", code="key-certificate"
                 )
         _ = self.contributor_faults
+        if (error := incentives_error(self)) is not None:
+            raise error
         if self.ledger.kind == "cometbft":
             self._check_connections()
 

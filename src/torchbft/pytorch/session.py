@@ -48,6 +48,7 @@ from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
 from torchbft.pytorch.runnable import check_not_audited
 from torchbft.pytorch.sampling import RoundBatchSampler
+from torchbft.pytorch.scoring import LossFunction, ScoringJobs
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -192,6 +193,7 @@ class Swarm:
             )
             on_failure.pop_all()
         self._data = MemberData(run, self._cycle, self._notices, peer=peer, share=share)
+        self._scoring = ScoringJobs(run, link, peer, share[1], self._notices.once)
         atexit.register(self.leave)
 
     @property
@@ -383,6 +385,31 @@ class Swarm:
         """
         self._cycle.final_callbacks.append(function)
         return function
+
+    def score_with(
+        self,
+        loss_fn: LossFunction,
+        dataset: MapStyle,
+        *,
+        collate_fn: Callable[[list[Any]], Batch] | None = None,
+    ) -> None:
+        """Score the members' updates in a run with credit or stake. Call it before the loop.
+
+        Between rounds, the model is evaluated on a few random batches of ``dataset`` after a step
+        along each update, and then restored. In other runs this does nothing.
+
+        Args:
+            loss_fn: Takes the model and a batch, moves the batch to the model's device, and returns
+                the mean loss. It is called without gradients.
+            dataset: A map-style dataset: the train set, or data that this member holds out.
+            collate_fn: As for a DataLoader.
+
+        Raises:
+            MisuseError: ``loss_fn`` is not callable, or the dataset is not map-style.
+            ConfigError: The dataset is empty.
+        """
+        with self._leaving_on_error():
+            self._scoring.use(self.model, loss_fn, dataset, collate_fn, self.state.initial_values)
 
     def record(self, loss: Tensor | float) -> None:
         """Record one batch's training loss. The mean over the round is reported.

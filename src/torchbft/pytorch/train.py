@@ -9,12 +9,13 @@ import torch
 
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.audit.member import join_audits
-from torchbft.pytorch.data import MapStyle
+from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
 from torchbft.pytorch.local_round import LocalRound
 from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.scoring import task_loss
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
     Task,
@@ -163,7 +164,10 @@ def train_with(
         swarm.on_round(measure)
         swarm.on_finish(measure)
         step = audits.recording(step) if audits else step
-        for batch in swarm.batches(task.train_set if train_set is None else train_set):
+        data = task.train_set if train_set is None else train_set
+        if is_map_style(data):
+            swarm.score_with(task_loss(task), data)
+        for batch in swarm.batches(data):
             base, index = swarm.state.inner_step, swarm.batch_index
             swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))
     assert swarm.over is not None  # batches() is exhausted only once the run is over

@@ -17,7 +17,7 @@ from markupsafe import Markup
 
 from torchbft._version import __version__
 from torchbft.primitives.faults import FaultModel
-from torchbft.report import formatting, summary
+from torchbft.report import accounts, formatting, summary
 from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.chart import Series, line_chart, stacked_bars
@@ -71,6 +71,7 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         stats=consensus_stats(view, verdict),
         compression=compression_stats(view),
         audits=audit_view(view, verdict),
+        accounts=accounts.accounts_view(view, verdict),
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,
@@ -91,6 +92,9 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters |= {
+        "account_table": accounts.account_table,
+        "describe_pool": accounts.describe_pool,
+        "describe_sybil_cost": accounts.describe_sybil_cost,
         "accusation_label": formatting.accusation_label,
         "accusation_reason": formatting.accusation_reason,
         "bytes": formatting.format_bytes,

@@ -37,6 +37,7 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
+from torchbft.protocols.credit.rows import AccountsSummary
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
 
@@ -81,6 +82,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     votes: tuple[VoteCount, ...] = ()
     quorum: int = 0
     audits: AuditSummary | None = None
+    accounts: AccountsSummary | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from torchbft.primitives.telemetry import AuditSummary
+from torchbft.protocols.credit.records import Settlement
+from torchbft.protocols.credit.rows import AccountsSummary
 
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""
@@ -171,6 +173,8 @@ class Verdict:
         faults: The proven faults and the omissions in the verified blocks.
         finished: Whether the verified blocks reach the end of the run.
         audits: The audits on the ledger, or None if the run has none.
+        accounts: Credit, reputation and stake after the last verified block. None without credit.
+        settlements: The settlements for the contract, in a run on a chain.
     """
 
     checked: dict[str, int]
@@ -185,6 +189,8 @@ class Verdict:
     faults: tuple[LedgerFault, ...] = ()
     finished: bool = False
     audits: VerifiedAudits | None = None
+    accounts: AccountsSummary | None = None
+    settlements: tuple[Settlement, ...] = ()
 
     @property
     def ok(self) -> bool:

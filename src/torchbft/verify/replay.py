@@ -61,6 +61,7 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.audits import AuditLog
+from torchbft.verify.credit import CreditReplay
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -496,11 +497,13 @@ class LedgerReplay:
     unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
     audits: AuditLog = field(init=False)
+    credit: CreditReplay = field(init=False)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
         self.application = create_application(self.run)
         self.audits = AuditLog(self.findings)
+        self.credit = CreditReplay(self.findings)
 
     def voting_keys(self, name: str) -> tuple[bytes, ...]:
         """Return every public voting key that a member has had up to the last replayed block."""
@@ -534,6 +537,7 @@ class LedgerReplay:
             self.findings.count("blocks")
             for event in result.events:
                 self._on_event(event, application.state.round_of, place)
+                self.credit.on_event(event, application.state, place)
 
     def _check_transactions(self, txs: Sequence[bytes], place: str) -> None:
         for index, tx in enumerate(txs):

@@ -39,6 +39,7 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.protocols.credit.summary import summarize_accounts
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.checkpoints import checkpoint_name
@@ -164,6 +165,8 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         faults=(*replay.faults, *replay.audits.faults(replay.application.state), *unbanned),
         finished=replay.application.state.phase == RoundPhase.FINISHED,
         audits=replay.audits.result(replay.application.state),
+        accounts=summarize_accounts(replay.application.state),
+        settlements=tuple(replay.credit.settlements),
     )
 
 

@@ -6,9 +6,11 @@ See ``docs/protocol/round.md``, "Optional features".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
+from torchbft.protocols.credit import rating, rewards, sheets, staking
+from torchbft.protocols.credit.records import CreditSettings, StakeSettings
 from torchbft.protocols.round.audit import queries as audits
 from torchbft.protocols.round.audit import selection as audit_selection
 from torchbft.protocols.round.audit.records import AuditSettings
@@ -27,17 +29,24 @@ class FeatureRules:
             its last call, including those of the features before it.
         left_out: Returns the members whose updates should not be aggregated, worst first.
         is_busy: Returns whether the run must not finish yet.
+        uncounted: Returns the contributors that do not count towards n, and so raise neither f nor
+            ``m_min``.
     """
 
     on_events: Callable[[LedgerState, Sequence[Event]], Step]
     left_out: Callable[[LedgerState], Sequence[str]] = lambda state: ()
     is_busy: Callable[[LedgerState], bool] = lambda state: False
+    uncounted: Callable[[LedgerState], Set[str]] = lambda state: frozenset()
 
 
 RULES: Mapping[type[Feature], FeatureRules] = {
     AuditSettings: FeatureRules(
         on_events=audit_selection.on_events, left_out=audits.suspended, is_busy=audits.is_busy
     ),
+    CreditSettings: FeatureRules(
+        on_events=rating.on_events, left_out=sheets.left_out, is_busy=rating.is_busy
+    ),
+    StakeSettings: FeatureRules(on_events=rewards.on_events, uncounted=staking.newcomer_names),
 }
 """The rules of each feature by the type of its settings, in the order in which they run."""
 
@@ -69,3 +78,8 @@ def without_left_out(state: LedgerState, held: tuple[PayloadRef, ...]) -> tuple[
 def is_busy(state: LedgerState) -> bool:
     """Return whether a feature keeps the run from finishing."""
     return any(rules.is_busy(state) for rules in _enabled(state))
+
+
+def count_contributors(state: LedgerState, names: Sequence[str]) -> int:
+    """Return the n from which the thresholds of a round with these contributors follow."""
+    return len(set(names).difference(*(rules.uncounted(state) for rules in _enabled(state))))

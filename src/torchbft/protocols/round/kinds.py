@@ -18,6 +18,8 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
+from torchbft.protocols.credit import sheets, staking
+from torchbft.protocols.credit.records import CreditSettings, StakeSettings
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.audit import cases
 from torchbft.protocols.round.audit.records import AuditSettings
@@ -314,6 +316,32 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=requires(AuditSettings, cases.timeout_error), verify=None, apply=cases.apply_timeout),
+    m.ScoreCommitment: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(CreditSettings, sheets.commitment_error), verify=None, apply=None),
+    m.ScoreReveal: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(CreditSettings, sheets.reveal_error), verify=None, apply=None),
+    m.ScoreTimeout: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=True, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(CreditSettings, sheets.timeout_error), verify=None, apply=None),
+    m.SeatRequest: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=staking.MAX_RELAYS, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.seat_error),
+        verify=lambda tx, state, _: staking.applicant_error(tx, state), apply=staking.apply_seat),
+    m.SetStake: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.target_error), verify=None,
+        apply=staking.apply_target),
+    m.DepositVote: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.deposit_vote_error), verify=None, apply=None),
 }
 # fmt: on
 

@@ -29,6 +29,9 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import Timing
+from torchbft.protocols.credit.interface import ChainEventsSeen, CreditInput, Scored, SetStakeOrders
+from torchbft.protocols.credit.orders import StakeClerk
+from torchbft.protocols.credit.scorer import Scorer
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
@@ -94,6 +97,7 @@ class RoundMachine:
         self._evidence = EvidenceReporter(ctx)
         self._proposals = MembershipProposals(ctx)
         self._audits = AuditRole(ctx)
+        self._scorer, self._clerk = Scorer(ctx, secret), StakeClerk(ctx)
         self._phase: tuple[int, str] | None = None
         self._checked: LedgerState | None = None
         self._void_streak = 0
@@ -105,7 +109,7 @@ class RoundMachine:
         self._observe_ledger((), now)
         return [*self._contributor.resume(self._ctx.application.state, now), *self._run_roles(now)]
 
-    def handle(self, event: io.Input, now: float) -> list[Effect]:
+    def handle(self, event: io.Input | CreditInput, now: float) -> list[Effect]:
         """Process one input, and return the effects that the host must carry out in order."""
         if self._halted or (isinstance(event, io.TxReceived) and not self._on_tx(event.tx, now)):
             return []
@@ -121,7 +125,7 @@ class RoundMachine:
 
     # --- Inputs -----------------------------------------------------------------------------------
 
-    def _on_input(self, event: io.Input, now: float) -> list[Effect]:
+    def _on_input(self, event: io.Input | CreditInput, now: float) -> list[Effect]:
         ctx, state = self._ctx, self._ctx.application.state
         match event:
             case io.LedgerAdvanced():
@@ -150,6 +154,10 @@ class RoundMachine:
                 self._audits.on_input(event)
             case io.KeyAdded():
                 self._keys.add(event.key)
+            case Scored():
+                return self._scorer.on_scored(event, state)
+            case ChainEventsSeen() | SetStakeOrders():
+                self._clerk.on_input(event)
         return []
 
     def _on_tx(self, tx: bytes, now: float) -> bool:
@@ -221,6 +229,8 @@ class RoundMachine:
         yield self._proposals.vote(state)
         yield self._contributor.vote_stop(state)
         yield self._roots.certify(state, follower.computed, now)
+        yield self._clerk.run(state)
+        yield self._scorer.run(state, follower.applied, now)
         yield follower.advance(state, now)
         yield self._contributor.train(state, follower.training_root(state))
         yield self._voter.vote_timeout(state, now)

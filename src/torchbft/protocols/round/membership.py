@@ -19,6 +19,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import roster_size_error
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
+from torchbft.protocols.credit.bridge import address_error
 from torchbft.protocols.round.changes import Admit, Change, Remove, describe_change, is_certified
 from torchbft.protocols.round.messages import MembershipVote
 from torchbft.protocols.round.progress import stop_count
@@ -128,6 +129,8 @@ class Roster:
 def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | str:
     """Return the roster after a change, or the reason why the change is invalid."""
     if error := _precondition_error(roster, change, state.genesis.run_id):
+        return error
+    if error := address_error(state, change):
         return error
     new = _apply_change(roster, change, state.current.number)
     version = state.genesis.version

@@ -35,6 +35,7 @@ from torchbft.primitives.wire import (
     decode,
     encode,
 )
+from torchbft.protocols.credit.records import ChainEvent, Claim
 from torchbft.protocols.round.changes import Change
 
 SIGN_DOMAIN = "round/statement"
@@ -250,6 +251,74 @@ class AuditTimeout(_Header, frozen=True, tag="audit-timeout"):
         return f"audit-timeout-{self.case}-{self.turn}-{self.is_silent:d}"
 
 
+class ScoreCommitment(_Header, frozen=True, tag="score-commit"):
+    """A scorer commits to its scores for the previous round. An empty digest declines to score."""
+
+    digest: Secret
+
+
+class ScoreReveal(_Header, frozen=True, tag="score-open"):
+    """A scorer reveals its scores, and the salt from which its batch was drawn."""
+
+    salt: Bytes32
+    scores: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
+
+
+class ScoreTimeout(_Header, frozen=True, tag="score-timeout"):
+    """At the end of a run, a validator stops waiting for commitments to scores, or for reveals."""
+
+    scored: Count
+    sealed: bool
+
+    @property
+    def slot(self) -> str:
+        """One slot per scored round and stage."""
+        return self.slot_for(self.scored, sealed=self.sealed)
+
+    @staticmethod
+    def slot_for(scored: int, *, sealed: bool) -> str:
+        """Return the slot of the votes for one round and stage."""
+        return f"score-timeout-{scored}-{'open' if sealed else 'commit'}"
+
+
+class SeatRequest(_Header, frozen=True, tag="seat"):
+    """A member relays an application for a seat by stake. If ``sponsored``, it pays the stake."""
+
+    claim: Claim
+    sponsored: bool
+
+    @property
+    def slot(self) -> str:
+        """One slot per applicant."""
+        return "seat-" + self.claim.identity.hex()[:32]
+
+
+class SetStake(_Header, frozen=True, tag="stake"):
+    """A member bonds or unbonds units, so that its stake is ``amount``. 0 gives up its seat."""
+
+    amount: Count
+
+
+class DepositVote(_Header, frozen=True, tag="deposit"):
+    """A validator has seen an event of the run's contract confirmed."""
+
+    event: ChainEvent
+
+    @property
+    def slot(self) -> str:
+        """One slot per event."""
+        return self.slot_for(self.event.index)
+
+    @staticmethod
+    def slot_for(index: int) -> str:
+        """Return the slot of the votes for one event."""
+        return f"deposit-{index}"
+
+
+CreditStatement = (
+    ScoreCommitment | ScoreReveal | ScoreTimeout | SeatRequest | SetStake | DepositVote
+)
+
 Statement = (
     Ready
     | Commitment
@@ -267,6 +336,7 @@ Statement = (
     | AuditAnswer
     | AuditOpening
     | AuditTimeout
+    | CreditStatement
 )
 
 

@@ -24,6 +24,13 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
+from torchbft.protocols.credit.records import (
+    CreditSettings,
+    CreditState,
+    StakeSettings,
+    StakeState,
+    credit_features,
+)
 from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
 from torchbft.protocols.round.audit.records import AuditSettings, AuditState
 from torchbft.protocols.round.changes import Change
@@ -370,7 +377,7 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-Feature = AuditSettings
+Feature = AuditSettings | CreditSettings | StakeSettings
 """The settings of an optional feature. To add one, see ``features``."""
 
 _F = TypeVar("_F", bound=Feature)
@@ -387,7 +394,7 @@ def features_of(run: RunSpec) -> tuple[Feature, ...]:
     found: list[Feature] = []
     if (audit := AuditSettings.from_run(run)) is not None:
         found.append(audit)
-    return tuple(found)
+    return (*found, *credit_features(run))
 
 
 class SignedRoot(Wire, frozen=True):
@@ -508,7 +515,7 @@ class SecretHashes(Wire, frozen=True, tag="secrets"):
     hashes: tuple[tuple[Name, bytes], ...] = ()
 
 
-Extension = CountedRounds | StopVoters | SecretHashes | AuditState
+Extension = CountedRounds | StopVoters | SecretHashes | AuditState | CreditState | StakeState
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 
 _E = TypeVar("_E", bound=Extension)

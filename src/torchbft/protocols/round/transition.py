@@ -407,7 +407,7 @@ def _freeze_round(
 ) -> tuple[LedgerState, RoundState]:
     """Fix a new round's thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
-    bounds = membership.feasible_bounds(state.genesis, len(names))
+    bounds = membership.feasible_bounds(state.genesis, features.count_contributors(state, names))
     records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)

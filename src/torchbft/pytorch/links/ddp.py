@@ -51,6 +51,11 @@ class DdpLink:
         self._source = dist.get_global_rank(group, 0)
         self._device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
 
+    @property
+    def node(self) -> NodeLink | None:
+        """The link to the node on rank 0, and None on all other ranks."""
+        return self._link
+
     def start(self, initial: AgreedState) -> AgreedState:
         """See ``NodeLink.start``."""
         self._initial_values = initial.initial_values  # DDP has made the ranks' models equal

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from msgspec.structs import replace
 
 from torchbft.primitives.digests import sha256
+from torchbft.protocols.credit.staking import newcomer_names
 from torchbft.protocols.round.audit.records import AuditSettings, AuditState, Case, Standing
 from torchbft.protocols.round.state import LedgerState, extension, feature, with_extension
 
@@ -89,5 +90,6 @@ def candidates(state: LedgerState, case: Case) -> list[str]:
     seed = sha256("audit/candidates", state.beacons[0], case.claim.digest())
     unlikely = {m.name for m in state.members if m.absent or m.since > case.round}
     unlikely.update(suspended(state))
-    names = (name for name in eligible(state) if name != case.member)
+    barred = {case.member, *newcomer_names(state)}  # f does not account for those newcomers
+    names = (name for name in eligible(state) if name not in barred)
     return sorted(names, key=lambda name: (name in unlikely, rank(seed, name)))

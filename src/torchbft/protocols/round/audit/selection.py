@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from torchbft.primitives.ids import Round
+from torchbft.protocols.credit.staking import newcomer_names
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round.audit.cases import tally
 from torchbft.protocols.round.audit.queries import (
@@ -104,7 +105,7 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
     claims = {claim.member: claim for claim in known.undrawn}
     load = Counter(case.auditor for case in known.cases if not case.is_silent)
     free = {name for name in eligible(state) if name in claims and load[name] < MAX_OPEN_AUDITS}
-    free -= set(suspended(state))
+    free -= {*suspended(state), *newcomer_names(state)}
     standings = {name: Standing(name) for name in claims} | {s.name: s for s in known.standings}
     exempt = _exempt(state, standings, opened.round)
     names = list(claims)

@@ -1,0 +1,82 @@
+"""The accounts of a run, for the report, the dashboard and the terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from torchbft.protocols.credit.rows import AccountRow, AccountsSummary, SybilCost
+from torchbft.report.run_view import RunView
+from torchbft.verify.findings import Verdict
+
+CREDIT_COLUMNS = ("status", "credit", "reputation")
+STAKE_COLUMNS = ("stake", "earned", "slashed", "escrow", "unbonding", "balance")
+
+
+def accounts_view(view: RunView, verdict: Verdict | None = None) -> AccountsSummary | None:
+    """Return the accounts, or None if the run has no credit or nothing is known yet.
+
+    They come from the verdict if it verified any block. Otherwise they come from the unsigned
+    status file of the peer with the median block height.
+    """
+    if verdict is not None and verdict.checked.get("blocks"):
+        return verdict.accounts
+    statuses = [p.status for p in view.peers.values() if p.status and p.status.accounts]
+    statuses.sort(key=lambda status: status.height)
+    return statuses[len(statuses) // 2].accounts if statuses else None
+
+
+def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:
+    """Return a header and one row of text per member."""
+    has_units = any(getattr(row, column) for row in accounts.values() for column in STAKE_COLUMNS)
+    columns = (*CREDIT_COLUMNS, *(STAKE_COLUMNS if has_units else ()))
+    formats = {str: "{}", float: "{:,.2f}", int: "{:,}"}
+    rows = [["member", *columns]]
+    for name, account in accounts.items():
+        values = (getattr(account, column) for column in columns)
+        rows.append([name, *(formats[type(value)].format(value) for value in values)])
+    return rows
+
+
+def describe_pool(summary: AccountsSummary) -> str:
+    """Return a sentence on the units that belong to no member, or nothing without stake."""
+    if not summary.has_stake:
+        return ""
+    queued = f" Applicants waiting for a seat: {summary.queued:,}." if summary.is_open else ""
+    return f"{summary.pool:,} units are left in the reward pool, {summary.burned:,} burned.{queued}"
+
+
+def describe_sybil_cost(summary: AccountsSummary) -> list[str]:
+    """Return sentences on what it costs an outsider to exceed f, or none without stake."""
+    present, beyond = summary.f_plus_one, summary.beyond_f
+    if present is None or beyond is None:
+        return []
+    lines = [f"Reaching f+1 = {present.seats} seats takes {_describe_cost(present)}."]
+    if beyond.seats > present.seats:
+        lines.append(
+            f"As f grows with each seat, exceeding it takes {beyond.seats} seats:"
+            f" {_describe_cost(beyond)}."
+        )
+    if not summary.is_open:
+        lines.append("Each seat also needs the votes of a quorum, which may waive its stake.")
+    return lines
+
+
+def _describe_cost(cost: SybilCost) -> str:
+    audited = f"{cost.audited_updates:,} of them" if cost.audited_updates else "none of them"
+    return (
+        f"{cost.stake:,} units of stake and at least {cost.rounds:,} rounds, with"
+        f" {cost.updates:,} unpaid updates ({audited} audited)"
+    )
+
+
+def format_accounts(accounts: Mapping[str, AccountRow]) -> str:
+    """Format the accounts as an aligned table for a terminal."""
+    rows = account_table(accounts)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join(
+        "  ".join(
+            cell.ljust(width) if index < 2 else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
+        )
+        for row in rows
+    )

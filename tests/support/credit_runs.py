@@ -1,0 +1,47 @@
+"""Simulated runs with credit and stake."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from torchbft.primitives.incentives import Credit, Stake
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.credit.rows import AccountRow
+from torchbft.protocols.credit.summary import summarize_accounts
+from torchbft.sim.round.credit import CreditHarness
+from torchbft.sim.round.harness import simulated_run
+
+NAMES = ("a", "b", "c", "d")
+
+
+def staked_run(rounds: int, names: tuple[str, ...] = NAMES, **stake: Any) -> RunSpec:
+    """Return a run with stake, in which a probation takes two rounds."""
+    run = simulated_run(names, rounds=rounds, version=2)
+    run = replace(run, credit=Credit(probation_rounds=2), stake=Stake(**stake))
+    run.check()
+    return run
+
+
+def play(harness: CreditHarness, until: Callable[[], bool] | None = None) -> CreditHarness:
+    """Run until a condition holds, by default to the end, and require that no checker objects."""
+    harness.start()
+    founders = {member.name for member in harness.run.members}.intersection(harness.honest)
+    done = until or (lambda: founders <= harness.finished)
+    assert harness.cluster.run(600.0, done), harness.halted
+    assert harness.violations() == []
+    return harness
+
+
+def events_of(harness: CreditHarness, kind: type) -> list[Any]:
+    return [event for event in harness.events if isinstance(event, kind)]
+
+
+def accounts_of(harness: CreditHarness) -> dict[str, AccountRow]:
+    return summarize_accounts(harness.state).accounts
+
+
+def in_round(harness: CreditHarness, number: int) -> Callable[[], bool]:
+    return lambda: harness.state is not None and harness.state.current.number >= number
