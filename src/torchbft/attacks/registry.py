@@ -50,6 +50,7 @@ _ADAPTIVE: dict[str, str] = {
     "free_rider": "gradient.free_riding:FreeRider",
     "stale_copy": "gradient.free_riding:StaleCopy",
     "colluding_scorers": "protocol.scoring:ColludingScorers",
+    "dissensus": "dissensus:Dissensus",
 }
 """Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee
 against them; ``torchbft bench accuracy`` measures their effect."""
@@ -85,9 +86,11 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
 
     Args:
         kind: ``"vector"`` for gradient attacks, ``"agent"`` for protocol attacks (which does not
-            import torch), ``"cheat"`` for attacks on audited training, or None for all.
+            import torch), ``"cheat"`` for attacks on audited training, ``"gossip"`` for those on
+            gossip, or None for all.
     """
-    prefix = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats.", None: ""}[kind]
+    prefixes = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats."}
+    prefix = {**prefixes, "gossip": "dissensus", None: ""}[kind]
     locations = _STANDARD | _ADAPTIVE | _CHEATS
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 

@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from torchbft import attacks
-from torchbft.cli import finetuning
+from torchbft.cli import finetuning, gossip
 from torchbft.cli.audits import AuditRate, Exact, audit_table
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
@@ -118,6 +118,7 @@ def demo(
     exact: Exact = False,
     credit: WithCredit = False,
     stake: WithStake = False,
+    topology: gossip.TopologyOption = "",
 ) -> None:
     """Train a model on this machine while some of the peers attack.
 
@@ -163,6 +164,7 @@ def demo(
         audit=audit_table(audit_rate, exact),
         credit=credit,
         stake=stake,
+        gossip=gossip.parse_topology(topology),
         **sizes,
     )
     result = run_demo(plan, attack, byzantine, strength=strength, references=references)
@@ -212,7 +214,7 @@ def run_demo(
     started = time.monotonic()
     attackers = () if attack in NO_ATTACK else choose_attackers(plan.names, byzantine, plan.seed)
     if attackers:
-        attacks.get(attack)
+        gossip.check_attack(plan.gossip, plan.names, plan.seed, attacks.get(attack).kind, attackers)
     else:
         attack = "none"
     threads = torch.get_num_threads()  # create_local_run lowers it to one, for forking
@@ -284,6 +286,7 @@ def install_attack(
     """
     from torchbft.attacks.adversary import HonestWitness
     from torchbft.attacks.cheats.training import Cheat
+    from torchbft.attacks.dissensus import Dissensus
     from torchbft.attacks.gradient.known import StatefulRule
     from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.protocol.agent import Agent
@@ -291,6 +294,9 @@ def install_attack(
     from torchbft.tensors import aggregation
 
     kind = attacks.get(attack)
+    if issubclass(kind, Dissensus):
+        local.gossip_builds.update(dict.fromkeys(attackers, kind(strength, attackers).build))
+        return None
     if issubclass(kind, Agent):
         seed = local.plan.seed.to_bytes(8, "big")
         build: Any = peer_builder(kind, seed=seed, attackers=attackers, strength=strength)
@@ -310,8 +316,10 @@ def install_attack(
     if oracle is not None:
         local.hooks.update({name: HonestWitness(name, oracle) for name in local.without(attackers)})
         print_status(
-            f"note: {attack} is given all honest updates outside the protocol; in a real run, a"
-            " peer must commit to its update before it sees any other"
+            f"note: {attack} is given its neighbours' updates, which a peer can wait for"
+            if local.run.is_gossip
+            else f"note: {attack} is given all honest updates outside the protocol; in a real run,"
+            " a peer must commit to its update before it sees any other"
         )
     return oracle
 
@@ -335,9 +343,15 @@ def _adversaries(
     if attack().knowledge is Knowledge.OMNISCIENT:
         oracle = Oracle(create_directory(), local.without(attackers))
     seed = local.plan.seed.to_bytes(8, "big")
-    adversary = partial(Adversary, n=len(local.names), f=len(attackers), oracle=oracle)
+    adversary = partial(Adversary, n=len(local.names), f=len(attackers))
     return {
-        name: adversary(attack(), seed=seed + name.encode(), rule=make_rule()) for name in attackers
+        name: adversary(
+            attack(),
+            seed=seed + name.encode(),
+            rule=make_rule(),
+            oracle=gossip.oracle_for(local.run, name, oracle),
+        )
+        for name in attackers
     }, oracle
 
 
@@ -441,6 +455,7 @@ def format_summary(result: Mapping[str, Any]) -> str:
     if "audit_result" in result:
         rows += [("audits:", result["audit_result"])]
         rows += [("evidence:", path) for path in result.get("evidence_files", ())]
+    rows += gossip.gossip_summary(result)
     if result["finalized_wrong"]:
         rows += [("SAFETY FAILURE:", "honest peers finalized different blocks or models")]
     rows += [

@@ -218,7 +218,12 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
         return [_failure("rule" if "aggregation" in error.where else "settings", error)]
     rule = f"{run.aggregation.rule} supports {run.m_min} updates with f={run.contributor_faults.f}"
     warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
-    return [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
+    results = [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
+    if run.is_gossip:
+        from torchbft.protocols.gossip.topology import describe_mixing
+
+        results.append(CheckResult("gossip", OK, describe_mixing(run)))
+    return results
 
 
 def _check_task(run: RunSpec, task: str) -> CheckResult:

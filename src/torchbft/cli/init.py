@@ -11,6 +11,7 @@ import typer
 from msgspec.structs import replace
 
 from torchbft.cli.audits import AuditRate, Exact, audit_table
+from torchbft.cli.gossip import TopologyOption, parse_topology, with_gossip
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -64,6 +65,7 @@ RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
     *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
     *("credit", "stake"),
+    "topology",
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -135,6 +137,7 @@ def init(
     exact: Exact = False,
     credit: WithCredit = False,
     stake: WithStake = False,
+    topology: TopologyOption = "",
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -174,7 +177,9 @@ def init(
             audit=audit_table(audit_rate, exact),
             **default_tables(credit=credit, stake=stake),
         )
-        if codec != DEFAULT_CODEC:  # the default need not load torch
+        if gossip := parse_topology(topology):
+            draft = with_gossip(draft, gossip)
+        elif codec != DEFAULT_CODEC:  # the default need not load torch
             from torchbft.tensors.compression.presets import with_codec_preset
 
             draft = with_codec_preset(draft)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from torchbft.cli.gossip import with_gossip
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import print_status, report_if_slow
 from torchbft.cli.pinning import pin_task
@@ -32,6 +33,7 @@ from torchbft.primitives.runspec import (
     Audit,
     Data,
     EngineName,
+    Gossip,
     Ledger,
     Member,
     RunSpec,
@@ -45,6 +47,7 @@ from torchbft.report.run_view import read_status
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
+    from torchbft.node.gossip.host import BuildGossip
     from torchbft.node.supervisor import Supervisor
     from torchbft.pytorch.data import MapStyle
     from torchbft.pytorch.links.base import TrainerHook
@@ -71,6 +74,7 @@ class SwarmPlan:
         text: Text file for the task ``lora``; None means its default.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
+        gossip: Makes it a gossip run.
     """
 
     out: Path
@@ -93,6 +97,7 @@ class SwarmPlan:
     audit: Audit | msgspec.UnsetType = msgspec.UNSET
     credit: bool = False
     stake: bool = False
+    gossip: Gossip | None = None
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -110,6 +115,7 @@ class LocalRun:
         builds: Replacements for a peer's protocol state machine, such as a protocol attack.
         hooks: Hooks in a peer's trainer, such as a gradient attack.
         evaluation_seconds: Extra grace time for the final evaluation of a large model.
+        gossip_builds: Like ``builds``, for a peer's gossip machine.
     """
 
     plan: SwarmPlan
@@ -120,6 +126,7 @@ class LocalRun:
     builds: dict[PeerId, BuildPeer] = field(default_factory=dict)
     hooks: dict[PeerId, TrainerHook] = field(default_factory=dict)
     evaluation_seconds: float = 0.0
+    gossip_builds: dict[PeerId, BuildGossip] = field(default_factory=dict)
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -219,7 +226,7 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         audit=plan.audit,
         **default_tables(credit=plan.credit, stake=plan.stake),
     )
-    return with_codec_preset(run)
+    return with_gossip(run, plan.gossip) if plan.gossip else with_codec_preset(run)
 
 
 def _private_shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle]:
@@ -249,9 +256,11 @@ def preload(local: LocalRun) -> None:
     """
     import torch
 
-    import torchbft.node.driver  # noqa: F401  (saves half a second on each node start)
+    import torchbft.node.driver
     from torchbft.pytorch.task import build_model
 
+    if local.run.is_gossip:
+        import torchbft.node.gossip.host  # noqa: F401
     model = build_model(local.task, local.run)
     for parameter in model.parameters():
         if parameter.requires_grad:
@@ -270,8 +279,13 @@ def build_supervisor(local: LocalRun) -> Supervisor:
     preload(local)
 
     def node(name: PeerId, sock: socket.socket) -> int:
-        keys, build = local.keys[name], local.builds.get(name)
-        return run_node(local.run, name, local.peer_directory(name), sock, keys=keys, build=build)
+        keys, build, gossip = (
+            local.keys[name],
+            local.builds.get(name),
+            local.gossip_builds.get(name),
+        )
+        folder = local.peer_directory(name)
+        return run_node(local.run, name, folder, sock, keys=keys, build=build, build_gossip=gossip)
 
     def trainer(name: PeerId, sock: socket.socket) -> int:
         over = train_with(

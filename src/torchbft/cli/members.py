@@ -78,6 +78,9 @@ def members(
     Example: torchbft members run.toml admit clinic-e.request.toml
     """
     run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    if run.is_gossip:
+        what, hint = "the members of a gossip run are fixed", "start a new run with the new members"
+        raise ConfigError(what, code="gossip-unsupported", where=str(run_file), hint=hint)
     identity = PeerKeys.load(directory).identity
     change: Change
     if action is MembershipAction.REMOVE:

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import to_builtins
 
 from torchbft.cli.audits import audit_results
+from torchbft.cli.gossip import gossip_results
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
 from torchbft.primitives.faults import FaultModel
@@ -67,7 +68,7 @@ def assess_run(
     accuracy = final_accuracy(view, finished)
     gap = references.reference_accuracy - accuracy if references and accuracy is not None else None
     sizes = [ended.payload_bytes for name in finished for ended in view.peers[name].rounds.values()]
-    return {
+    result = {
         **settings,
         "status": status,
         "honest_finished": len(finished),
@@ -90,6 +91,7 @@ def assess_run(
         "halted_because": halt_reason(view, honest),
         **({"accounts": to_builtins(verdict.accounts.accounts)} if verdict.accounts else {}),
     }
+    return result | gossip_results(view, attackers, result)
 
 
 def describe_compression(result: Mapping[str, Any]) -> str:

@@ -15,6 +15,7 @@ from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view, describe_audits
 from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.verify.findings import Verdict
 
@@ -101,6 +102,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "unverified_reports": unverified_reports(view, verdict),
         "audits": audit_view(view).summary,
         "end": view.end,
+        "gossip": gossip_view(view),
         "run_file_problem": view.spec_problem,
         "peers": {name: _peer_data(peer) for name, peer in view.peers.items()},
     }

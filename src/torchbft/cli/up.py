@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.audits import AuditRate, Exact, audit_table
+from torchbft.cli.gossip import TopologyOption, parse_topology
 from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -53,6 +54,7 @@ def up(
     exact: Exact = False,
     credit: WithCredit = False,
     stake: WithStake = False,
+    topology: TopologyOption = "",
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -81,6 +83,7 @@ def up(
         audit=audit_table(audit_rate, exact),
         credit=credit,
         stake=stake,
+        gossip=parse_topology(topology),
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)

@@ -34,8 +34,8 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
     check_holds_run(run_dir)
     verdict = verify_run(run_dir)
     print_problems(verdict)
-    if verdict.left_out:
-        print_status(f"note: {verdict.left_out}")
+    for note in filter(None, (verdict.left_out, verdict.unchecked)):
+        print_status(f"note: {note}")
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
     if not verdict.ok and counts:
         print_status(f"checks that passed: {counts}")
@@ -48,6 +48,7 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         "problems": verdict.problems,
         "not_replayed": verdict.not_replayed,
         "pruned": verdict.pruned,
+        "unchecked": verdict.unchecked,
         "model": verdict.model,
         "signed_round": last.round if last else None,
         "signed_root": last.root if last else "",

@@ -61,6 +61,7 @@ from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
 from torchbft.protocols.credit.interface import ScoreUpdates, StakeOrderEnded
+from torchbft.protocols.gossip.messages import GOSSIP
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.audit.interface import AuditPlan
 from torchbft.storage.atomic_file import load_value, save_value
@@ -315,7 +316,7 @@ class PeerHost:
             self._fingerprints.on_message(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
-        else:
+        elif kind != GOSSIP or not self._run.is_gossip:  # a neighbour may still be gossiping
             self._effects.receive(sender, message)
 
     def _on_peer(self, peer: PeerId, connected: bool) -> None:

@@ -38,6 +38,7 @@ from torchbft.storage.lock import LEAVE_SECONDS, StartMarker
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
+    from torchbft.node.gossip.host import BuildGossip
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
 """The key files of a peer directory, in the order of the fields of ``PeerKeys``."""
@@ -159,6 +160,7 @@ def run_node(
     listen: tuple[str, int] | None = None,
     head: str = "",
     metrics_port: int = 0,
+    build_gossip: BuildGossip | None = None,
 ) -> int:
     """Run a node in this process until it ends, and return its exit code.
 
@@ -172,6 +174,7 @@ def run_node(
         sock: The socket to the trainer, or None to run without one.
         keys: The peer's keys. Loaded from ``folder`` by default.
         head: ``HEIGHT:HASH`` of a trusted CometBFT block, for state sync.
+        build_gossip: Creates the machine of a gossip run.
 
     Raises:
         TorchbftError: The node cannot start. The trainer is sent the same error.
@@ -184,7 +187,7 @@ def run_node(
 
     torch.set_num_threads(1)
 
-    async def host(peer_keys: PeerKeys) -> int:
+    async def host(peer_keys: PeerKeys, link: IpcEndpoint | None) -> int:
         peer = PeerHost(
             run,
             me,
@@ -192,13 +195,22 @@ def run_node(
             identity=peer_keys.identity,
             voting=peer_keys.voting,
             secret=peer_keys.secret.seed(),
-            link=IpcEndpoint(sock) if sock is not None else None,
+            link=link,
             build=build or create_peer,
             listen=listen,
             head=parse_head(head) if head else None,
             metrics_port=metrics_port,
         )
         return await peer.run()
+
+    async def start(peer_keys: PeerKeys) -> int:
+        link = IpcEndpoint(sock) if sock is not None else None
+        if link is None or not run.is_gossip:
+            return await host(peer_keys, link)
+        from torchbft.node.gossip.host import GossipHost
+
+        options = build_gossip, listen, metrics_port
+        return await GossipHost(run, me, folder, peer_keys, link, host, *options).run()
 
     with _forward_startup_errors(sock):
         run.check_signed()
@@ -209,7 +221,7 @@ def run_node(
         before = gc.get_threshold()
         gc.set_threshold(GC_THRESHOLD)
         try:
-            return asyncio.run(host(peer_keys))
+            return asyncio.run(start(peer_keys))
         finally:
             gc.unfreeze()  # or libraries warn at exit about objects that were never collected
             gc.set_threshold(*before)

@@ -365,7 +365,7 @@ def ledger_fields(
     """Return the ledger's part of the agreed state after a decided round."""
     return LedgerFields(
         round=round_ + 1,
-        inner_step=before.inner_step + run.training.inner_steps,
+        inner_step=before.inner_step + run.training.inner_steps * run.rounds_per_ledger_round,
         pass_index=summary.pass_index,
         cursor=summary.cursor,
         membership_digest=summary.membership_digest,

@@ -63,6 +63,8 @@ CONNECTION_PURPOSE = "ledger/connection"
 
 EngineName = Literal["embedded", "cometbft"]
 """The consensus engine that orders transactions."""
+TopologyName = Literal["ring", "torus", "complete", "exponential", "random", "edges"]
+"""The graph of a gossip run."""
 
 Hex20OrNone = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{40})?\Z")]
 Hex32 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -217,6 +219,36 @@ class Audit(_Table, frozen=True):
     """
 
 
+class Gossip(_Table, frozen=True):
+    """Average with neighbours in a graph, and use the ledger only to close the run. Each member
+    applies ``[outer]`` to its own update, and ``aggregation.codec`` compresses what neighbours
+    exchange. Needs ``version = 2``.
+    """
+
+    topology: TopologyName = "exponential"
+    """The graph over the members in order of name. ``exponential`` joins members that are 1, 2, 4,
+    ... places apart, and ``random`` is a random regular graph drawn from ``seed``.
+    """
+    degree: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 4
+    """The neighbours per member if ``topology`` is ``random``."""
+    edges: tuple[tuple[wire.Name, wire.Name], ...] = ()
+    """Pairs of member names, if ``topology`` is ``edges``."""
+    weight: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)] = 1.0
+    """The mixing weight, a factor on the Metropolis weights. Sparse codecs need less than 1."""
+    steps: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
+    """Consensus steps per round."""
+    staleness: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
+    """With 0, a member waits for its neighbours' models of each step. Otherwise it waits for nobody
+    and uses models that are at most this many rounds old.
+    """
+    byzantine: Annotated[int, msgspec.Meta(ge=-1, le=1024)] = -1
+    """The number of Byzantine neighbours that each member tolerates. −1 means the most that the
+    graph and ``f`` allow.
+    """
+    rule: Literal["clip", "nearest"] = "clip"
+    """Whether the ``byzantine`` farthest neighbours of a step are clipped or dropped."""
+
+
 class Member(_Table, frozen=True):
     """One member of the run, written by ``init`` and ``admit``."""
 
@@ -290,12 +322,23 @@ class RunSpec(_Table, frozen=True):
     """Absent in runs without audits."""
     credit: Credit | msgspec.UnsetType = msgspec.UNSET
     stake: Stake | msgspec.UnsetType = msgspec.UNSET
+    gossip: Gossip | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:
         """The 32-byte SHA-256 of the canonical encoding of all fields except the signatures."""
         bare = msgspec.structs.replace(self, signatures=())
         return sha256("run/id", wire.encode(msgspec.to_builtins(bare, order="sorted")))
+
+    @property
+    def is_gossip(self) -> bool:
+        """Whether the run has a ``[gossip]`` table."""
+        return self.gossip is not msgspec.UNSET
+
+    @property
+    def rounds_per_ledger_round(self) -> int:
+        """1, or all rounds in a gossip run, whose one ledgered round has the last one's number."""
+        return self.training.rounds if self.is_gossip else 1
 
     @property
     def contributors(self) -> tuple[Member, ...]:
@@ -417,6 +460,25 @@ class RunSpec(_Table, frozen=True):
             raise error
         if self.ledger.kind == "cometbft":
             self._check_connections()
+        if self.gossip is not msgspec.UNSET:
+            self._check_gossip(self.gossip)
+
+    def _check_gossip(self, gossip: Gossip) -> None:
+        """Reject what does not work in a gossip run. ``check_runnable`` checks the graph."""
+        if self.version == RUN_FILE_VERSION:
+            raise _invalid("[gossip] needs version = 2, got 1", code="needs-version-2")
+        closed = ", ".join(m.name for m in self.members if not (m.host and m.port))
+        idle = ", ".join(m.name for m in self.members if not m.contributor)
+        conflicts = {
+            f"members without an open port ({closed})": closed,
+            f"members that do not contribute ({idle})": idle,
+            "both staleness and more than one consensus step": gossip.staleness
+            and gossip.steps > 1,
+            f'edges and topology = "{gossip.topology}"': gossip.edges
+            and gossip.topology != "edges",
+        }
+        if conflict := next((what for what, is_set in conflicts.items() if is_set), None):
+            raise _invalid(f"[gossip] does not work with {conflict}", code="gossip-unsupported")
 
     def _check_connections(self) -> None:
         """Check that each member has a unique CometBFT node id and port."""

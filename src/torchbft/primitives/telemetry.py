@@ -116,6 +116,20 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """
 
 
+class Gossiped(Record, frozen=True, tag="gossip"):
+    """This peer mixed its model with its neighbours' at the end of a gossip round."""
+
+    round: int
+    weights: dict[str, float] = {}
+    """Each mixed neighbour's weight in the round's last consensus step, after the mixing rule."""
+    distances: dict[str, float] = {}
+    """The distances of their models from this peer's before that step."""
+    received: dict[str, int] = {}
+    """Model bytes fetched from each neighbour since the previous record."""
+    sketch: tuple[float, ...] = ()
+    """A count sketch of the model after the round, from which reports estimate distances."""
+
+
 class Evaluated(Record, frozen=True, tag="eval"):
     """The trainer evaluated the agreed model after a round."""
 
@@ -228,6 +242,7 @@ TraceRecord = (
     | Certified
     | PhaseTimed
     | RoundEnded
+    | Gossiped
     | Evaluated
     | Accused
     | Notice

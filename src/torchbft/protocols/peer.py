@@ -144,7 +144,7 @@ def evidence_checks(run: RunSpec) -> EvidenceChecks:
 def create_application(run: RunSpec) -> RoundApplication:
     """Create a run's application in its genesis state."""
     genesis = GenesisConfig.from_run(run)
-    application = RoundApplication(genesis, evidence_checks(run))
+    application = RoundApplication(genesis, evidence_checks(run), run.rounds_per_ledger_round - 1)
     application.init_chain(encode(genesis))
     return application
 

@@ -18,7 +18,12 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.pytorch.tasks import names
 
-NEEDS_MORE_MEMBERS = ("m-min-too-large", "rule-precondition")
+NEEDS_MORE_MEMBERS = (
+    "m-min-too-large",
+    "rule-precondition",
+    "graph-needs-members",
+    "graph-too-weak",
+)
 """Codes of the errors that admitting more members can fix."""
 FLOAT32_MAX = 3.4e38
 SMALL_PAYLOAD_BYTES = 4096
@@ -42,6 +47,10 @@ def check_runnable(run: RunSpec) -> None:
     _check_pins(run)
     _check_addresses(run)
     _check_pipeline(run)
+    if run.is_gossip:
+        from torchbft.protocols.gossip.topology import topology_of  # networkx is slow to import
+
+        topology_of(run)
     faults = run.contributor_faults
     if run.m_min > faults.quorum:
         raise ConfigError(

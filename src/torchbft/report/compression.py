@@ -47,5 +47,6 @@ def compression_stats(view: RunView) -> CompressionStats:
         median_payload_bytes=payload,
         sent_bytes_per_member=round(median(sent) or 0),
         received_bytes_per_member=round(median(received) or 0),
-        bounded_influence=bool(started and started.f and started.codec.startswith(TOP_K_CODECS)),
+        bounded_influence=bool(started and started.f and started.codec.startswith(TOP_K_CODECS))
+        and not (view.spec and view.spec.is_gossip),
     )

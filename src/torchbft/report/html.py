@@ -23,6 +23,7 @@ from torchbft.report.audits import audit_view
 from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
+from torchbft.report.gossip import GossipView, gossip_view
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
 from torchbft.verify.findings import Verdict
 
@@ -48,6 +49,7 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
     matrix, costs = view.matrix(), view.costs()
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
     rule = view.spec.aggregation.rule if view.spec else view.started.rule if view.started else ""
+    gossip = gossip_view(view, summary.demo_attackers(view))
     template = _environment().get_template("report.html")
     return template.render(
         view=view,
@@ -67,7 +69,7 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         final_roots=summary.final_roots(view),
         tolerance=summary.fault_tolerance(view),
         signatures_needed=FaultModel(len(view.spec.members)).quorum if view.spec else 0,
-        overhead=summary.consensus_overhead(view),
+        overhead=None if gossip else summary.consensus_overhead(view),
         stats=consensus_stats(view, verdict),
         compression=compression_stats(view),
         audits=audit_view(view, verdict),
@@ -78,6 +80,8 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
         rule_stages=summary.rule_stages(rule),
         training_charts=_training_charts(view),
         cost_charts=_cost_charts(costs) if costs else {},
+        gossip=gossip,
+        gossip_charts=_gossip_charts(gossip) if gossip else {},
     )
 
 
@@ -137,6 +141,20 @@ def _curves(view: RunView, metric: str, scale: float) -> list[Series]:
 
 def _group_label(names: list[str]) -> str:
     return f"{len(names)} peers: {names[0]} … {names[-1]}" if len(names) > 3 else ", ".join(names)
+
+
+def _gossip_charts(gossip: GossipView) -> dict[str, Markup]:
+    """Return the charts of a gossip run, by title."""
+    distances = [
+        Series("from the mean, after mixing (estimated)", gossip.consensus_distance),
+        Series("between neighbours, before mixing", gossip.neighbour_distance),
+    ]
+    sizes = [(number, size / 1024) for number, size in gossip.edge_bytes]
+    charts = {
+        "Consensus distance": (distances, "Euclidean distance"),
+        "Bytes per edge": ([Series("models, mean per direction", sizes)], "KiB"),
+    }
+    return {t: Markup(line_chart(each, title=t, y_label=y)) for t, (each, y) in charts.items()}
 
 
 def _cost_charts(costs: list[RoundCost]) -> dict[str, Markup]:

@@ -29,6 +29,7 @@ from torchbft.primitives.telemetry import (
     Certified,
     Evaluated,
     Exclusion,
+    Gossiped,
     Notice,
     PhaseTimed,
     RoundEnded,
@@ -149,6 +150,7 @@ class PeerView:
     accusations: list[Accused] = field(default_factory=list)
     notices: list[Notice] = field(default_factory=list)
     status: PeerStatus | None = None
+    gossip: dict[int, Gossiped] = field(default_factory=dict)
 
     @property
     def last_evaluation(self) -> Evaluated | None:
@@ -167,6 +169,8 @@ class PeerView:
                 self.ended = record
             case RoundEnded():
                 self.rounds[record.round] = record
+            case Gossiped():
+                self.gossip[record.round] = record
             case PhaseTimed():
                 times = self.phases.setdefault(record.round, {})
                 times[record.name] = times.get(record.name, 0.0) + record.seconds
@@ -376,6 +380,13 @@ class RunView:
         records = self.round_records(number)
         if not records:
             return None
+        if self.spec and number < self.spec.rounds_per_ledger_round - 1:  # each saw its neighbours
+            return RoundEnded(
+                at=records[0].at,
+                round=number,
+                void=False,
+                accepted=tuple(sorted({name for record in records for name in record.accepted})),
+            )
         key = tuple(map(id, records))  # cached, since the live view asks again on every refresh
         if self._agreed.get(number, ((), None))[0] != key:
             # A peer that learns the signed root before it has aggregated records no weights.

@@ -186,6 +186,7 @@ def _headline(view: RunView, total: int, now: float) -> Text:
 def _elapsed(view: RunView, now: float) -> float:
     """Return the seconds from the first peer's start until now, or until the run ended."""
     starts = [peer.started.at for peer in view.peers.values() if peer.started]
+    starts += [record.at for peer in view.peers.values() for record in peer.gossip.values()]
     last = max((peer.last_at for peer in view.peers.values()), default=0.0)
     return max(0.0, (last if view.end else now) - min(starts)) if starts else 0.0
 
@@ -206,6 +207,9 @@ def _minutes(seconds: float) -> str:
 def _quorum_line(view: RunView, now: float) -> Text:
     line, ended = Text(), view.agreed(view.last_round)
     faults = view.faults_of(ended)
+    if view.spec and view.spec.is_gossip and not (ended and ended.members):
+        faults = None
+        line.append("gossip: an update is accepted if a member whose trace is here mixed it")
     if faults:
         line.append(f"quorum {faults.quorum} of {faults.n}, f = {faults.f}")
     if ended and faults:

@@ -28,7 +28,8 @@ class UpdatePipeline:
         """Build the pipeline of a run.
 
         The rule must tolerate the worst round that still counts: ``m_min`` updates, f of them
-        Byzantine.
+        Byzantine. In a gossip run this is the pipeline of the closing round, which takes a robust
+        mean of the uncompressed models.
 
         Raises:
             ConfigError: The rule or the codec is unknown, or is not valid for this run.
@@ -37,7 +38,7 @@ class UpdatePipeline:
         try:
             rule = aggregation.get(run.aggregation.rule)
             codec = get_codec(run.aggregation.codec)
-            codec.check(rule.name, f)
+            codec.check(rule.name, 0 if run.is_gossip else f)
         except PreconditionError as error:
             raise _config_error(run, error, error.hint) from None
         if isinstance(codec, LowBitCodec):
@@ -53,6 +54,8 @@ class UpdatePipeline:
         except PreconditionError as error:
             fitting = ", ".join(aggregation.rules_that_fit(run.m_min, f)) or "none; raise m_min"
             raise _config_error(run, error, f"rules that fit: {fitting}") from None
+        if run.is_gossip:
+            return UpdatePipeline(rule, get_codec("float32"), OuterSGD(1.0))
         return UpdatePipeline(rule, codec, outer_optimizer_for(run))
 
 

@@ -175,6 +175,7 @@ class Verdict:
         audits: The audits on the ledger, or None if the run has none.
         accounts: Credit, reputation and stake after the last verified block. None without credit.
         settlements: The settlements for the contract, in a run on a chain.
+        unchecked: What cannot be verified in this kind of run. Empty unless it is a gossip run.
     """
 
     checked: dict[str, int]
@@ -191,6 +192,7 @@ class Verdict:
     audits: VerifiedAudits | None = None
     accounts: AccountsSummary | None = None
     settlements: tuple[Settlement, ...] = ()
+    unchecked: str = ""
 
     @property
     def ok(self) -> bool:

@@ -54,6 +54,7 @@ from torchbft.verify.findings import (
     Verdict,
     VerifiedRound,
 )
+from torchbft.verify.gossip import UNCHECKED, check_gossip
 from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
 from torchbft.verify.run_directory import check_files, member_directories
@@ -152,6 +153,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         LedgerFault(name, str(Fault.DOUBLE_VOTE), None, True, "signed a conflicting block")
         for name in sorted(chain.convicted - replay.convicted)
     ]
+    gossip_faults = check_gossip(run, folders, findings) if run.is_gossip else []
     return Verdict(
         checked=dict(findings.checked),
         problems=tuple(findings.problems),
@@ -162,11 +164,17 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         run_id=run.run_id.hex(),
         pruned=tuple(findings.pruned),
         model=models.model,
-        faults=(*replay.faults, *replay.audits.faults(replay.application.state), *unbanned),
+        faults=(
+            *replay.faults,
+            *replay.audits.faults(replay.application.state),
+            *unbanned,
+            *gossip_faults,
+        ),
         finished=replay.application.state.phase == RoundPhase.FINISHED,
         audits=replay.audits.result(replay.application.state),
         accounts=summarize_accounts(replay.application.state),
         settlements=tuple(replay.credit.settlements),
+        unchecked=UNCHECKED if run.is_gossip else "",
     )
 
 

@@ -27,6 +27,7 @@ STANDARD = {
 ADAPTIVE = {
     *("optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor", "focus"),
     *("free_rider", "stale_copy", "colluding_scorers"),
+    "dissensus",
 }
 """Adaptive attacks, whose effect is only measured."""
 CHEATS = {
@@ -57,7 +58,7 @@ def row(attack: type[attacks.Attack]) -> list[str]:
         return "yes" if flag else "–"
 
     return [
-        {"vector": "gradient", "agent": "protocol", "cheat": "cheat"}[attack.kind],
+        {"vector": "gradient", "agent": "protocol"}.get(attack.kind, attack.kind),
         knows.value,
         f"{attack.default_strength:g}",
         attack.leaves.value,
@@ -111,7 +112,8 @@ def test_every_attack_is_found_by_either_spelling(name: str) -> None:
     kind = attacks.get(name.replace("_", "-"))
     assert kind is attacks.known()[name] is attacks.known(kind.kind)[name]
     assert kind.name == name, "the registry has it under another name"
-    assert issubclass(kind, Agent if kind.kind == "agent" else attacks.VectorAttack)
+    bases = {"agent": Agent, "vector": attacks.VectorAttack, "gossip": attacks.Attack}
+    assert issubclass(kind, bases[kind.kind])
 
 
 def test_an_unknown_attack_is_rejected_with_the_valid_names() -> None:

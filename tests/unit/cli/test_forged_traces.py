@@ -32,6 +32,7 @@ FORGED: list[t.Record] = [
     t.Certified(at=AT, height=999, view=9),
     t.PhaseTimed(at=AT, round=0, name="train", seconds=9.0),
     t.Evaluated(at=AT, round=2, loss=0.0, accuracy=1.0),
+    t.Gossiped(at=AT, round=2, weights={"ghost": 9.0}, sketch=(9.0,)),
     t.Notice(at=AT, text=f"proven faulty: {INNOCENT}"),
 ]  # fmt: skip
 

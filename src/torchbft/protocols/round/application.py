@@ -130,6 +130,7 @@ class RoundApplication:
     Args:
         genesis: The parameters of the run.
         checks: How to verify each kind of evidence. All peers of a run must use the same.
+        first_round: The number of the first round. It is 0 except in a gossip run.
 
     Attributes:
         state: The state after the last committed block.
@@ -140,12 +141,14 @@ class RoundApplication:
         PreconditionError: If no run can start from ``genesis``.
     """
 
-    def __init__(self, genesis: GenesisConfig, checks: EvidenceChecks = ROUND_CHECKS) -> None:
+    def __init__(
+        self, genesis: GenesisConfig, checks: EvidenceChecks = ROUND_CHECKS, first_round: int = 0
+    ) -> None:
         if error := genesis.config_error():
             raise PreconditionError(error, where="genesis", code="invalid-genesis")
         self._checks = checks
         self._height = Height(0)
-        self.state: LedgerState = genesis_state(genesis)
+        self.state: LedgerState = genesis_state(genesis, first_round)
         self._encoded = encode(self.state)
         self._hash = state_digest(self._encoded)
         self._uncommitted: _Uncommitted | None = None

@@ -342,7 +342,7 @@ class GenesisConfig(Wire, frozen=True):
             m_min=run.m_min,
             samples=run.data.samples,
             samples_per_slice=training.inner_steps * training.accumulate * training.batch_size,
-            rounds=training.rounds,
+            rounds=training.rounds // run.rounds_per_ledger_round,
             assigned=run.data.mode == "assigned",
             rule=run.aggregation.rule,
         ).with_version(run.version)
@@ -634,8 +634,8 @@ def ledger_summary(state: LedgerState) -> LedgerSummary:
     )
 
 
-def genesis_state(genesis: GenesisConfig) -> LedgerState:
-    """Return the state before the first block."""
+def genesis_state(genesis: GenesisConfig, first: int = 0) -> LedgerState:
+    """Return the state before the first block, whose round has the number ``first``."""
     members = tuple(LedgerMember(**asdict(member)) for member in genesis.members)
     beacon = genesis_beacon(genesis.genesis_seed, genesis.run_id)
     state_class: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
@@ -646,7 +646,7 @@ def genesis_state(genesis: GenesisConfig) -> LedgerState:
         phase=RoundPhase.READY,
         epoch=0,
         members=members,
-        current=RoundState(0, 0, next_round_members(members), genesis.f, genesis.m_min, (), ()),
+        current=RoundState(first, 0, next_round_members(members), genesis.f, genesis.m_min, (), ()),
         previous=None,
         early=(),
         beacons=(beacon, sha256("round/beacon/fallback", beacon), b""),

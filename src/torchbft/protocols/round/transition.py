@@ -173,10 +173,10 @@ def _try_start_epoch(state: LedgerState) -> Step | None:
     current = state.current
     if not current.is_quorum(current.authors("ready")):
         return None
-    if current.number == 0:
-        # Round 0 keeps the genesis members, whom the engine already has as validators. A member
-        # convicted before now leaves when this round ends.
-        state, opened = _freeze_round(state, 0, current.members, current.slots, None)
+    if state.previous is None:
+        # The first round keeps the genesis members, whom the engine already has as validators. A
+        # member convicted before now leaves when this round ends.
+        state, opened = _freeze_round(state, current.number, current.members, current.slots, None)
         state = replace(state, current=replace(opened, banned=current.banned))
     return replace(state, phase=RoundPhase.COMMIT), [ev.RoundOpened(Round(current.number))]
 

@@ -111,9 +111,18 @@ class BaseCodec(ABC):
         """
         return self.read(payload, layout).update()
 
-    def read(self, payload: bytes | bytearray | memoryview, layout: StateLayout) -> PayloadReader:
-        """Validate a payload like ``decode``, and return it in the form that ``advance`` takes."""
-        return self._open(MemorySource(payload), layout, validated=False)
+    def read(
+        self,
+        payload: bytes | bytearray | memoryview,
+        layout: StateLayout,
+        *,
+        validated: bool = False,
+    ) -> PayloadReader:
+        """Validate a payload like ``decode``, and return it in the form that ``advance`` takes.
+
+        With ``validated``, its values are trusted, as in ``open``.
+        """
+        return self._open(MemorySource(payload), layout, validated=validated)
 
     def open(self, path: Path, layout: StateLayout, *, validated: bool = False) -> PayloadReader:
         """Validate a payload file like ``read``, without holding a dense update in memory.

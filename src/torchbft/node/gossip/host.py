@@ -1,0 +1,399 @@
+"""The node of a gossip run. To the trainer it looks like any other node.
+
+It connects only to the member's neighbours, and drives a ``GossipMachine`` with an ``EffectLoop``.
+After the last step it gives up the port and the peer directory to an ordinary node in the same
+process, which runs the closing round, and passes that round's result on to the trainer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from torchbft.net.control import ControlChannel
+from torchbft.net.effect_loop import EffectLoop
+from torchbft.net.endpoint import Contact, Endpoint
+from torchbft.net.http import HttpServer
+from torchbft.net.metering import Meter
+from torchbft.net.ports import bind_host
+from torchbft.net.tensor_plane import TensorPlane
+from torchbft.node import ipc
+from torchbft.node.gossip.closing import contribute
+from torchbft.node.gossip.trace import GossipTrace, sketch
+from torchbft.node.model_store import StoredState
+from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
+from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
+from torchbft.primitives import telemetry
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.errors import (
+    ConfigError,
+    DecodeError,
+    HaltError,
+    StorageError,
+    as_storage_error,
+)
+from torchbft.primitives.evidence import Fault
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.gossip import interface as io
+from torchbft.protocols.gossip.machine import GossipMachine
+from torchbft.protocols.gossip.messages import LOG
+from torchbft.protocols.gossip.replica import Replica
+from torchbft.protocols.round.messages import derive_secret
+from torchbft.protocols.round.progress import STOPPED_EARLY
+from torchbft.protocols.round.results import RoundResult
+from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.run_archive import archive_previous_run
+from torchbft.storage.wal import AppendLog
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.pipeline import outer_optimizer_for
+from torchbft.tensors.state import AgreedState
+
+if TYPE_CHECKING:
+    from torchbft.node.launch import PeerKeys
+
+MODEL_FILE = "gossip.safetensors"
+"""The member's own model after its latest round, and in the end the agreed one."""
+
+BuildGossip = Callable[
+    [io.GossipConfig, PeerId, SigningKey, io.ModelInfo, Sequence[bytes], int], GossipMachine
+]
+"""The signature of ``GossipMachine``."""
+
+
+class GossipHost:
+    """The node of one member of a gossip run. Create it on a running event loop and await ``run``.
+
+    The arguments that are not listed are those of ``PeerHost``.
+
+    Args:
+        keys: The member's keys.
+        link: The socket to the trainer.
+        run_closing: Runs an ordinary node whose trainer is at the other end of the given socket,
+            and returns its exit code.
+        build: Creates the machine. Demos and tests pass an adversary.
+    """
+
+    def __init__(
+        self,
+        run: RunSpec,
+        me: PeerId,
+        folder: Path,
+        keys: PeerKeys,
+        link: ipc.IpcEndpoint,
+        run_closing: Callable[[PeerKeys, ipc.IpcEndpoint], Awaitable[int]],
+        build: BuildGossip | None = None,
+        listen: tuple[str, int] | None = None,
+        metrics_port: int = 0,
+    ) -> None:
+        self._run, self._me, self._folder = run, me, folder
+        self._keys, self._run_closing, self._build = keys, run_closing, build or GossipMachine
+        self._listen, self._metrics_port = listen, metrics_port
+        self._config, self._meter = io.GossipConfig.from_run(run), Meter()
+        self._loop, self._effects = asyncio.get_running_loop(), EffectLoop(self._fail)
+        self._hello: asyncio.Future[ipc.IpcDelivery | None] = self._loop.create_future()
+        self._outcome: asyncio.Future[io.GossipOver | int] = self._loop.create_future()
+        """Resolves when gossip is over, or with the exit code if the node must exit before."""
+        self._result = RoundResult(True, False, "")
+        self._warnings: list[str] = []
+        self._closing_link: ipc.IpcEndpoint | None = None
+        self._has_trainer, self._is_closed = True, False
+        peers = tuple(member.name for member in run.members)
+        self._port = TrainerPort(
+            link, peers, lambda: self._stored, lambda _: self._result, self._take_warnings
+        )
+
+    async def run(self) -> int:
+        """Take part until the run ends or the node is stopped, and return the exit code.
+
+        Raises:
+            TorchbftError: The node cannot start, for example because its port is in use.
+        """
+        async with AsyncExitStack() as stack:
+            self._lock = stack.enter_context(DirectoryLock(self._folder))
+            stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
+            self._port.listen(self._on_delivery)
+            if (hello := await self._hello) is None:
+                return EXIT_FINISHED
+            machine, log = self._open_storage(stack, hello)
+            control = await self._connect(stack)
+            stack.callback(self._effects.stop)
+            self._loop.add_signal_handler(signal.SIGTERM, self._stop, "received SIGTERM")
+            self._port.begin()
+            self._effects.start(machine, control, self._handlers(), {LOG: log})
+            outcome = await self._outcome
+        return outcome if isinstance(outcome, int) else await self._close(outcome)
+
+    def _open_storage(
+        self, stack: AsyncExitStack, hello: ipc.IpcDelivery
+    ) -> tuple[GossipMachine, AppendLog]:
+        run, folder, me = self._run, self._folder, self._me
+        archive = archive_previous_run(folder, run.run_id)
+        recorder = stack.enter_context(closing(TelemetryRecorder(folder, me, self._meter)))
+        if archive is not None:
+            recorder.notice(f"moved the files of another run to {archive}")
+        self._trace = GossipTrace(recorder, me, self._meter)
+        self._start = start = AgreedState.decode(hello.view(), trusted=True)
+        saved = self._load()
+        codec, outer = get_codec(run.aggregation.codec), outer_optimizer_for(run)
+        is_pinned = bool(run.task.start_root)
+        self._replica = Replica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
+        self._stored = self._save(saved or self._replica.state)
+        recorder.run_started(run, start.layout.parameter_count)
+        recorder.update_status(force=True, phase="ready", round=self._stored.state.round)
+        log = stack.enter_context(closing(AppendLog(folder / f"{LOG}.log")))
+        info, number = self._replica.info, self._stored.state.round
+        return self._build(self._config, me, self._keys.voting, info, log, number), log
+
+    def _load(self) -> AgreedState | None:
+        """Return the saved model, or None if training has not changed it yet."""
+        path, start = self._folder / MODEL_FILE, self._start
+        if not path.exists():
+            return None
+        try:
+            saved = AgreedState.load(path, initial_values=start.initial_values, trusted=True)
+        except DecodeError as error:
+            self._trace.recorder.notice(f"{error}; starting from the neighbours' models instead")
+            return None
+        if not saved.round and self._config.rounds > 1:
+            return None
+        if saved.layout.architecture != start.layout.architecture:
+            raise ConfigError(
+                "the model's architecture differs from the one that this member has trained",
+                where=str(path),
+                hint="a new model needs a new run: change the seed in run.toml, sign it with"
+                " torchbft admit, and start again",
+                code="model-mismatch",
+            )
+        return saved
+
+    def _save(self, state: AgreedState) -> StoredState:
+        state.save(self._folder / MODEL_FILE)
+        return StoredState(state, (self._folder / MODEL_FILE).open("rb"))
+
+    async def _connect(self, stack: AsyncExitStack) -> ControlChannel:
+        run, me, recorder = self._run, self._me, self._trace.recorder
+        members = map(run.member, (me, *self._config.topology.neighbours[me]))
+        roster = {
+            PeerId(m.name): Contact(m.host, m.port, bytes.fromhex(m.identity)) for m in members
+        }
+        endpoint = Endpoint(me, self._keys.identity, roster, run_id=run.run_id, meter=self._meter)
+        stack.push_async_callback(endpoint.close)
+        control: ControlChannel = ControlChannel(
+            endpoint,
+            self._effects.receive,
+            lambda *_: recorder.update_status(connected=sorted(control.connected())),
+            lambda peer, fault, why: recorder.accuse(
+                peer, fault or "misbehaviour", self._stored.state.round, False, why
+            ),
+        )
+        stack.push_async_callback(control.close)
+        self._plane = TensorPlane(endpoint, run.transport.encrypt_payloads)
+        stack.push_async_callback(self._plane.close)
+        await endpoint.listen(*(self._listen or (bind_host(roster[me].host), roster[me].port)))
+        control.connect_all()
+        if self._metrics_port:
+            server = HttpServer(recorder.metrics.respond)
+            await server.open(self._metrics_port)
+            stack.push_async_callback(server.close)
+        return control
+
+    # Effects
+
+    def _handlers(self) -> dict[type, Callable[[Any], None]]:
+        effects = self._effects
+        return {
+            io.TrainRound: self._train,
+            io.PublishModel: lambda e: effects.in_thread(
+                lambda: self._replica.publish(e), effects.feed
+            ),
+            io.ServeModel: self._serve,
+            io.ReleaseModel: lambda e: self._plane.forget(self._slot(e.author, e.step)),
+            io.FetchModel: self._fetch,
+            io.MixModels: self._mix,
+            io.RoundMixed: self._on_round_mixed,
+            io.NeighbourFault: self._on_fault,
+            io.GossipWaiting: self._trace.waiting,
+            io.GossipOver: self._resolve,
+        }
+
+    def _slot(self, author: PeerId, step: int) -> int:
+        """Return the number under which the tensor plane knows the payloads of a step."""
+        index = self._config.topology.index
+        return step * len(index) + index[author]
+
+    def _train(self, effect: io.TrainRound) -> None:
+        """Assign a round. Without positions, the trainer reads its own shuffle of the data."""
+        seed = derive_secret(
+            self._keys.secret.seed(), "trainer-seed", self._run.run_id, effect.round
+        )
+        stored = self._stored
+        if stored.state.round != effect.round:  # after a restart in the middle of a round
+            self._stored = self._save(self._at_round(effect.round))
+        self._trace.phase("train", effect.round)
+        self._port.assign(TrainingAssignment(effect.round, None, seed))
+
+    def _at_round(self, number: int) -> AgreedState:
+        steps = number * self._run.training.inner_steps
+        return replace(self._replica.state, round=number, inner_step=steps)
+
+    def _serve(self, effect: io.ServeModel) -> None:
+        for root, payload in effect.payloads.items():
+            self._plane.hold(self._slot(self._me, effect.step), root, memoryview(payload))
+            self._trace.payload_bytes = len(payload)  # the delta comes last
+
+    def _fetch(self, effect: io.FetchModel) -> None:
+        author, effects = PeerId(effect.announcement.author), self._effects
+
+        def arrived(payload: memoryview) -> None:
+            self._trace.received[author] += effect.length
+            if not effects.stopped:
+                effects.in_thread(lambda: self._replica.receive(effect, payload), effects.feed)
+
+        key = self._slot(author, effect.announcement.step), effect.root
+        self._plane.fetch(
+            key, effect.length, (author,), lambda data: payload_root(data) == effect.root, arrived
+        )
+
+    def _mix(self, effect: io.MixModels) -> None:
+        def work() -> tuple[io.Mixed, StoredState | None]:
+            mixed = self._replica.mix(effect)
+            if effect.next_round is None:
+                return mixed, None
+            self._trace.sketch = sketch(self._replica.state.parameters_D, self._run.run_id)
+            # The last round lasts until the closing round has ended.
+            return mixed, self._save(
+                self._at_round(min(effect.next_round, self._config.rounds - 1))
+            )
+
+        def done(result: tuple[io.Mixed, StoredState | None]) -> None:
+            self._stored = result[1] or self._stored
+            self._effects.feed(result[0])
+
+        self._effects.in_thread(work, done)
+
+    def _on_round_mixed(self, effect: io.RoundMixed) -> None:
+        members = tuple(sorted((self._me, *effect.mixed.weights)))
+        self._result = RoundResult(True, False, "", members)
+        self._trace.round_mixed(effect, is_last=effect.round == self._config.rounds - 1)
+
+    def _on_fault(self, effect: io.NeighbourFault) -> None:
+        if self._trace.fault(effect) and effect.fault != Fault.LATE:
+            self._warnings.append(f"gossip goes on without {effect.peer}: {effect.reason}")
+
+    def _take_warnings(self) -> list[str]:
+        warnings, self._warnings = self._warnings, []
+        return warnings
+
+    # The trainer
+
+    def _on_delivery(self, delivery: ipc.IpcDelivery | None) -> None:
+        if not self._hello.done():
+            self._hello.set_result(delivery)
+        elif delivery is None:
+            self._has_trainer = False
+            self._port.disconnected()
+            self._lock.allow_takeover()
+            self._release_closing_node()
+        elif not self._outcome.done():
+            self._on_trainer_message(delivery)
+        elif isinstance(delivery.message, ipc.Evaluation | ipc.Leave):
+            self._forward(delivery.message)
+
+    def _on_trainer_message(self, delivery: ipc.IpcDelivery) -> None:
+        match message := delivery.message:
+            case ipc.SubmitUpdate() | ipc.Abstain():
+                is_update = isinstance(message, ipc.SubmitUpdate)
+                self._trace.trained(message.round, getattr(message, "seconds", 0.0))
+                self._port.submitted()
+                update = delivery.view() if is_update else None
+                self._effects.feed(io.LocalStepsDone(message.round, update))
+            case ipc.VoteStop():
+                self._effects.feed(io.StopWanted())
+            case ipc.Evaluation():
+                self._trace.recorder.evaluated(message)
+            case ipc.Leave():
+                self._stop("this peer left")
+
+    # The end
+
+    def _resolve(self, outcome: io.GossipOver | int) -> None:
+        self._effects.stop()
+        if not self._outcome.done():
+            if isinstance(outcome, io.GossipOver):
+                self._closing_link, self._node_link = ipc.endpoint_pair()
+            self._outcome.set_result(outcome)
+
+    def _stop(self, reason: str, status: str = "stopped", code: int = 0, cause: str = "") -> None:
+        """Exit before the closing round. Once that has begun, ask its node to exit."""
+        if self._outcome.done():
+            self._forward(ipc.Leave())
+            return
+        recorder, rounds = self._trace.recorder, self._stored.state.round
+        self._resolve(code)
+        recorder.write(
+            telemetry.RunEnded(at=time.time(), status=status, reason=reason, rounds=rounds)
+        )
+        recorder.update_status(force=True, phase=status, waiting_for=())
+        self._port.finish(status, reason, cause)
+
+    def _fail(self, error: BaseException) -> None:
+        error = as_storage_error(error) or error
+        log_error(error)
+        hint = getattr(error, "hint", "")
+        code = EXIT_HALTED if isinstance(error, HaltError) else EXIT_FAILED
+        cause = StorageError.code if isinstance(error, StorageError) else ""
+        self._stop(f"{error}; {hint}" if hint else str(error), "halted", code, cause)
+
+    async def _close(self, over: io.GossipOver) -> int:
+        """Run the closing round, and return the exit code of its node."""
+        reporting = asyncio.create_task(self._report_closing(over))
+        try:
+            return await self._run_closing(self._keys, self._node_link)
+        finally:
+            with suppress(OSError):  # also ends the read of a thread that still holds the socket
+                self._node_link.socket.shutdown(socket.SHUT_RDWR)
+            await reporting
+
+    async def _report_closing(self, over: io.GossipOver) -> None:
+        """Contribute this member's model, and give the trainer the final one."""
+        assert self._closing_link is not None
+        replica = self._replica if over.has_mixed else None
+        result = await asyncio.to_thread(contribute, self._closing_link, self._start, replica)
+        end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
+        status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))
+        if status == "finished":
+            reason = STOPPED_EARLY if over.early else ""
+            self._stored = await asyncio.to_thread(self._save, result.state)
+            closed = result.closed or ipc.CloseRound(0, False, False, "late-commitment")
+            self._result = RoundResult(closed.accepted, False, closed.reason, closed.members)
+            self._port.submitted()  # a trainer that is still in a round is interrupted
+        self._port.finish(
+            status if status in ("finished", "stopped") else "halted", reason, end.code
+        )
+        self._is_closed = True
+        self._release_closing_node()
+
+    def _forward(self, message: ipc.IpcMessage) -> None:
+        """Pass a message on to the node of the closing round."""
+        if isinstance(message, ipc.Evaluation) and self._is_closed:
+            message = msgspec.structs.replace(message, round=max(self._stored.state.round - 1, 0))
+        with suppress(HaltError):
+            if self._closing_link is not None:
+                self._closing_link.send(message)
+
+    def _release_closing_node(self) -> None:
+        """Let that node see that it has no trainer any more, so that a new one can take over."""
+        if self._closing_link is not None and self._is_closed and not self._has_trainer:
+            self._closing_link.close()

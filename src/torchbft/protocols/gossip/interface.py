@@ -1,0 +1,230 @@
+"""The settings, inputs and effects of ``GossipMachine``, besides those of ``primitives.effects``.
+
+The machine never reads a tensor. It passes models between the effects as opaque values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from torchbft.primitives.evidence import Fault
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Gossip, RunSpec, Timing
+from torchbft.protocols.gossip.messages import Announcement, Delta
+from torchbft.protocols.gossip.topology import (
+    Topology,
+    byzantine_bound,
+    gossip_settings,
+    topology_of,
+)
+
+if TYPE_CHECKING:
+    from torchbft.tensors.update import Update
+
+
+@dataclass(frozen=True)
+class GossipConfig:
+    """What all members of a gossip run share.
+
+    Attributes:
+        keys: Each member's public voting key.
+        byzantine: How many of a member's neighbours may be Byzantine.
+        quorum: The votes that start or stop the run. With 0, each member starts at once.
+    """
+
+    run_id: bytes
+    settings: Gossip
+    topology: Topology
+    keys: Mapping[PeerId, bytes]
+    byzantine: int
+    rounds: int
+    quorum: int
+    timing: Timing = field(default_factory=Timing)
+
+    @staticmethod
+    def from_run(run: RunSpec) -> GossipConfig:
+        """Return the settings of a gossip run. Raises ConfigError if its graph is invalid."""
+        return GossipConfig(
+            run.run_id,
+            gossip_settings(run),
+            topology_of(run),
+            {PeerId(member.name): bytes.fromhex(member.voting) for member in run.members},
+            byzantine_bound(run),
+            run.training.rounds,
+            run.contributor_faults.quorum,
+            run.timing,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PublicModel:
+    """A member's model as its neighbours hold it, with its payload root as float32."""
+
+    root: bytes
+    values: Update = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelInfo:
+    """What the machine knows of the model.
+
+    Attributes:
+        origin: A digest of what neighbours must have in common to average.
+        initial: The model before round 0, to which a neighbour's first delta applies.
+        model_bytes: The size of a whole model's payload.
+        max_delta_bytes: The size of the largest valid delta.
+    """
+
+    origin: bytes
+    initial: PublicModel
+    model_bytes: int
+    max_delta_bytes: int
+
+
+# Inputs
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStepsDone:
+    """The trainer has finished a round. ``update`` is its payload, or None if it abstains."""
+
+    round: int
+    update: bytes | memoryview | None = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class StopWanted:
+    """The user votes to end the run early."""
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The result of ``PublishModel``: what to announce, and the payloads to serve by root."""
+
+    model: bytes
+    delta: Delta | None
+    payloads: Mapping[bytes, bytes] = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFetched:
+    """The result of ``FetchModel``. ``model`` is None if it is invalid, for ``reason``."""
+
+    request: FetchModel
+    model: PublicModel | None
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Mixed:
+    """The result of ``MixModels``: each neighbour's distance, and its weight after the rule."""
+
+    distances: Mapping[PeerId, float]
+    weights: Mapping[PeerId, float]
+
+
+# Effects
+
+
+@dataclass(frozen=True, slots=True)
+class TrainRound:
+    """Take the local steps of a round, from the member's model. Answer with ``LocalStepsDone``."""
+
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
+class PublishModel:
+    """Apply ``update``, if there is one, and encode the model. Answer with ``Published``."""
+
+    step: int
+    update: bytes | memoryview | None = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ServeModel:
+    """Serve these payloads of this member's step, by root, until ``ReleaseModel``."""
+
+    step: int
+    payloads: Mapping[bytes, bytes] = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseModel:
+    """Stop serving or fetching the payloads of an author's step."""
+
+    author: PeerId
+    step: int
+
+
+@dataclass(frozen=True, slots=True)
+class FetchModel:
+    """Fetch a payload from the announcement's author. Answer with ``ModelFetched``.
+
+    Attributes:
+        base: The model that the payload is a delta to, or None if it is the whole model.
+    """
+
+    announcement: Announcement
+    root: bytes
+    length: int
+    base: PublicModel | None
+
+
+@dataclass(frozen=True, slots=True)
+class MixModels:
+    """Take a consensus step. Answer with ``Mixed``.
+
+    Attributes:
+        models: The neighbours that take part, with their weights.
+        catch_up: This member is far behind, so its own model gets no weight.
+        next_round: If the step ends a round, the round that follows. The model must then be durable
+            before the answer. After the last round this is the number of rounds.
+    """
+
+    models: Mapping[PeerId, tuple[float, PublicModel]]
+    catch_up: bool
+    next_round: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class RoundMixed:
+    """A round in which this member took part is over. ``mixed`` is its last consensus step."""
+
+    round: int
+    mixed: Mixed
+
+
+@dataclass(frozen=True, slots=True)
+class NeighbourFault:
+    """Report a member's fault. ``named`` means that the log holds evidence."""
+
+    peer: PeerId
+    fault: Fault
+    round: int
+    named: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class GossipWaiting:
+    """Report a long wait. ``phase`` is ``ready`` or ``gossip``."""
+
+    round: int
+    phase: str
+    for_whom: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GossipOver:
+    """Go on to the closing round.
+
+    Attributes:
+        early: The members voted to stop.
+        has_mixed: This member has taken part in gossip, so its model is worth contributing.
+    """
+
+    early: bool
+    has_mixed: bool

@@ -1,0 +1,69 @@
+"""One robust consensus step: move a member's model towards its neighbours'.
+
+Shape suffixes: D parameter values, B float buffer values, N neighbours.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+
+def distance(a_D: Tensor, b_D: Tensor) -> float:
+    """Return the Euclidean distance of two vectors, or infinity if it is not a finite float32."""
+    norm = float(torch.linalg.vector_norm(a_D - b_D))
+    return norm if math.isfinite(norm) else math.inf
+
+
+def trust_factors(distances: Sequence[float], byzantine: int, rule: str) -> list[float]:
+    """Return the factor in [0, 1] by which each neighbour's pull is scaled.
+
+    Both rules limit the ``byzantine`` farthest neighbours, so that no Byzantine one pulls farther
+    than some honest one is away. With no more neighbours than that, all factors are 0.
+
+    Args:
+        distances: Each neighbour's distance from the member's own model.
+        byzantine: How many of the neighbours may be Byzantine.
+        rule: ``"clip"`` shortens their pull to the distance of the next farthest (clipped gossip:
+            He, Karimireddy and Jaggi 2022, with the radius taken from the ranks of the distances).
+            ``"nearest"`` drops them (nearest-neighbour averaging: Farhadkhani et al. 2023).
+
+    Example:
+        >>> trust_factors([1.0, 2.0, 8.0], 1, "clip"), trust_factors([1.0, 2.0, 8.0], 1, "nearest")
+        ([1.0, 1.0, 0.25], [1.0, 1.0, 0.0])
+    """
+    nearest_first = sorted(range(len(distances)), key=distances.__getitem__)
+    kept = [
+        i for i in nearest_first[: max(len(distances) - byzantine, 0)] if distances[i] < math.inf
+    ]
+    radius = distances[kept[-1]] if kept and rule == "clip" else 0.0
+    clipped = (radius / far if far else 0.0 for far in distances)
+    return [1.0 if index in kept else factor for index, factor in enumerate(clipped)]
+
+
+def pull(own_D: Tensor, others: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    """Return Σ weight × (other − own). The weight that is not given out stays with ``own_D``."""
+    total_D = torch.zeros_like(own_D)
+    for other_D, weight in zip(others, weights, strict=True):
+        if weight:
+            total_D.add_(other_D - own_D, alpha=weight)
+    return total_D
+
+
+def mix_buffers(
+    own_B: Tensor, others: Sequence[Tensor], weights: Sequence[float], byzantine: int
+) -> Tensor:
+    """Average float buffers, after clamping each value to a range that honest members span.
+
+    Buffers do not enter the distances, where one running variance could outweigh all parameters.
+    """
+    if len(others) <= byzantine or not len(own_B):
+        return own_B
+    rows_NB = torch.stack(list(others))
+    ranked_NB = rows_NB.sort(dim=0).values
+    low_B, high_B = own_B.minimum(ranked_NB[byzantine]), own_B.maximum(ranked_NB[-1 - byzantine])
+    mixed_B = own_B + pull(own_B, list(rows_NB.clamp(low_B, high_B)), weights)
+    return mixed_B.clamp(low_B, high_B)  # rounding must not make a variance negative

@@ -1,0 +1,1 @@
+"""Simulate gossip runs with the real machine and the real tensor code."""

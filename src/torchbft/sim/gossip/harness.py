@@ -1,0 +1,185 @@
+"""Run ``GossipMachine`` and ``Replica`` on the simulated network, up to the closing round.
+
+Shape suffixes: N members, D parameter values.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from random import Random
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import Gossip
+from torchbft.protocols.gossip import interface as io
+from torchbft.protocols.gossip.machine import GossipMachine
+from torchbft.protocols.gossip.messages import LOG
+from torchbft.protocols.gossip.replica import FLOAT32, Replica
+from torchbft.protocols.gossip.topology import build_topology
+from torchbft.sim.runtime.cluster import Cluster, Records
+from torchbft.sim.runtime.faults import HEALTHY
+from torchbft.sim.runtime.network import Network
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.outer import OuterSGD
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+_T = TypeVar("_T")
+RETRY_SECONDS = 0.5
+"""Interval between attempts to fetch a payload."""
+
+LocalSteps = Callable[[PeerId, int, Tensor], Tensor]
+"""Takes a member, a round and its parameters, and returns its pseudo-gradient."""
+
+
+class GossipWorld:
+    """Members that gossip over a simulated network. Drive it through ``cluster`` or ``run``.
+
+    Args:
+        settings: The graph and the algorithm. A negative bound counts as 0.
+        members: Their number. They are named ``m0000``, ``m0001`` and so on.
+        train: Computes a round's update.
+        size: The number of parameters, which start at zero.
+        rounds: The length of the run.
+        codec: The codec's name.
+        seed: Determines the keys, the network and a random graph.
+        votes: Start on a quorum of votes. Flooding them costs each edge one message per member.
+
+    Attributes:
+        seconds: How long each member's local steps take.
+        machines: Replacements for ``GossipMachine``, by member.
+        starts: Each member's initial state.
+        effects: Each member's reports: rounds, faults, waits and the end of gossip.
+        sent: The bytes of messages and payloads that each member has sent.
+    """
+
+    def __init__(
+        self,
+        settings: Gossip,
+        members: int,
+        train: LocalSteps,
+        *,
+        size: int = 8,
+        rounds: int = 10,
+        codec: str = "float32",
+        seed: int = 0,
+        votes: bool = True,
+    ) -> None:
+        self.names = [PeerId(f"m{index:04d}") for index in range(members)]
+        self.keys = {
+            n: SigningKey(sha256("sim/gossip", f"{seed}/{n}".encode())) for n in self.names
+        }
+        self.config = io.GossipConfig(
+            run_id=sha256("sim/gossip", str(seed).encode()),
+            settings=settings,
+            topology=build_topology(settings, self.names, seed),
+            keys={name: key.public for name, key in self.keys.items()},
+            byzantine=max(settings.byzantine, 0),
+            rounds=rounds,
+            quorum=FaultModel(members).quorum if votes else 0,
+        )
+        model = torch.nn.ParameterList([torch.zeros(size)])
+        self.starts = dict.fromkeys(self.names, AgreedState.initial(model, version=2))
+        self.seconds = dict.fromkeys(self.names, 0.1)
+        self.machines: dict[PeerId, Callable[..., GossipMachine]] = {}
+        self.replicas: dict[PeerId, Replica] = {}
+        self.effects: Mapping[PeerId, list[Effect]] = defaultdict(list)
+        self.sent: Counter[PeerId] = Counter()
+        self._train, self._codec = train, get_codec(codec)
+        self._saved: dict[PeerId, AgreedState] = {}
+        self._served: dict[PeerId, dict[int, Mapping[bytes, bytes]]] = {}
+        self._wanted: set[tuple[PeerId, str, int]] = set()
+        random = Random(seed)
+        self.cluster = Cluster(
+            self.names,
+            self._build,
+            Network(random, HEALTHY),
+            random,
+            on_effect=self._execute,
+            on_message=lambda name, message: self.sent.update({name: len(message)}),
+        )
+
+    def run(self, seconds: float = 600.0, names: Iterable[PeerId] | None = None) -> bool:
+        """Start these members, by default all, and return whether they finished in time."""
+        pending = list(self.names if names is None else names)
+        self.cluster.start(*pending)
+
+        def is_finished() -> bool:
+            while pending and any(self.reports(pending[-1], io.GossipOver)):
+                pending.pop()
+            return not pending
+
+        return self.cluster.run(seconds, is_finished)
+
+    def reports(self, name: PeerId, kind: type[_T]) -> list[_T]:
+        """Return a member's reports of one kind, in order."""
+        return [effect for effect in self.effects[name] if isinstance(effect, kind)]
+
+    def models(self, names: Iterable[PeerId] | None = None) -> Tensor:
+        """Return the parameters (N, D) of these members, by default all."""
+        return torch.stack([self.replicas[name].state.parameters_D for name in names or self.names])
+
+    def _build(self, name: PeerId, records: Records) -> GossipMachine:
+        saved, self._served[name] = self._saved.get(name), {}
+        replica = Replica(self.config, self.starts[name], self._codec, OuterSGD(1.0), saved)
+        self.replicas[name], build = replica, self.machines.get(name, GossipMachine)
+        number = saved.round if saved else 0
+        return build(self.config, name, self.keys[name], replica.info, records.get(LOG, ()), number)
+
+    def _execute(self, name: PeerId, effect: Effect, now: float) -> list[tuple[float, object]]:
+        replica = self.replicas[name]
+        match effect:
+            case io.TrainRound():
+                state = replica.state
+                update_D = self._train(name, effect.round, state.parameters_D)
+                update = Update(update_D, state.float_buffers_B, state.int_buffers_I, state.layout)
+                done = io.LocalStepsDone(effect.round, FLOAT32.encode(update)[0])
+                return [(self.seconds[name], done)]
+            case io.PublishModel():
+                return [(0.0, replica.publish(effect))]
+            case io.MixModels():
+                mixed = replica.mix(effect)
+                if effect.next_round is not None:
+                    self._saved[name] = replace(replica.state, round=effect.next_round)
+                return [(0.0, mixed)]
+            case io.ServeModel():
+                self._served[name][effect.step] = effect.payloads
+            case io.ReleaseModel() if effect.author == name:
+                self._served[name].pop(effect.step, None)
+            case io.ReleaseModel():
+                self._wanted.discard((name, effect.author, effect.step))
+            case io.FetchModel():
+                self._wanted.add((name, effect.announcement.author, effect.announcement.step))
+                self._request(name, effect, 2 * self.cluster.network.conditions.latency)
+            case _:
+                self.effects[name].append(effect)
+        return []
+
+    def _request(self, name: PeerId, effect: io.FetchModel, delay: float) -> None:
+        """Deliver a payload after a delay if its author can serve it then, and otherwise retry."""
+        cluster, author, step = self.cluster, effect.announcement.author, effect.announcement.step
+        holder = PeerId(author)
+
+        def attempt() -> None:
+            if (name, author, step) not in self._wanted:
+                return
+            payload = self._served.get(holder, {}).get(step, {}).get(effect.root)
+            is_reachable = cluster.is_up(holder) and not cluster.network.is_partitioned(
+                holder, name
+            )
+            if payload is None or not is_reachable:
+                self._request(name, effect, RETRY_SECONDS)
+            else:
+                self.sent[holder] += len(payload)
+                cluster.feed(name, self.replicas[name].receive(effect, payload))
+
+        cluster.call_later(name, delay, attempt)

@@ -1,0 +1,55 @@
+"""Check the gossip logs of a run: every signature, and whether anyone announced two models."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import cast
+
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.evidence import Fault
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Gossip, RunSpec
+from torchbft.protocols.gossip import messages as m
+from torchbft.verify.findings import Findings, LedgerFault
+from torchbft.verify.logs import log_records
+
+UNCHECKED = (
+    "this is a gossip run, so only its closing round is on a ledger and can be repeated. Of the"
+    " gossip rounds, the signatures in the logs here are checked and compared. Their models are not"
+    " kept, so nothing shows that a member trained, mixed as agreed, or closed with the model that"
+    " gossip gave it; and two models for one step are found only if the logs here hold both"
+)
+
+
+def check_gossip(run: RunSpec, folders: Sequence[Path], findings: Findings) -> list[LedgerFault]:
+    """Check the gossip logs in these peer directories, and return the proven equivocations."""
+    run_id, steps = run.run_id, cast(Gossip, run.gossip).steps
+    keys = {PeerId(member.name): bytes.fromhex(member.voting) for member in run.members}
+    first: dict[tuple[str, int], bytes] = {}
+    conflicts: set[tuple[str, int]] = set()
+    for record in (r for folder in folders for r in log_records(folder / f"{m.LOG}.log", findings)):
+        try:
+            entry = m.decode_record(record.data)
+        except DecodeError as error:
+            findings.problem(record.place, f"not a gossip record: {error.what}")
+            continue
+        if isinstance(entry, m.GossipDone):
+            continue
+        if isinstance(entry, m.TwoModels) and not m.proven_conflict(entry, run_id, keys):
+            findings.problem(record.place, "the evidence of two models is invalid")
+            continue
+        for signed in (entry.first, entry.second) if isinstance(entry, m.TwoModels) else (entry,):
+            found = signed.statement
+            if not m.is_authentic(signed, run_id, keys):
+                findings.problem(record.place, f"{found.author} did not sign this for this run")
+                continue
+            findings.count("gossip signatures")
+            if not isinstance(found, m.Announcement):
+                continue
+            if first.setdefault((found.author, found.step), found.model) != found.model:
+                conflicts.add((found.author, found.step // steps))
+    fault = str(Fault.EQUIVOCATION)
+    return [
+        LedgerFault(name, fault, number, True, m.TWO_MODELS) for name, number in sorted(conflicts)
+    ]
