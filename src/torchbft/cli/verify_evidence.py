@@ -110,7 +110,7 @@ def _check_origin(evidence: EvidenceFile, run_file: Path | None) -> None:
 def _replay(evidence: EvidenceFile, spec: str) -> str | None:
     from torchbft.pytorch.audit.evidence import find_fault
     from torchbft.pytorch.audit.replica import Replica
-    from torchbft.pytorch.audit.trial import check_exact_version
+    from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
     from torchbft.pytorch.data import check_dataset
     from torchbft.pytorch.task import load_task
 
@@ -119,7 +119,9 @@ def _replay(evidence: EvidenceFile, spec: str) -> str | None:
     with user_code_errors(spec):
         task = load_task(spec, run.task.digest)
         check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
-        return find_fault(evidence, Replica(task, run))
+        replica = Replica(task, run)
+        check_replayable(replica, run)  # a broken installation must not look like a fault
+        return find_fault(evidence, replica)
 
 
 def _builtin_task(run: RunSpec) -> str:

@@ -11,6 +11,8 @@ from typing import Annotated
 
 import msgspec
 
+from torchbft.primitives.wire import Count
+
 MAX_TIMESTAMP = 1e11
 """The year 5138 in Unix time. Every platform can format dates up to it."""
 
@@ -221,9 +223,9 @@ class AuditSummary(msgspec.Struct, frozen=True):
     chance_with_colluders: float
     """The same if the other f - 1 Byzantine members let it pass."""
     audits: int
-    trained_steps: int
-    replayed_steps: int
-    opened_bytes: int
+    trained_steps: Count
+    replayed_steps: Count
+    opened_bytes: Count
     members: tuple[MemberAudited, ...]
 
     @property

@@ -45,7 +45,6 @@ class AuditedRound(LocalRound):
         carry: What that round leaves behind if it is accepted. Valid until the next round begins.
         keeps_gradient: Copy each step's gradient to ``gradient``.
         substitute: A gradient that the optimizer gets instead of the computed one.
-        is_optimizing: Whether the last step has reached the optimizer.
     """
 
     def __init__(
@@ -71,7 +70,7 @@ class AuditedRound(LocalRound):
         self.carry: Snapshot = {}
         self.gradient: Snapshot = {}
         self.substitute: Snapshot | None = None
-        self.keeps_gradient = self.is_optimizing = False
+        self.keeps_gradient = False
 
     @standard_tensor_defaults()
     def begin_with(self, start: RoundStart, carry: Snapshot) -> None:
@@ -170,7 +169,6 @@ class AuditedRound(LocalRound):
                 parameter.grad = found.to(parameter.device, copy=True) if fits else None
 
     def _before_step(self, *_: Any) -> None:
-        self.is_optimizing = True
         gradient = {
             GRADIENT + name: values.to_dense() if values.is_sparse else values
             for name, parameter in self._parameters.items()

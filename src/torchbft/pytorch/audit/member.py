@@ -111,6 +111,10 @@ class MemberRound(AuditedRound):
     own: OwnRounds
     carries: bool
 
+    def resume(self, state: AgreedState) -> None:
+        """Continue from an agreed state. Unlike without audits, a restart loses no local state."""
+        self.load(state)
+
     def begin(self, start: RoundStart) -> None:
         """Begin a round from the carry of the last accepted update."""
         self._previous, carry = self.own.root_of(start.last_accepted) * self.carries, Snapshot()

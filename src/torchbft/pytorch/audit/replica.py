@@ -8,6 +8,7 @@ payload.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Generator
 from dataclasses import dataclass
 from typing import TypeVar
@@ -90,18 +91,18 @@ class Replica:
         self._positions = [index for part in claim.assignment for index in sample_indices(part)]
         self._honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
         self._train = hooked_step(self._honest, hook, self._model, work.optimizer)
-        work.keeps_gradient, work.substitute = False, None
+        work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
         work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
 
     def step(self) -> Steps[None]:
         """Take the next optimizer step.
 
         Raises:
-            DecodeError: The optimizer rejects the state that the member supplied.
+            DecodeError: The step raises on a state that the member supplied.
         """
         work, claim, size = self.work, self._subject.claim, self._feed.batch_size
         for _ in range(self._run.training.accumulate):
-            index, work.is_optimizing = work.batches, False
+            index = work.batches
             work.seed_batch()
             batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
             if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
@@ -110,10 +111,10 @@ class Replica:
                 base = self._subject.state.inner_step
                 work.record(self._train(batch, round=claim.round, index=index, base=base))
             except (AssertionError, *INPUT_ERRORS) as error:
-                # Without this, an unusable carry would make a member immune to audits.
-                if not work.is_optimizing or "memory" in repr(error).lower():
+                # Otherwise a state that crashes every replay would make a member immune to audits.
+                if not self._is_opened or re.search("memory|alloc", repr(error).lower()):
                     raise
-                what = f"the optimizer cannot step from the opened state: {error}"
+                what = f"no step can be taken from the opened state: {error}"
                 raise DecodeError(what, code="opening-malformed") from None
             work.batch_done()
             yield
@@ -144,6 +145,7 @@ class Replica:
         """Go to the state after a step. None stands for the start of the round."""
         self.begin(subject)
         if state is not None:
+            self._is_opened = True
             self.work.jump(step, state)
             self._honest.skip(subject.state.inner_step, step)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from enum import StrEnum
 
 import msgspec
@@ -37,7 +38,7 @@ class AuditSettings(Wire, frozen=True, tag="audit"):
     @staticmethod
     def from_run(run: RunSpec) -> AuditSettings | None:
         """Return the settings of a run, or None if it has no audits."""
-        audit, training = run.audit, run.training
+        audit, training, root = run.audit, run.training, run.task.start_root
         if audit is msgspec.UNSET:
             return None
         carries = (
@@ -52,7 +53,7 @@ class AuditSettings(Wire, frozen=True, tag="audit"):
             audit.exact,
             carries,
             training.accumulate * training.batch_size,
-            bytes.fromhex(run.task.start_root),
+            bytes.fromhex(root) if re.fullmatch("[0-9a-f]{64}", root) else b"",
             float(audit.timeout),
         )
 
