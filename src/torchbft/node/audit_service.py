@@ -12,7 +12,6 @@ from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.audit import interface as io
 from torchbft.protocols.round.audit.queries import audits, settings_of, standing
-from torchbft.protocols.round.state import RoundPhase
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob, max_opening_bytes
 
 
@@ -124,10 +123,9 @@ class AuditService:
     def _prune(self, plan: io.AuditPlan) -> None:
         """Once per round, delete what no open or undrawn audit can need."""
         node, state = self._node, self._node.state
-        is_over = state.phase == RoundPhase.FINISHED
-        if self._pruned == plan.round + is_over:
+        if self._pruned == plan.round:
             return
-        self._pruned, known = plan.round + is_over, audits(state)
+        self._pruned, known = plan.round, audits(state)
         claims = [*known.undrawn, *(case.claim for case in known.cases)]
         signed = state.signed.root if state.signed else settings_of(state).start_root
         starts = {signed, node.model.current().root(), *(claim.start_root for claim in claims)}

@@ -70,7 +70,7 @@ class AuditPlan:
     """Effect: all audit work that this peer has now. It replaces the previous plan.
 
     Answer each task with ``AuditDone``, and each opening with ``OpeningChecked``. A new plan comes
-    in every round.
+    in every round, and when the run is over.
     """
 
     round: int

@@ -68,7 +68,8 @@ class AuditRole:
         """Sign what is ready, and give the host the remaining work."""
         if (settings := feature(state, AuditSettings)) is None:
             return []
-        cases = () if state.phase == RoundPhase.FINISHED else audits(state).cases
+        is_over = state.phase == RoundPhase.FINISHED
+        cases = () if is_over else audits(state).cases
         self._follow(state, cases, now)
         effects: list[Effect] = []
         tasks, openings, patience = [], [], self._patience(state, settings.timeout)
@@ -84,7 +85,7 @@ class AuditRole:
             size = case.opening_length * self._stored.get(case.opening, True)  # unless oversized
             if is_late and self._is_late(case, patience + 2 * size / SLOWEST_LINK, now):
                 effects += self._vote_timeout(state, case, settings)
-        plan = AuditPlan(state.current.number, tuple(tasks), tuple(openings))
+        plan = AuditPlan(state.current.number + is_over, tuple(tasks), tuple(openings))
         if plan != self._plan:
             self._plan = plan
             effects.append(plan)
