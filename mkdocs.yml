@@ -25,6 +25,7 @@ nav:
       - guides/finetuning.md
       - guides/choosing-a-rule.md
       - guides/compression.md
+      - guides/gossip.md
       - guides/audits.md
       - guides/ddp-backend.md
       - guides/inference.md
@@ -54,6 +55,7 @@ nav:
       - protocol/compression.md
       - protocol/audits.md
       - protocol/invitations.md
+      - protocol/gossip.md
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md

@@ -43,7 +43,7 @@ CLOCK_TOLERANCE_SECONDS = 60.0
 MIN_FREE_BYTES = 1 << 30
 """Enough for the payloads, checkpoints and logs of a small run. The forecast covers larger ones."""
 PACKAGES = ("torchbft", "torch", "numpy", "msgspec", "pynacl", "cryptography", "safetensors")
-LOGS = ("blocks.log", "votes.log", "statements.log", "chain.log")
+LOGS = ("blocks.log", "votes.log", "statements.log", "chain.log", "gossip.log")
 _SYNC_CLOCK = "synchronize the clock, for example with timedatectl set-ntp true"
 
 

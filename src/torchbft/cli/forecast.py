@@ -87,6 +87,12 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     if not is_lossless:
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
     traffic = (len(run.members) - 1) * payload
+    if run.is_gossip:  # only the closing round is stored, and it is not compressed
+        from torchbft.protocols.gossip.topology import gossip_settings, topology_of
+
+        degree = max(map(len, topology_of(run).neighbours.values()))
+        traffic = degree * gossip_settings(run).steps * payload
+        kept, per_round, payloads = 1, 0, len(run.members) * trainable
     return Forecast(
         source=size.source,
         model_bytes=size.model_bytes,

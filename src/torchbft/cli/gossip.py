@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from torchbft.attacks.oracle import Oracle
 
 TOPOLOGIES = tuple(name for name in get_args(TopologyName) if name != "edges")
-SPARSE_WEIGHT = 0.5
-"""The mixing weight with a codec that sends only some values. The public models then lag behind,
-and full steps towards them overshoot."""
 
 TopologyOption = Annotated[
     str,
@@ -49,14 +46,12 @@ def with_gossip(run: RunSpec, settings: Gossip) -> RunSpec:
     run = replace(run, gossip=settings, outer=Outer(1.0, 0.0, nesterov=False))
     if run.aggregation.codec == DEFAULT_CODEC:
         return run
-    from torchbft.tensors.compression import Codec, get_codec
+    from torchbft.tensors.compression import get_codec
 
     try:
         codec = get_codec(run.aggregation.codec)
     except PreconditionError:  # reported when the run is checked
         return run
-    if not (isinstance(codec, Codec) and codec.selector is None):
-        run = replace(run, gossip=replace(settings, weight=settings.weight * SPARSE_WEIGHT))
     return replace(run, aggregation=replace(run.aggregation, codec=codec.name))
 
 

@@ -172,6 +172,9 @@ def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:
 def _check_accepts_newcomers(inviter: _Inviter, guests: Sequence[str]) -> None:
     run, directory, me = inviter.run, inviter.directory, inviter.entry
     run.check_signed()
+    if run.is_gossip:
+        what, hint = "the members of a gossip run are fixed", "start a new run with the new members"
+        raise ConfigError(what, code="gossip-unsupported", hint=hint)
     status = read_status(directory / "status.json")
     if status and status.phase == "finished" and belongs_to_run(directory, run.run_id):
         hint = "start a new run: change the seed in the run file, and invite all members again"
@@ -204,7 +207,8 @@ def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSp
     for guest in guests:
         if all(member.name != guest for member in run.members):
             keys, placeholder = PeerKeys.generate(), secrets.token_hex(8)
-            entry = new_member(placeholder, keys.identity, keys.voting, host=placeholder, port=1)
+            name = guest or placeholder  # the edges of a gossip run name the guests
+            entry = new_member(name, keys.identity, keys.voting, host=placeholder, port=1)
             trial = with_member(trial, entry, "")
     check_runnable(trial)
     return replace(draft, signatures=())

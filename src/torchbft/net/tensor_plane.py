@@ -274,6 +274,7 @@ class _PartFetch:
     halfway: float = 0.0
     attempts: dict[PeerId, asyncio.Task[memoryview]] = field(default_factory=dict)
     failed: set[PeerId] = field(default_factory=set)
+    on_failure: Callable[[], None] = lambda: None
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] = field(init=False)
 
@@ -338,6 +339,7 @@ class TensorPlane:
         check: Callable[[Buffer], bool],
         then: Callable[[memoryview], None],
         seconds: float = math.inf,
+        on_failure: Callable[[], None] = lambda: None,
     ) -> None:
         """Fetch a part from any holder. A repeated call only updates ``holders`` and ``seconds``.
 
@@ -349,10 +351,11 @@ class TensorPlane:
                 holders' copies at once.
             then: Called with the verified part.
             seconds: How soon the part is needed. This controls hedging and is not a timeout.
+            on_failure: Called after each failed attempt. The fetch goes on.
         """
         fetch = self._fetches.get(key)
         if fetch is None:
-            fetch = self._fetches[key] = _PartFetch(key, length, check)
+            fetch = self._fetches[key] = _PartFetch(key, length, check, on_failure=on_failure)
             fetch.task = asyncio.create_task(self._run_fetch(fetch, then))
         fetch.holders, fetch.halfway = holders, _now() + seconds / 2
         fetch.changed.set()
@@ -410,6 +413,7 @@ class TensorPlane:
                 if data is not None:
                     return data
             fetch.failed.add(holder)
+            fetch.on_failure()
             fetch.changed.set()
             await asyncio.sleep(backoff)
             fetch.failed.discard(holder)

@@ -205,8 +205,11 @@ def run_node(
 
     async def start(peer_keys: PeerKeys) -> int:
         link = IpcEndpoint(sock) if sock is not None else None
-        if link is None or not run.is_gossip:
+        if not run.is_gossip:
             return await host(peer_keys, link)
+        if link is None:
+            what, hint = "the node of a gossip run needs a trainer", "start it with torchbft join"
+            raise ConfigError(what, hint=hint, code="gossip-unsupported")
         from torchbft.node.gossip.host import GossipHost
 
         options = build_gossip, listen, metrics_port

@@ -233,8 +233,10 @@ class Gossip(_Table, frozen=True):
     """The neighbours per member if ``topology`` is ``random``."""
     edges: tuple[tuple[wire.Name, wire.Name], ...] = ()
     """Pairs of member names, if ``topology`` is ``edges``."""
-    weight: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)] = 1.0
-    """The mixing weight, a factor on the Metropolis weights. Sparse codecs need less than 1."""
+    weight: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] = 0.0
+    """The mixing weight, a factor on the Metropolis weights. 0 chooses it to suit the codec: 1
+    without compression, and less for a codec that sends only some values.
+    """
     steps: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
     """Consensus steps per round."""
     staleness: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
@@ -469,7 +471,9 @@ class RunSpec(_Table, frozen=True):
             raise _invalid("[gossip] needs version = 2, got 1", code="needs-version-2")
         closed = ", ".join(m.name for m in self.members if not (m.host and m.port))
         idle = ", ".join(m.name for m in self.members if not m.contributor)
+        tables = {"[audit]": self.audit, "[stake]": self.stake, "[credit]": self.credit}
         conflicts = {
+            **{name: table is not msgspec.UNSET for name, table in tables.items()},
             f"members without an open port ({closed})": closed,
             f"members that do not contribute ({idle})": idle,
             "both staleness and more than one consensus step": gossip.staleness

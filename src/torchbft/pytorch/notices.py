@@ -118,7 +118,9 @@ class Notices:
         """Warn of a run that ended before its last round."""
         if self._folder is None:
             return
-        if over.status == "finished" and over.reason:
+        if over.status == "finished" and over.reason and self._run.is_gossip:
+            _log.warning("the run was %s", over.reason)  # the closing round counts as the last
+        elif over.status == "finished" and over.reason:
             rounds = self._run.training.rounds
             _log.warning("the run ended after %d of %d rounds: %s", done, rounds, over.reason)
         elif over.status != "finished":

@@ -360,6 +360,10 @@ class RunView:
         last = self.last_round if last is None else last
         if self.spec is None or self.spec.version == 1:
             return last + 1
+        if gossiped := [max(peer.gossip) for peer in self.peers.values() if peer.gossip]:
+            return (
+                min(last, max(gossiped)) + 1
+            )  # after an early stop, the closing round skips ahead
         recorded = {n for peer in self.peers.values() for n, r in peer.rounds.items() if r.void}
         maybe = recorded.union(n for n, ended in (self.ledger or {}).items() if ended.void)
         void = sum(n <= last and bool((ended := self.agreed(n)) and ended.void) for n in maybe)
@@ -382,10 +386,7 @@ class RunView:
             return None
         if self.spec and number < self.spec.rounds_per_ledger_round - 1:  # each saw its neighbours
             return RoundEnded(
-                at=records[0].at,
-                round=number,
-                void=False,
-                accepted=tuple(sorted({name for record in records for name in record.accepted})),
+                at=records[0].at, round=number, void=False, accepted=self._mixed(number)
             )
         key = tuple(map(id, records))  # cached, since the live view asks again on every refresh
         if self._agreed.get(number, ((), None))[0] != key:
@@ -393,6 +394,17 @@ class RunView:
             records.sort(key=lambda r: not r.weights)
             self._agreed[number] = key, _plurality(records, _consensus_fields)
         return self._agreed[number][1]
+
+    def _mixed(self, number: int) -> tuple[str, ...]:
+        """Return whose models others mixed in a gossip round. A lone trace counts itself too."""
+        names = {
+            name
+            for peer in self.peers.values()
+            if number in peer.rounds
+            for name in peer.rounds[number].accepted
+            if name != peer.name or len(self.peers) == 1
+        }
+        return tuple(sorted(names))
 
     def rounds(self) -> list[RoundEnded]:
         """Return the ``agreed`` record of every round, in order."""

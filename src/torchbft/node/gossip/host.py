@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from torchbft.cometbft.binary import find_binary
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Contact, Endpoint
@@ -139,6 +140,8 @@ class GossipHost:
         self, stack: AsyncExitStack, hello: ipc.IpcDelivery
     ) -> tuple[GossipMachine, AppendLog]:
         run, folder, me = self._run, self._folder, self._me
+        if run.ledger.kind == "cometbft" and run.member(me).validator:
+            find_binary()  # fail now, and not after the last round
         archive = archive_previous_run(folder, run.run_id)
         recorder = stack.enter_context(closing(TelemetryRecorder(folder, me, self._meter)))
         if archive is not None:
@@ -261,9 +264,13 @@ class GossipHost:
             if not effects.stopped:
                 effects.in_thread(lambda: self._replica.receive(effect, payload), effects.feed)
 
-        key = self._slot(author, effect.announcement.step), effect.root
         self._plane.fetch(
-            key, effect.length, (author,), lambda data: payload_root(data) == effect.root, arrived
+            (self._slot(author, effect.announcement.step), effect.root),
+            effect.length,
+            (author,),
+            lambda data: payload_root(data) == effect.root,
+            arrived,
+            on_failure=lambda: effects.feed(io.FetchFailed(effect)),
         )
 
     def _mix(self, effect: io.MixModels) -> None:
@@ -290,7 +297,7 @@ class GossipHost:
 
     def _on_fault(self, effect: io.NeighbourFault) -> None:
         if self._trace.fault(effect) and effect.fault != Fault.LATE:
-            self._warnings.append(f"gossip goes on without {effect.peer}: {effect.reason}")
+            self._warnings.append(f"{effect.peer}: {effect.reason}; gossip goes on without it")
 
     def _take_warnings(self) -> list[str]:
         warnings, self._warnings = self._warnings, []
@@ -333,6 +340,8 @@ class GossipHost:
         if not self._outcome.done():
             if isinstance(outcome, io.GossipOver):
                 self._closing_link, self._node_link = ipc.endpoint_pair()
+                how = f"was {STOPPED_EARLY}" if outcome.early else "is over"
+                self._trace.recorder.notice(f"gossip {how}; going on to the closing round")
             self._outcome.set_result(outcome)
 
     def _stop(self, reason: str, status: str = "stopped", code: int = 0, cause: str = "") -> None:

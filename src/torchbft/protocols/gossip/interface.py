@@ -118,6 +118,13 @@ class ModelFetched:
 
 
 @dataclass(frozen=True, slots=True)
+class FetchFailed:
+    """An attempt at ``FetchModel`` has failed. The host keeps trying until ``ReleaseModel``."""
+
+    request: FetchModel
+
+
+@dataclass(frozen=True, slots=True)
 class Mixed:
     """The result of ``MixModels``: each neighbour's distance, and its weight after the rule."""
 

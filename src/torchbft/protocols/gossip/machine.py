@@ -100,7 +100,8 @@ class GossipMachine:
         self._next_round: int | None = None
         self.phase, self.step = GossipPhase.READY, saved_round * self._steps
         self._since = self._heartbeat_at = self._notice_after = 0.0
-        self._patience = config.timing.first_round
+        self._patience = 2 * config.timing.first_round
+        """The timeout of a step. It falls by at most half per round."""
         self._has_signed = self._has_trained = False
         for record in map(m.decode_record, records):
             self._replay(record)
@@ -150,14 +151,14 @@ class GossipMachine:
                 effects = self._on_message(event.sender, event.message, now)
             case io.LocalStepsDone() if (self.phase, event.round) == ("train", self.round):
                 timing = self._config.timing
-                if self._has_trained:
-                    self._patience = max(timing.commit_floor, timing.factor * (now - self._since))
+                measured = timing.factor * (now - self._since)
+                self._patience = max(timing.commit_floor, measured, self._patience / 2)
                 self.phase, self._has_trained = GossipPhase.BUSY, True
                 effects = [io.PublishModel(self.step, event.update)]
             case io.Published():
                 self._enter(GossipPhase.WAIT, now)
                 effects = self._announce(event)
-            case io.ModelFetched():
+            case io.ModelFetched() | io.FetchFailed():
                 effects = self._on_fetched(event)
             case io.Mixed():
                 effects = self._on_mixed(event, now)
@@ -165,7 +166,7 @@ class GossipMachine:
                 effects = self._vote("stop")
         if now >= self._heartbeat_at:
             effects += self._heartbeat(now)
-        return effects + self._fetch(now) + self._advance(now)
+        return effects + self._fetch() + self._advance(now)
 
     # Sending
 
@@ -195,7 +196,8 @@ class GossipMachine:
         self._heartbeat_at, index = now + HEARTBEAT_SECONDS, self._config.topology.index
         held = (sum(1 << index[name] for name in votes) for votes in self._votes.values())
         ready, stop = (bits.to_bytes((bits.bit_length() + 7) // 8, "little") for bits in held)
-        beat = m.Heartbeat(self._info.origin, ready, stop, self._done is not None)
+        is_waiting = self.phase == GossipPhase.WAIT
+        beat = m.Heartbeat(self._info.origin, ready, stop, is_waiting, self._done is not None)
         effects = [e for _, last in self._served[-1:] for e in self._send(last, self.neighbours)]
         for name, theirs in self._owed.items():
             for kind, votes in self._votes.items():
@@ -239,7 +241,7 @@ class GossipMachine:
             return []
         if is_same:  # it may have been restarted with the right model
             neighbour.excluded, neighbour.is_done = "", neighbour.is_done or beat.done
-            self._owed[sender] = beat
+            neighbour.is_waiting, self._owed[sender] = beat.waiting, beat
             return []
         neighbour.excluded = OTHER_MODEL
         differing = [name for name, each in self.neighbours.items() if each.excluded == OTHER_MODEL]
@@ -283,29 +285,31 @@ class GossipMachine:
 
     # Fetching
 
-    def _fetch(self, now: float) -> list[Effect]:
-        """Keep one fetch per neighbour going. An overdue one yields to a newer model."""
+    def _fetch(self) -> list[Effect]:
+        """Keep one fetch per neighbour going. One that has failed yields to a newer model."""
         effects: list[Effect] = []
         for name, neighbour in self.neighbours.items():
             is_wanted = not (neighbour.excluded or neighbour.is_gone or self._done)
             if neighbour.fetch is not None:
                 is_outdated = neighbour.front > neighbour.fetch[0].announcement.step
-                if is_wanted and not (is_outdated and now >= neighbour.fetch_until):
+                if is_wanted and not (is_outdated and neighbour.has_failed):
                     continue
                 effects.append(io.ReleaseModel(name, neighbour.end_fetch(None)))
             wanted = None if self._staleness else self.step
             if is_wanted and (request := neighbour.start_fetch(wanted, self._info)):
-                neighbour.fetch_until = now + self._config.timing.commit_floor + self._transfer()
                 effects.append(request)
         return effects
 
     def _transfer(self) -> float:
         return self._info.model_bytes * len(self.neighbours) / SLOWEST_LINK
 
-    def _on_fetched(self, event: io.ModelFetched) -> list[Effect]:
+    def _on_fetched(self, event: io.ModelFetched | io.FetchFailed) -> list[Effect]:
         author = PeerId(event.request.announcement.author)
         neighbour = self.neighbours[author]
         if neighbour.fetch is None or neighbour.fetch[0] is not event.request:
+            return []
+        if isinstance(event, io.FetchFailed):
+            neighbour.has_failed = True
             return []
         step = neighbour.end_fetch(event.model)
         if event.model is None:
@@ -364,7 +368,10 @@ class GossipMachine:
             will_not_send = neighbour.is_gone or (neighbour.is_done and not has_announced)
             if neighbour.settled >= self.step or will_not_send or not neighbour.is_expected:
                 continue
-            until = self._since + self._patience + has_announced * self._transfer()
+            is_arriving = has_announced and not neighbour.has_failed
+            # A neighbour that sits out a timeout of its own must not set off the next one.
+            timeouts = (self._patience + HEARTBEAT_SECONDS) * neighbour.is_waiting + self._patience
+            until = self._since + timeouts + is_arriving * self._transfer()
             if now < until and self._is_up(neighbour, now):
                 awaited.append(name)
         return awaited
@@ -381,7 +388,7 @@ class GossipMachine:
                 neighbour.is_expected = False
                 effects.append(self._fault(name, Fault.LATE, "no model in time; going on without"))
         leading = self._leading_round()
-        if leading - self.round > max(self._staleness // 2, 1):
+        if leading - self.round > max(self._staleness // 4, 1):
             return effects + self._mix(leading, catch_up=True)
         ends_round = (self.step + 1) % self._steps == 0
         return effects + self._mix(self.round + 1 if ends_round else None, catch_up=False)

@@ -63,12 +63,14 @@ class Heartbeat(Wire, frozen=True, tag="heartbeat"):
         origin: A digest of the sender's model and graph, which neighbours must share.
         ready: The members whose ``ready`` vote the sender holds.
         stop: The same for ``stop`` votes.
+        waiting: The sender is waiting for its other neighbours.
         done: The sender has taken its last step.
     """
 
     origin: Bytes32
     ready: MemberSet
     stop: MemberSet
+    waiting: bool
     done: bool
 
 

@@ -11,6 +11,27 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.update import Update
+
+WEIGHT_PER_QUALITY = 1.5
+"""Public models lag behind by what the codec drops, so full steps towards them overshoot. Runs
+diverge at about twice this factor."""
+PROBE_VALUES = 1 << 16
+
+
+def mixing_weight(codec: str) -> float:
+    """Return a mixing weight in proportion to the share of a random vector that a codec keeps."""
+    generator = torch.Generator("cpu").manual_seed(0)
+    values_D = torch.randn(PROBE_VALUES, generator=generator, dtype=torch.float32, device="cpu")
+    layout = StateLayout((TensorSpec("probe", (PROBE_VALUES,), "float32", "parameter"),))
+    probe = Update(values_D, values_D[:0], values_D[:0].long(), layout)
+    found = get_codec(codec)
+    lost_D = values_D - found.decode(found.encode(probe)[0], layout).parameters_D
+    quality = 1 - float(lost_D.square().sum() / values_D.square().sum())
+    return min(float(f"{WEIGHT_PER_QUALITY * quality:.2g}"), 1.0)
+
 
 def distance(a_D: Tensor, b_D: Tensor) -> float:
     """Return the Euclidean distance of two vectors, or infinity if it is not a finite float32."""

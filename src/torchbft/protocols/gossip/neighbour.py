@@ -24,8 +24,10 @@ class Neighbour:
         held: Its latest valid models, by step, with the announcement of each.
         settled: The latest step whose model was fetched or given up.
         used: The latest step whose model was mixed.
-        fetch: The fetch in progress, which may be given up after ``fetch_until``.
+        fetch: The fetch in progress.
+        has_failed: An attempt at that fetch has failed.
         is_expected: Whether steps wait for it. A timeout clears this, and a recent model sets it.
+        is_waiting: It was waiting for its own neighbours at its last heartbeat.
         is_done: It has taken its last step.
         is_gone: It serves no more models: it has moved on to the closing round.
         excluded: Why it is ignored, if it is.
@@ -38,8 +40,9 @@ class Neighbour:
     settled: int = -1
     used: int = -1
     fetch: tuple[FetchModel, SignedStatement] | None = None
-    fetch_until: float = 0.0
+    has_failed: bool = False
     is_expected: bool = True
+    is_waiting: bool = False
     is_done: bool = False
     is_gone: bool = False
     excluded: str = ""
@@ -78,7 +81,7 @@ class Neighbour:
         """End the fetch in progress, with a valid model or without, and return its step."""
         assert self.fetch is not None
         (request, signed), self.fetch = self.fetch, None
-        self.settled = request.announcement.step
+        self.settled, self.has_failed = request.announcement.step, False
         if model is not None:
             self.base, self.held[self.settled] = model, (model, signed)
         if len(self.held) > MODELS_KEPT:

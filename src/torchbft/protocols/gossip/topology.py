@@ -1,6 +1,6 @@
 """The graph of a gossip run: who averages with whom, with which weights, and how fast that mixes.
 
-Nothing here imports torch.
+Nothing here imports torch, unless the run has a codec.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from torchbft.primitives.digests import sha256
@@ -124,7 +125,8 @@ def build_topology(settings: Gossip, names: Sequence[str], seed: int = 0) -> Top
             code="graph-disconnected",
             hint="add an edge between the parts",
         )
-    return Topology({PeerId(name): tuple(sorted(graph[name])) for name in names}, settings.weight)
+    neighbours = {PeerId(name): tuple(sorted(graph[name])) for name in names}
+    return Topology(neighbours, settings.weight or 1.0)
 
 
 def _named_graph(settings: Gossip, names: Sequence[str], seed: int) -> Any:
@@ -181,11 +183,16 @@ def gossip_settings(run: RunSpec) -> Gossip:
 
 def topology_of(run: RunSpec) -> Topology:
     """Return the graph of a gossip run. Raises ConfigError if it is invalid or too weak."""
-    return _checked(gossip_settings(run), tuple(member.name for member in run.members), run.seed)
+    names = tuple(member.name for member in run.members)
+    return _checked(gossip_settings(run), names, run.seed, run.aggregation.codec)
 
 
 @lru_cache(maxsize=4)
-def _checked(settings: Gossip, names: tuple[str, ...], seed: str) -> Topology:
+def _checked(settings: Gossip, names: tuple[str, ...], seed: str, codec: str) -> Topology:
+    if not settings.weight and codec != "float32":
+        from torchbft.protocols.gossip.mixing import mixing_weight
+
+        settings = replace(settings, weight=mixing_weight(codec))
     topology = build_topology(settings, names, int(seed, 16))
     topology.check_bound(max(settings.byzantine, 0))
     return topology
@@ -205,7 +212,8 @@ def describe_mixing(run: RunSpec) -> str:
     rounds = max(math.ceil(math.log(0.1) / math.log(rate)), 1) if 0 < rate < 1 else 1
     return (
         f"{settings.topology} graph with {low if low == high else f'{low} to {high}'} neighbours"
-        f" per member, of which {byzantine_bound(run)} may be Byzantine; spectral gap"
-        f" {topology.spectral_gap:.3g}, so exact averaging multiplies the consensus distance by"
-        f" {round(rate, 6):.3g} per round (a tenth in {rounds} round{'s' if rounds > 1 else ''})"
+        f" per member, of which {byzantine_bound(run)} may be Byzantine; mixing weight"
+        f" {topology.scale:g}, spectral gap {topology.spectral_gap:.3g}, so exact averaging"
+        f" multiplies the consensus distance by {round(rate, 6):.3g} per round (a tenth in {rounds}"
+        f" round{'s' if rounds > 1 else ''})"
     )

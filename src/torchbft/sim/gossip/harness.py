@@ -177,6 +177,7 @@ class GossipWorld:
                 holder, name
             )
             if payload is None or not is_reachable:
+                cluster.feed(name, io.FetchFailed(effect))
                 self._request(name, effect, RETRY_SECONDS)
             else:
                 self.sent[holder] += len(payload)

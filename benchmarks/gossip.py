@@ -1,0 +1,348 @@
+"""Gossip averaging: accuracy, compression, attacks, a slow member, and the rate of consensus.
+
+    python benchmarks/gossip.py [--parts accuracy,slow,scale] [--data digits,fashion_mnist]
+                                [--seeds 0-2] [--cases NAME,...] [--json]
+
+``accuracy`` trains 16 members in one process, with their local steps batched. Encoding, mixing and
+the closing round's rule are the product's own; the network and the signatures are left out, so the
+dissensus attack is never convicted. The reference takes the same batches in single SGD steps of 16
+times the size. ``slow`` and ``scale`` run the whole protocol in the simulator, in virtual time.
+
+Shape suffixes: N members, B samples, D parameters.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any
+
+import numpy as np
+import torch
+from attacks import parse_seeds
+from torch import Tensor, nn
+from torch.nn import functional
+
+from torchbft import attacks, robust
+from torchbft.attacks.dissensus import Dissensus
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Aggregation, Gossip
+from torchbft.protocols.gossip import interface as io
+from torchbft.protocols.gossip.messages import Announcement
+from torchbft.protocols.gossip.mixing import mixing_weight
+from torchbft.protocols.gossip.replica import Replica
+from torchbft.protocols.gossip.topology import Topology, build_topology
+from torchbft.pytorch.partition import dirichlet_shards
+from torchbft.pytorch.tasks import get_task
+from torchbft.sim.gossip.harness import GossipWorld
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.outer import OuterSGD
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+MEMBERS, BATCH = 16, 32
+NAMES = [PeerId(f"m{index:02d}") for index in range(MEMBERS)]
+F = FaultModel(MEMBERS).f
+CODEC = "mask:parts=2,dense=0"
+
+
+@dataclass(frozen=True)
+class Problem:
+    """A dataset and an MLP with one hidden layer, trained by plain SGD."""
+
+    train: tuple[Tensor, Tensor]
+    test: tuple[Tensor, Tensor]
+    hidden: int
+    lr: float
+    smoothing: float
+    rounds: int
+    inner_steps: int
+
+
+def load_problem(name: str) -> Problem:
+    """Return the digits task as it is, or Fashion-MNIST with a model small enough to batch."""
+    task: Any = get_task(name)
+    train, test = (
+        (task.prepare(s.tensors[0]).flatten(1), s.tensors[1])
+        for s in (task.train_set, task.test_set)
+    )
+    if name == "digits":
+        return Problem(train, test, hidden=64, lr=0.6, smoothing=0.1, rounds=40, inner_steps=20)
+    return Problem(train, test, hidden=32, lr=0.2, smoothing=0.0, rounds=50, inner_steps=10)
+
+
+@dataclass(frozen=True)
+class Case:
+    """One row of the table. ``byzantine`` −1 is the default bound; 0 also closes with a mean."""
+
+    topology: str = "exponential"
+    alpha: float = 0.0
+    codec: str = "float32"
+    compensated: bool = True
+    attack: str = ""
+    byzantine: int = -1
+    rule: str = Gossip().rule
+
+
+ATTACKS = ("sign_flip", "ipm", "alie", "dissensus")
+CASES = {
+    "centralized": Case(topology=""),
+    "exponential": Case(),
+    "exponential_dirichlet_0.5": Case(alpha=0.5),
+    "exponential_dirichlet_0.1": Case(alpha=0.1),
+    "ring": Case("ring"),
+    "ring_dirichlet_0.5": Case("ring", alpha=0.5),
+    "compressed": Case(codec=CODEC),
+    "compressed_uncompensated": Case(codec=CODEC, compensated=False),
+    **{attack: Case(attack=attack) for attack in ATTACKS},
+    "nearest": Case(rule="nearest"),
+    "nearest_dirichlet_0.5": Case(alpha=0.5, rule="nearest"),
+    **{f"{attack}_nearest": Case(attack=attack, rule="nearest") for attack in ATTACKS},
+    **{f"{attack}_undefended": Case(attack=attack, byzantine=0) for attack in ATTACKS},
+}
+
+
+class UncompensatedReplica(Replica):
+    """Compresses each step's change of the model, and forgets what the codec drops."""
+
+    _before_D: Tensor | None = None
+
+    def _unsent(self) -> Tensor:
+        before_D, self._before_D = self._before_D, self.state.parameters_D
+        return super()._unsent() if before_D is None else self.state.parameters_D - before_D
+
+
+class Trainer:
+    """Takes the local steps of all members at once."""
+
+    def __init__(self, problem: Problem, alpha: float, seed: int) -> None:
+        self._problem, self._random = problem, np.random.default_rng(seed)
+        torch.manual_seed(seed)
+        images, labels = problem.train
+        sizes = images.shape[1], problem.hidden
+        model = nn.Sequential(nn.Linear(*sizes), nn.ReLU(), nn.Linear(problem.hidden, 10))
+        self.start = AgreedState.initial(model, version=2)
+        shards = np.array_split(self._random.permutation(len(labels)), MEMBERS)
+        self._shards = dirichlet_shards(labels, MEMBERS, alpha, seed=seed) if alpha else shards
+
+    def _tensors(self, models_ND: Tensor) -> list[Tensor]:
+        """Return views of the first bias and weight and of the second, batched over members."""
+        places = self.start.layout.group("parameter")
+        return [models_ND[:, place].unflatten(1, spec.shape) for spec, place in places]
+
+    @staticmethod
+    def _logits(tensors: Sequence[Tensor], images: Tensor) -> Tensor:
+        bias_1, weight_1, bias_2, weight_2 = tensors
+        hidden = torch.baddbmm(bias_1[:, :, None], weight_1, images.mT).relu()
+        return torch.baddbmm(bias_2[:, :, None], weight_2, hidden)
+
+    def train(self, models_ND: Tensor) -> Tensor:
+        """Return the models after a round. A single model trains on all members' batches."""
+        problem, count = self._problem, len(models_ND)
+        size = (problem.inner_steps, BATCH)
+        rows = np.stack([self._random.choice(shard, size) for shard in self._shards], axis=1)
+        tensors = [each.clone().requires_grad_() for each in self._tensors(models_ND)]
+        for rows_NB in torch.from_numpy(rows):
+            images, labels = (each.index_select(0, rows_NB.flatten()) for each in problem.train)
+            logits = self._logits(tensors, images.unflatten(0, (count, -1)))
+            labels_NB, smoothing = labels.view(count, -1), problem.smoothing
+            loss = count * functional.cross_entropy(logits, labels_NB, label_smoothing=smoothing)
+            for tensor, gradient in zip(tensors, torch.autograd.grad(loss, tensors), strict=True):
+                tensor.data.sub_(gradient, alpha=problem.lr)
+        return torch.cat([each.detach().flatten(1) for each in tensors], dim=1)
+
+    def accuracy(self, model_D: Tensor) -> float:
+        """Return the held-out accuracy in percent, or 0 for a model that is not finite."""
+        images, labels = self._problem.test
+        logits = self._logits(self._tensors(model_D[None]), images[None])[0]
+        correct = (logits.argmax(dim=0) == labels) & logits.isfinite().all(dim=0)
+        return 100 * float(correct.float().mean())
+
+
+def place_attackers(topology: Topology, seed: int) -> frozenset[PeerId]:
+    """Draw f attackers such that no neighbourhood has more than the graph tolerates."""
+    random = Random(seed)
+    while True:
+        chosen = frozenset(random.sample(NAMES, F))
+        counts = (len(chosen.intersection(others)) for others in topology.neighbours.values())
+        if max(counts) <= topology.tolerance:
+            return chosen
+
+
+def consensus_step(
+    replicas: dict[PeerId, Replica],
+    public: dict[PeerId, io.PublicModel],
+    topology: Topology,
+    step: int,
+    dissensus: Dissensus | None,
+) -> int:
+    """Exchange and mix all models, and return the bytes of one member's message."""
+    for name, replica in replicas.items():
+        sent = replica.publish(io.PublishModel(step, None))
+        root, base = (sent.delta.root, public[name]) if sent.delta else (sent.model, None)
+        claim, payload = Announcement(bytes(32), name, step, sent.model, None), sent.payloads[root]
+        fetched = replica.receive(io.FetchModel(claim, root, len(payload), base), payload)
+        public[name] = fetched.model or public[name]
+    known = {name: model.values.parameters_D for name, model in public.items()}
+    for name, replica in replicas.items():
+        seen = {other: public[other] for other in topology.neighbours[name]}
+        if dissensus and name not in dissensus.attackers and dissensus.attackers & seen.keys():
+            forged = replace(
+                public[name].values, parameters_D=dissensus.forge(topology, name, known)
+            )
+            seen |= dict.fromkeys(dissensus.attackers & seen.keys(), io.PublicModel(b"", forged))
+        models = {other: (topology.weight(name, other), model) for other, model in seen.items()}
+        replica.mix(io.MixModels(models, False, None))
+    return len(payload)
+
+
+def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
+    """Return the final accuracy, and for gossip the consensus distance and compression ratio."""
+    trainer = Trainer(problem, case.alpha, seed)
+    start = trainer.start
+    if not case.topology:
+        model_1D = start.parameters_D[None]
+        for _ in range(problem.rounds):
+            model_1D = trainer.train(model_1D)
+        return {"accuracy": trainer.accuracy(model_1D[0])}
+    settings = Gossip(topology=case.topology, weight=mixing_weight(case.codec), rule=case.rule)
+    topology = build_topology(settings, NAMES)
+    bound = topology.tolerance if case.byzantine < 0 else case.byzantine
+    config = io.GossipConfig(bytes(32), settings, topology, {}, bound, problem.rounds, 0)
+    kind = Replica if case.compensated else UncompensatedReplica
+    replicas = {name: kind(config, start, get_codec(case.codec), OuterSGD(1.0)) for name in NAMES}
+    public = {name: replica.info.initial for name, replica in replicas.items()}
+    attackers = place_attackers(topology, seed) if case.attack else frozenset()
+    dissensus = Dissensus(None, attackers) if case.attack == "dissensus" else None
+
+    def models() -> Tensor:
+        return torch.stack([replica.state.parameters_D for replica in replicas.values()])
+
+    for number in range(problem.rounds):
+        updates = dict(zip(NAMES, models() - trainer.train(models()), strict=True))
+        for name in attackers if dissensus is None else ():
+            seen = [updates[other] for other in topology.neighbours[name] if other not in attackers]
+            view = attacks.VectorView(updates[name], torch.stack(seen), n=MEMBERS, f=F)
+            updates[name] = attacks.get(case.attack)().forge(view)
+        for name, update_D in updates.items():
+            replicas[name].apply(Update(update_D, start.float_buffers_B, start.int_buffers_I))
+        size = consensus_step(replicas, public, topology, number, dissensus)
+    changes_ND = (start.parameters_D - models()).nan_to_num(0.0, 0.0, 0.0)
+    closed_D = (
+        robust.get(Aggregation().rule)(changes_ND, f=F) if case.byzantine else changes_ND.mean(0)
+    )
+    honest_ND = models()[[name not in attackers for name in NAMES]]
+    return {
+        "accuracy": trainer.accuracy(start.parameters_D - closed_D),
+        "consensus_distance": spread(honest_ND),
+        "compression": 4 * len(closed_D) / size,
+    }
+
+
+def spread(models_ND: Tensor) -> float:
+    """Return the root mean square distance of the models from their mean."""
+    centred_ND = models_ND.double() - models_ND.double().mean(dim=0)
+    return float(centred_ND.square().sum(dim=1).mean().sqrt())
+
+
+def measure_accuracy(data: str, cases: Sequence[str], seeds: Sequence[int]) -> Iterator[dict]:
+    """Yield one row per case, with means over the seeds."""
+    problem = load_problem(data)
+    for name in cases:
+        runs = [train_case(problem, CASES[name], seed) for seed in seeds]
+        means = {key: statistics.fmean(run[key] for run in runs) for key in runs[0]}
+        row = {key: float(f"{mean:.4g}") if mean == mean else None for key, mean in means.items()}
+        yield {"data": data, "case": name, **row, "seeds": [round(r["accuracy"], 1) for r in runs]}
+
+
+def measure_slow_member(rounds: int = 40) -> Iterator[dict]:
+    """Yield the rounds per second of all members together, with and without one slow member."""
+    for staleness in (0, 16):
+        rates, used = [], 0
+        for slowdown in (1, 10):
+            settings = Gossip(staleness=staleness, byzantine=3)
+            world = GossipWorld(settings, MEMBERS, lambda _, __, x_D: x_D * 0, rounds=rounds)
+            slow = world.names[0]
+            world.seconds = {name: 0.15 * (slowdown if name == slow else 1) for name in world.names}
+            assert world.run()
+            mixes = [each for name in world.names for each in world.reports(name, io.RoundMixed)]
+            rates.append(len(mixes) / world.cluster.clock.now)
+            used = sum(slow in each.mixed.weights for each in mixes)
+        yield {
+            "staleness": staleness,
+            "rounds_per_second": round(rates[0], 2),
+            "with_slow_member": round(rates[1], 2),
+            "loss_percent": round(100 * (1 - rates[1] / rates[0]), 1),
+            "slow_models_mixed": used,
+        }
+
+
+def measure_rate(topology: str, members: int, rounds: int = 16) -> dict[str, Any]:
+    """Average without training, from random values and, in coordinate 0, from the slowest mode."""
+    history_RND = torch.zeros(rounds, members, 64)
+
+    def record(name: PeerId, number: int, model_D: Tensor) -> Tensor:
+        index = world.config.topology.index[name]
+        history_RND[number, index] = model_D
+        return -start_ND[index] * (number == 0)
+
+    settings = Gossip(topology=topology)
+    world = GossipWorld(settings, members, record, size=64, rounds=rounds, votes=False)
+    graph = world.config.topology
+    values, vectors = np.linalg.eigh(graph.matrix())
+    start_ND = torch.randn(members, 64, generator=torch.Generator().manual_seed(0))
+    start_ND[:, 0] = torch.from_numpy(vectors[:, np.argsort(np.abs(values))[-2]])
+    assert world.run()
+    before_ND, after_ND = history_RND[-2:]
+    return {
+        "topology": topology,
+        "members": members,
+        "predicted_rate": round(graph.rate(), 4),
+        "rate": round(spread(after_ND[:, 1:]) / spread(before_ND[:, 1:]), 4),
+        "slowest_mode_rate": round(spread(after_ND[:, :1]) / spread(before_ND[:, :1]), 4),
+        "bytes_per_member_and_round": round(world.sent.total() / members / rounds),
+    }
+
+
+SCALES = {"ring": (16, 100), "torus": (25, 100), "exponential": (16, 64), "random": (16, 100, 1000)}
+
+
+def main() -> None:
+    """Run the parts, and print each row as soon as it is measured."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--parts", default="accuracy,slow,scale")
+    parser.add_argument("--data", default="digits,fashion_mnist")
+    parser.add_argument("--seeds", default="0-2")
+    parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    cases, seeds = options.cases.split(","), parse_seeds(options.seeds)
+    parts = {
+        "accuracy": (r for d in options.data.split(",") for r in measure_accuracy(d, cases, seeds)),
+        "slow": measure_slow_member(),
+        "scale": (measure_rate(name, n) for name, sizes in SCALES.items() for n in sizes),
+    }
+    if unknown := {*cases, *options.parts.split(",")} - {*CASES, *parts}:
+        parser.error(
+            f"unknown {', '.join(sorted(unknown))}; choose from {', '.join([*parts, *CASES])}"
+        )
+    results: dict[str, Any] = {}
+    for part in options.parts.split(","):
+        for row in parts[part]:
+            results.setdefault(part, []).append(row)
+            line = "  ".join(f"{key} {value}" for key, value in row.items())
+            print(line, file=sys.stderr if options.json else sys.stdout, flush=True)
+    if options.json:
+        print(json.dumps(results | {"cpu_seconds": round(time.process_time())}))
+
+
+if __name__ == "__main__":
+    main()
