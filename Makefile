@@ -10,9 +10,12 @@ COMETBFT_VERSION := v0.40.0
 # Generated code runs on no protobuf older than its compiler's, so this is the lower bound's.
 PROTOC := grpcio-tools==1.63.0
 OLDEST := $(TOOLS)/oldest
-EXTRAS := $(addprefix --extra=,accelerate bench docs huggingface lightning lora tensorboard)
+ANVIL_VERSION := 1.7.1
+# titanoboa pins packages that the docs need in other versions, so it has its own environment.
+CONTRACT := $(TOOLS)/contract
+EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
 
-.PHONY: demo test test-slow test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft proto clean
+.PHONY: demo test test-slow test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
 
 demo: $(READY) ## seven processes, two of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force
@@ -20,8 +23,11 @@ demo: $(READY) ## seven processes, two of them Byzantine, one model
 test: $(READY) ## the quick tests; they need no network, Go or root
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m 'not slow'
 
-test-slow: $(READY) cometbft ## all other tests: CometBFT, pretrained models, long sweeps
+test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, pretrained models, long sweeps
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow
+
+test-contract: $(CONTRACT)/.ready ## the unit tests of the smart contract
+	$(CONTRACT)/bin/python -m pytest tests/contract/check_contract.py
 
 test-oldest: $(OLDEST)/.ready ## a wheel, with the oldest supported version of every dependency
 	rm -rf $(OLDEST)/dist
@@ -69,6 +75,13 @@ proto: $(READY) ## regenerate the Python code of CometBFT's messages
 cometbft: ## build the pinned CometBFT into .tools (needs Go)
 	GOBIN=$(CURDIR)/$(TOOLS) go install github.com/cometbft/cometbft/cmd/cometbft@$(COMETBFT_VERSION)
 
+chain: ## install the pinned anvil, a local EVM chain, into .tools (needs npm)
+	npm install --silent --no-save --no-audit --ignore-scripts --prefix $(TOOLS)/npm @foundry-rs/anvil@$(ANVIL_VERSION)
+	cd $(TOOLS) && ln -sf npm/node_modules/@foundry-rs/anvil-*/bin/anvil anvil
+
+contract: $(CONTRACT)/.ready ## compile the smart contract into the artifact that the package ships
+	$(CONTRACT)/bin/python tests/contract/build_artifact.py
+
 $(READY): pyproject.toml constraints.txt $(KERNELS)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv==$$(sed -n 's/^uv==//p' constraints.txt)
@@ -78,6 +91,11 @@ $(READY): pyproject.toml constraints.txt $(KERNELS)
 $(OLDEST)/.ready: tests/oldest/pins.txt | $(READY)
 	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(OLDEST)
 	$(BIN)/uv pip sync --quiet --python $(OLDEST)/bin/python tests/oldest/pins.txt
+	touch $@
+
+$(CONTRACT)/.ready: tests/contract/pins.txt | $(READY)
+	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(CONTRACT)
+	$(BIN)/uv pip sync --quiet --python $(CONTRACT)/bin/python tests/contract/pins.txt
 	touch $@
 
 clean:

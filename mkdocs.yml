@@ -33,6 +33,7 @@ nav:
       - guides/stake.md
       - guides/run-file-by-hand.md
       - guides/cometbft.md
+      - guides/chain.md
       - guides/storage.md
       - guides/monitoring.md
       - guides/troubleshooting.md
@@ -59,6 +60,7 @@ nav:
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md
+      - protocol/chain.md
       - protocol/wire-and-versioning.md
   - benchmarks.md
   - Design decisions:

@@ -130,12 +130,19 @@ def python_api() -> Iterator[str]:
                 yield from api_entry(module, name)
 
 
+def commands_of(group: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each command with its full name, and after a group its subcommands."""
+    for name, command in getattr(group, "commands", {}).items():
+        yield prefix + name, command
+        yield from commands_of(command, f"{prefix}{name} ")
+
+
 def cli() -> Iterator[str]:
     """Generate ``cli.md``."""
     program: Any = typer.main.get_command(build())
     yield "# Command line"
     yield "[Troubleshooting](../guides/troubleshooting.md#exit-codes) lists the exit codes."
-    for name, command in program.commands.items():
+    for name, command in commands_of(program):
         yield f"## `torchbft {name}`"
         yield from map(markdown, (command.help or "").split("\n\n"))
         rows = []
@@ -147,7 +154,8 @@ def cli() -> Iterator[str]:
             unset = option.default is None or option.default is False or option.default == ""
             default = "required" if option.required else "" if unset else f"`{option.default}`"
             rows.append([label, default, markdown(option.help or "")])
-        yield table(["Argument", "Default", "Meaning"], rows)
+        if rows:
+            yield table(["Argument", "Default", "Meaning"], rows)
 
 
 def field_docstrings(cls: type) -> dict[str, str]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.credit.rows import AccountRow
@@ -21,6 +22,7 @@ def staked_run(rounds: int, names: tuple[str, ...] = NAMES, **stake: Any) -> Run
     """Return a run with stake, in which a probation takes two rounds."""
     run = simulated_run(names, rounds=rounds, version=2)
     run = replace(run, credit=Credit(probation_rounds=2), stake=Stake(**stake))
+    run = replace(run, chain=Chain(chain_id=1)) if run.stake.on_chain else run
     run.check()
     return run
 

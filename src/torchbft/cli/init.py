@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Annotated, Any
 
 import typer
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.audits import AuditRate, Exact, audit_table
@@ -234,7 +235,8 @@ def _storage_settings(disk_budget: str, archive: bool) -> Storage:
 
 def _check_entry(run: RunSpec, member: Member) -> None:
     """Raise ConfigError for an address that ``torchbft admit`` would reject in any roster."""
-    check_readable(replace(run, members=(replace(member, validator=True),), f=-1))
+    alone = (replace(member, validator=True),)
+    check_readable(replace(run, members=alone, f=-1, stake=UNSET, chain=UNSET))
 
 
 def _given(context: typer.Context, names: Iterable[str]) -> str:

@@ -1,7 +1,7 @@
 """Entry point of ``torchbft``: registers the commands and maps exceptions to exit codes.
 
-Each command is a module of this package with a function of the same name. All of them are imported
-at startup, so they must import torch and other heavy packages lazily to keep ``--help`` fast.
+Each command is a module of this package with a function or command group of the same name. All of
+them are imported at startup, so they must import heavy packages lazily to keep ``--help`` fast.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ COMMANDS = (
     *("demo", "init", "invite", "request", "admit", "install"),
     *("doctor", "up", "join", "status", "leave", "members", "stake", "accounts"),
     *("void", "report", "verify", "verify-evidence", "export", "sim", "bench", "calibrate"),
-    "serve",
+    *("serve", "chain"),
 )
 """In the order in which a new user needs them, which is also the order in ``--help``."""
 ALIASES = {"vote": "members"}
@@ -75,7 +75,10 @@ def build() -> typer.Typer:
         n: getattr(importlib.import_module(f"torchbft.cli.{m}"), m) for n, m in modules.items()
     }
     for name, function in functions.items():
-        app.command(name)(function)
+        if isinstance(function, typer.Typer):
+            app.add_typer(function, name=name)
+        else:
+            app.command(name)(function)
     for alias, name in ALIASES.items():
         app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
     return app

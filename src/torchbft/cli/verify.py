@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Annotated
 
 import typer
 
+from torchbft.cli.chain import check_anchors
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.report.audits import describe_audits
@@ -13,7 +16,16 @@ from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import check_holds_run
 
 
-def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
+def verify(
+    run_dir: RunDirectory = Path(),
+    as_json: Json = False,
+    anchor: Annotated[
+        str,
+        typer.Option(
+            metavar="RPC_URL", help="Also compare the run with the checkpoints in its contract."
+        ),
+    ] = "",
+) -> None:
     """Verify a run offline, without trusting any peer.
 
     Checks the run file's signatures, every log record, the chain of blocks and their quorum
@@ -33,6 +45,9 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
 
     check_holds_run(run_dir)
     verdict = verify_run(run_dir)
+    anchored = check_anchors(run_dir, verdict, anchor) if anchor and verdict.ok else None
+    if anchored is not None:
+        verdict = replace(verdict, problems=anchored.problems)
     print_problems(verdict)
     for note in filter(None, (verdict.left_out, verdict.unchecked)):
         print_status(f"note: {note}")
@@ -61,6 +76,9 @@ def verify(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         what = "verified" if verdict.model else "verified the ledger only"
         text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
         text += f"\naudits: {describe_audits(verdict.audits.summary)}" if verdict.audits else ""
+        text += f"\n{anchored.summary}" if anchored else ""
+    if anchor:
+        data["anchor"] = anchored
     print_result(data, as_json=as_json, text=text)
     if not verdict.ok:
         raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -8,6 +8,7 @@ it, and hands each effect to one of these services:
 - ``TrainerSession`` exchanges rounds and updates with the trainer process.
 - ``MembershipService`` follows membership changes and the operator's proposals.
 - ``AuditService`` keeps and fetches what audits need, and has the trainer run their replays.
+- ``ChainBridge`` anchors checkpoints and confirms deposits, in a run that settles on a chain.
 - ``NodeLifecycle`` ends the run and decides when the process exits.
 - ``TelemetrySubscriber`` writes the trace, the status file and the metrics.
 
@@ -24,8 +25,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from torchbft.chain import require_web3
 from torchbft.cometbft import adapter as cometbft
 from torchbft.cometbft.sync.state_sync import TrustedHead
 from torchbft.net.control import ControlChannel
@@ -71,6 +73,9 @@ from torchbft.storage.payloads import PayloadStore
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.pipeline import UpdatePipeline
+
+if TYPE_CHECKING:
+    from torchbft.node.bridge import ChainBridge
 
 LOGS = ("votes", "blocks", "statements")
 COMETBFT_LOGS = ("statements",)
@@ -125,6 +130,7 @@ class PeerHost:
         self._link, self._build, self._listen = link, build, listen
         self._engine, self._head, self._metrics_port = engine, head, metrics_port
         self._orderer: cometbft.ConsensusAdapter | None = None
+        self._bridge: ChainBridge | None = None
         self._pipeline, self._meter = UpdatePipeline.from_run(run), Meter()
         self._effects = EffectLoop(lambda error: self._lifecycle.fail(error))
 
@@ -139,6 +145,7 @@ class PeerHost:
             stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
             self._open_storage(stack)
             self._create_services(stack, lock)
+            self._open_bridge(stack)
             stack.callback(self._effects.stop)
             await self._start(stack)
             return await self._lifecycle.exit_code
@@ -206,6 +213,13 @@ class PeerHost:
         self._trainer = TrainerSession(
             node, self._model, self._lifecycle, self._fingerprints, lock, self._secret
         )
+
+    def _open_bridge(self, stack: AsyncExitStack) -> None:
+        if self._run.chain:
+            require_web3()
+            from torchbft.node.bridge import open_bridge
+
+            self._bridge = stack.enter_context(open_bridge(self._node))
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         emit = self._node.emit
@@ -294,6 +308,8 @@ class PeerHost:
             self._orderer.on_tx_admitted()
 
     def _on_block(self, block: peers.BlockCommitted) -> None:
+        if self._bridge is not None:
+            self._bridge.on_block(block.events)
         self._payloads.follow_round()
         self._membership.update_roster()
         self._invitations.publish_candidates()
@@ -312,6 +328,8 @@ class PeerHost:
             began = time.thread_time()
             self._orderer.on_message(sender, message[1:])
             self._node.control.charge(sender, time.thread_time() - began)
+        elif self._bridge is not None and kind == self._bridge.tag:
+            self._bridge.on_message(sender, message[1:])
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
         elif message == FINISHED:
@@ -323,6 +341,8 @@ class PeerHost:
         if connected:
             self._lifecycle.shutdown.on_connected(peer)
             self._fingerprints.on_connected(peer)
+            if self._bridge is not None:
+                self._bridge.on_connected(peer)
         self._node.emit(StatusChanged({"connected": sorted(self._node.control.connected())}))
 
     def _on_fault(self, peer: PeerId, fault: Fault | None, reason: str) -> None:

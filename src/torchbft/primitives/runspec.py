@@ -17,6 +17,7 @@ import msgspec
 import tomli_w
 
 from torchbft.primitives import wire
+from torchbft.primitives.chain_settings import Chain, chain_error
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
@@ -325,6 +326,7 @@ class RunSpec(_Table, frozen=True):
     credit: Credit | msgspec.UnsetType = msgspec.UNSET
     stake: Stake | msgspec.UnsetType = msgspec.UNSET
     gossip: Gossip | msgspec.UnsetType = msgspec.UNSET
+    chain: Chain | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:
@@ -460,6 +462,8 @@ class RunSpec(_Table, frozen=True):
         _ = self.contributor_faults
         if (error := incentives_error(self)) is not None:
             raise error
+        if (what := chain_error(self.chain, self.stake)) is not None:
+            raise _invalid(what, code="chain-settings")
         if self.ledger.kind == "cometbft":
             self._check_connections()
         if self.gossip is not msgspec.UNSET:

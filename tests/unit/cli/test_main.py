@@ -20,6 +20,7 @@ import typer
 import torchbft.cli.main as entry_point
 import torchbft.cli.output as output
 from torchbft import __version__, attacks
+from torchbft.cli.chain import chain
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
 from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
@@ -97,14 +98,18 @@ def test_light_commands_do_not_import_heavy_packages(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+PLAIN_COMMANDS = [name for name in COMMANDS if name != "chain"]
+CHAIN_COMMANDS = [f"chain {command.callback.__name__}" for command in chain.registered_commands]
+
+
+@pytest.mark.parametrize("name", [*PLAIN_COMMANDS, *CHAIN_COMMANDS])
 def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, name: str) -> None:
-    shown = torchbft(name, "--help")
+    shown = torchbft(*name.split(), "--help")
     assert shown.code == 0
     assert "Example: torchbft " + name in " ".join(shown.out.split())
     assert "--json" in shown.out
-    module = name.replace("-", "_")
-    function = getattr(importlib.import_module(f"torchbft.cli.{module}"), module)
+    words = name.replace("-", "_").split()
+    function = getattr(importlib.import_module(f"torchbft.cli.{words[0]}"), words[-1])
     first = (inspect.getdoc(function) or "").splitlines()[0]
     assert first.endswith(".")
     assert len(first) <= 66, "must fit the list of commands without being cut off"
@@ -220,7 +225,7 @@ def test_codes_are_documented_in_the_help(torchbft: Torchbft) -> None:
 
 
 def test_commands_are_listed_in_order_and_aliases_last() -> None:
-    assert [command.name for command in build().registered_commands] == [*COMMANDS, "vote"]
+    assert [command.name for command in build().registered_commands] == [*PLAIN_COMMANDS, "vote"]
 
 
 def test_a_result_is_printed_as_json_or_text(capsys: pytest.CaptureFixture[str]) -> None:
