@@ -19,9 +19,11 @@ from torchbft.cli.options import (
     DEFAULT_RULE,
     DEFAULT_RUN_FILE,
     TASK_CHOICES,
+    AdaptiveSteps,
     CodecName,
     InnerSteps,
     Json,
+    Overlap,
     Rounds,
     RuleName,
     RunFile,
@@ -65,8 +67,7 @@ DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
     *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
-    *("credit", "stake"),
-    "topology",
+    *("credit", "stake", "topology", "overlap", "adaptive_steps"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -139,6 +140,8 @@ def init(
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: TopologyOption = "",
+    overlap: Overlap = False,
+    adaptive_steps: AdaptiveSteps = False,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -170,7 +173,13 @@ def init(
             members=(member,),
             version=LATEST_VERSION,
             data=Data(mode="private") if private else Data(samples=samples),
-            training=Training(rounds=rounds, inner_steps=inner_steps, batch_size=batch_size),
+            training=Training(
+                rounds=rounds,
+                inner_steps=inner_steps,
+                batch_size=batch_size,
+                overlap=overlap or UNSET,
+                adaptive_steps=adaptive_steps or UNSET,
+            ),
             aggregation=Aggregation(rule=rule, codec=codec),
             ledger=Ledger(kind=engine),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
@@ -178,16 +187,8 @@ def init(
             audit=audit_table(audit_rate, exact),
             **default_tables(credit=credit, stake=stake),
         )
-        if gossip := parse_topology(topology):
-            draft = with_gossip(draft, gossip)
-        elif codec != DEFAULT_CODEC:  # the default need not load torch
-            from torchbft.tensors.compression.presets import with_codec_preset
-
-            draft = with_codec_preset(draft)
-        is_default = draft.aggregation.rule == DEFAULT_RULE and not _given(context, ["rule"])
-        if members > DEFAULT_RULE_MEMBERS and is_default:
-            draft = replace(draft, aggregation=replace(draft.aggregation, rule=LARGE_RUN_RULE))
-        run, is_runnable = _complete_run(draft, task)
+        is_large = members > DEFAULT_RULE_MEMBERS and not _given(context, ["rule"])
+        run, is_runnable = _complete_run(_with_presets(draft, topology, is_large=is_large), task)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
     member = new_member(name, keys.identity, keys.voting, validator=vote, **fields)
@@ -219,6 +220,19 @@ def init(
         "ledger": run.ledger.kind,
     }
     print_result(data, as_json=as_json, text=f"{name} {member.identity}")
+
+
+def _with_presets(run: RunSpec, topology: str, *, is_large: bool) -> RunSpec:
+    """Apply the settings that go with the topology, the codec and the size of a new run."""
+    if gossip := parse_topology(topology):
+        return with_gossip(run, gossip)
+    if run.aggregation.codec != DEFAULT_CODEC:  # the default need not load torch
+        from torchbft.tensors.compression.presets import with_codec_preset
+
+        run = with_codec_preset(run)
+    if is_large and run.aggregation.rule == DEFAULT_RULE:
+        return replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
+    return run
 
 
 def _storage_settings(disk_budget: str, archive: bool) -> Storage:

@@ -98,6 +98,8 @@ class SwarmPlan:
     credit: bool = False
     stake: bool = False
     gossip: Gossip | None = None
+    overlap: bool = False
+    adaptive_steps: bool = False
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -218,6 +220,8 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
             batch_size=plan.batch_size,
             rounds=plan.rounds,
             contribution=plan.contribution,
+            overlap=plan.overlap or msgspec.UNSET,
+            adaptive_steps=plan.adaptive_steps or msgspec.UNSET,
         ),
         aggregation=Aggregation(rule=rule, codec=plan.codec),
         ledger=Ledger(kind=plan.kind),

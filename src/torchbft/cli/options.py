@@ -45,6 +45,12 @@ MemberName = Annotated[
     str, typer.Option(help="Member to act as. Needed only if peers/ has keys of several members.")
 ]
 TaskName = Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")]
+Overlap = Annotated[
+    bool, typer.Option("--overlap", help="Keep training while the previous round is agreed.")
+]
+AdaptiveSteps = Annotated[
+    bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
+]
 Peers = Annotated[int, typer.Option(help="Number of peers.", min=1, max=MAX_MEMBERS)]
 Rounds = Annotated[int, typer.Option(help="Number of training rounds.", min=1)]
 InnerSteps = Annotated[int, typer.Option(help="Local optimizer steps per round (H).", min=1)]

@@ -13,10 +13,12 @@ from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, r
 from torchbft.cli.options import (
     DEFAULT_CODEC,
     DEFAULT_RULE,
+    AdaptiveSteps,
     CodecName,
     InnerSteps,
     Json,
     LedgerName,
+    Overlap,
     Peers,
     Rounds,
     RuleName,
@@ -55,6 +57,8 @@ def up(
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: TopologyOption = "",
+    overlap: Overlap = False,
+    adaptive_steps: AdaptiveSteps = False,
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -84,6 +88,8 @@ def up(
         credit=credit,
         stake=stake,
         gossip=parse_topology(topology),
+        overlap=overlap,
+        adaptive_steps=adaptive_steps,
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)

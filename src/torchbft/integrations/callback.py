@@ -185,10 +185,13 @@ class BaseSwarmCallback:
                 hint="do not skip the rest of an epoch; to end the run, call the callback's stop()",
                 code="epoch-cut-short",
             )
-        if self._repeated is None:
-            yield from self._loader
-        else:
-            yield from islice(self._repeated, self._round_length)
+        training, stream = self.run.training, self._repeated
+        can_end_early = training.is_adaptive or training.is_overlapped
+        batches = self._loader if stream is None else islice(stream, self._round_length)
+        for count, batch in enumerate(batches, 1):
+            yield batch
+            if can_end_early and count % self._accumulate == 0 and not swarm.batch_index:
+                return
 
     def _leave(self, *, stopped_early: bool = False) -> None:
         """Leave with the agreed weights loaded; after early stopping, vote to end the run first."""

@@ -136,7 +136,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     def _follow_run(self, state: Any, control: Any) -> None:
         """Set the Trainer's counters after a restart, a void round or missed rounds."""
         swarm, trainer = self._joined(), self._trainer
-        shift = swarm.state.inner_step - state.global_step
+        shift = swarm.inner_step - state.global_step
         state.global_step += shift
         state.epoch = state.global_step / self.run.training.inner_steps
         # The Trainer divides its summed losses by the steps since these two.

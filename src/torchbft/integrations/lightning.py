@@ -88,6 +88,10 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the run, and continue the Trainer's counters from the agreed step."""
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        per_epoch = any(config.interval == "epoch" for config in trainer.lr_scheduler_configs)
+        is_skipped = per_epoch and self.run.training.is_adaptive  # in a short epoch
+        hint = 'use "interval": "step", or a run without adaptive_steps'
+        reject_conflicts([(is_skipped, "a per-epoch scheduler with adaptive_steps", hint)])
         swarm = self._join(pl_module, trainer.optimizers, schedulers, trainer.world_size)
         loop = trainer.fit_loop
         epochs = loop.epoch_progress.current

@@ -226,6 +226,7 @@ class PeerHost:
         return {
             rounds.StartTraining: self._start_training,
             AuditPlan: self._audits.on_plan,
+            rounds.StopTraining: self._trainer.stop_round,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
             rounds.Advance: self._model.advance,
@@ -310,7 +311,7 @@ class PeerHost:
     def _on_block(self, block: peers.BlockCommitted) -> None:
         if self._bridge is not None:
             self._bridge.on_block(block.events)
-        self._payloads.follow_round()
+        self._payloads.follow_round(self._model.state_sync.follow_round())
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):

@@ -38,7 +38,7 @@ from torchbft.primitives.errors import (
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 
 MAX_HEADER_BYTES = 64 * 1024
-"""Enough for 64 member names and a reason. Anything larger is a blob."""
+"""Enough for 320 member names and a reason. Anything larger is a blob."""
 MAX_BLOBS = 2
 _LENGTH = struct.Struct("!II")
 _Selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)
@@ -68,6 +68,8 @@ class Abstain(wire.Wire, frozen=True, tag="abstain"):
 
     round: wire.Count
     reason: Text
+    steps: wire.Count = 0
+    """After ``CutRound``, the steps that it had taken."""
 
 
 class VoteStop(wire.Wire, frozen=True, tag="stop"):
@@ -106,6 +108,21 @@ class BeginRun(wire.Wire, frozen=True, tag="begin"):
     round: wire.Count
 
 
+class NextRound(wire.Wire, frozen=True):
+    """With overlap, the round after an ``OpenRound``. Its positions follow that one's."""
+
+    steps: wire.Count
+    offset: int
+    seed: bytes
+    samples: wire.Count
+
+
+class CutRound(wire.Wire, frozen=True, tag="cut"):
+    """Node to trainer: the others will not wait for this round, so abstain after this step."""
+
+    round: wire.Count
+
+
 class OpenRound(wire.Wire, frozen=True, tag="open"):
     """Node to trainer: train this round.
 
@@ -119,6 +136,9 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
     seed: bytes = b""
     last_accepted: int = -1
     """The latest round that aggregated this member's update, or -1 if none is remembered."""
+    steps: wire.Count = 0
+    offset: int = -1
+    ahead: NextRound | None = None
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):
@@ -169,6 +189,7 @@ IpcMessage = (
     | Leave
     | BeginRun
     | OpenRound
+    | CutRound
     | CloseRound
     | TrainerWarning
     | EndRun

@@ -81,7 +81,8 @@ class ModelService:
             return
         self._pending = None
         accepted = [(PeerId(item.author), item.payload_root) for item in effect.accepted]
-        fields = ledger_fields(self._node.run, self._model.current(), effect.round, effect.ledger)
+        before = self._model.current()
+        fields = ledger_fields(self._node.run, before, effect.round, effect.ledger, effect.steps)
         self._node.effects.in_thread(
             lambda: self._model.apply(effect.round, effect.from_root, accepted, effect.f, fields),
             self._on_applied,

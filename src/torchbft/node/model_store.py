@@ -7,7 +7,7 @@ memory map of its checkpoint. Memory use therefore does not grow with the number
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from io import BufferedReader
 from pathlib import Path
@@ -360,7 +360,11 @@ class ModelStore:
 
 
 def ledger_fields(
-    run: RunSpec, before: AgreedState, round_: int, summary: LedgerSummary
+    run: RunSpec,
+    before: AgreedState,
+    round_: int,
+    summary: LedgerSummary,
+    steps: Iterable[tuple[str, int]] = (),
 ) -> LedgerFields:
     """Return the ledger's part of the agreed state after a decided round."""
     return LedgerFields(
@@ -370,6 +374,7 @@ def ledger_fields(
         cursor=summary.cursor,
         membership_digest=summary.membership_digest,
         credit_digest=summary.credit_digest,
+        steps=dict(steps),
     )
 
 

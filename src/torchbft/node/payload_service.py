@@ -23,7 +23,9 @@ class PayloadService:
 
     def __init__(self, node: NodeContext) -> None:
         self._node, self._store, self._data = node, node.payloads, node.data
-        self._round = node.state.current.number
+        self._oldest = node.state.current.number - 1
+        self._missed: dict[tuple[int, str], PayloadRef] = {}
+        """Requested payloads of rounds that the ledger state no longer holds."""
         self.verdicts: dict[bytes, str | None] = {}
 
     def offer(self, effect: rounds.OfferPayload) -> None:
@@ -35,6 +37,8 @@ class PayloadService:
     def fetch(self, effect: rounds.FetchPayload) -> None:
         """Download a payload that was revealed on the ledger, unless it is already stored."""
         round_, author, root = effect.round, effect.author, effect.payload_root
+        if self._node.state.round_of(round_) is None:
+            self._missed[round_, author] = PayloadRef(author, root, effect.length, bytes(32))
         if self._store.keep(root, round_):
             self.validate(root)
         elif effect.length > self._data.max_payload:
@@ -68,12 +72,19 @@ class PayloadService:
             if self._store.keep(item.payload_root, Round(number)):
                 self.validate(item.payload_root)
 
-    def follow_round(self) -> None:
-        """Move the data plane to the current round, and cancel transfers of settled rounds."""
-        before, self._round = self._round, self._node.state.current.number
-        self._data.advance(Round(self._round))
-        for settled in range(max(before - 1, 0), self._round - 1):
+    def follow_round(self, retain_from: Round | None = None) -> None:
+        """Move the data plane to the current round, and cancel transfers of settled rounds.
+
+        Args:
+            retain_from: While this peer is catching up, the oldest round that it needs.
+        """
+        current, self._data.retain_from = self._node.state.current.number, retain_from
+        self._data.advance(Round(current))
+        oldest = current - 1 if retain_from is None else min(current - 1, retain_from)
+        for settled in range(max(self._oldest, 0), oldest):
             self._data.cancel(Round(settled))
+        self._oldest = max(self._oldest, oldest)
+        self._missed = {key: item for key, item in self._missed.items() if key[0] >= oldest}
 
     def on_block(self, block: BlockCommitted) -> None:
         """Report the payloads that arrived before this block revealed them."""
@@ -103,4 +114,5 @@ class PayloadService:
     def _revealed(self) -> list[tuple[int, PayloadRef]]:
         state = self._node.state
         recent = [r for r in (state.previous, state.current) if r is not None]
-        return [(r.number, item) for r in recent for item in r.revealed]
+        missed = [(number, item) for (number, _), item in self._missed.items()]
+        return missed + [(r.number, item) for r in recent for item in r.revealed]

@@ -26,11 +26,17 @@ UNCHANGED = b""
 
 @dataclass(frozen=True, slots=True)
 class TrainingAssignment:
-    """A round to train. ``positions`` are sample indices, or None if the data is private."""
+    """A round to train. ``positions`` are sample indices, or None if the data is private.
+
+    The other fields are as in ``RoundStart``.
+    """
 
     round: int
     positions: Sequence[int] | None
     seed: bytes = field(default=b"", repr=False)
+    steps: int = 0
+    offset: int = -1
+    ahead: TrainingAssignment | None = None
 
 
 class TrainerPort:
@@ -60,6 +66,7 @@ class TrainerPort:
         self._next: TrainingAssignment | None = None
         self._end: ipc.EndRun | None = None
         self._begun = self._submitted = False
+        self._cut = self._cut_sent = -1
         self.is_idle = endpoint is None
         """Whether nothing remains to be sent: the trainer has exited or has been sent ``EndRun``.
         """
@@ -106,6 +113,11 @@ class TrainerPort:
         self._next = assignment
         self._send_pending()
 
+    def cut(self, round_: int) -> None:
+        """Have the trainer give up a round, now or as soon as it begins it."""
+        self._cut = max(self._cut, round_)
+        self._send_cut()
+
     def submitted(self) -> None:
         """Note that the trainer has submitted its round and waits for the result."""
         self._submitted = True
@@ -149,11 +161,32 @@ class TrainerPort:
             self._send_warnings()
             self._send(self._end, state)
         elif (work := self._next) is not None:
-            positions = np.asarray(work.positions or (), dtype="<i8").tobytes()
+            later, ahead = (work.ahead and work.ahead.positions) or (), None
+            if work.ahead is not None:
+                ahead = ipc.NextRound(
+                    work.ahead.steps, work.ahead.offset, work.ahead.seed, len(later)
+                )
+            positions = np.asarray([*(work.positions or ()), *later], dtype="<i8").tobytes()
             assigned, accepted = work.positions is not None, self._last_accepted(work.round)
-            message = ipc.OpenRound(work.round, assigned, self._peers, work.seed, accepted)
+            message = ipc.OpenRound(
+                work.round,
+                assigned,
+                self._peers,
+                work.seed,
+                accepted,
+                work.steps,
+                work.offset,
+                ahead,
+            )
             self._training, self._submitted, self._next = work.round, False, None
             self._send(message, state, positions)
+            self._send_cut()
+
+    def _send_cut(self) -> None:
+        training = self._training
+        if training is not None and not self._submitted and self._cut_sent < training <= self._cut:
+            self._cut_sent = training
+            self._send(ipc.CutRound(training))
 
     def _last_accepted(self, before: int) -> int:
         earlier = reversed(range(max(before - RESULTS_KEPT, 0), before))

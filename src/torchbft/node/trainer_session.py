@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 from torchbft.node import ipc
 from torchbft.node.context import NodeContext
@@ -13,8 +14,9 @@ from torchbft.node.telemetry.events import NodeStarted, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.assignment import sample_indices
+from torchbft.protocols.round.assignment import Assignment, sample_indices
 from torchbft.protocols.round.messages import derive_secret
+from torchbft.protocols.round.pacing import sample_count
 from torchbft.storage.lock import DirectoryLock
 from torchbft.tensors.state import AgreedState
 
@@ -46,12 +48,23 @@ class TrainerSession:
 
     def start_round(self, effect: rounds.StartTraining) -> None:
         """Assign a round to the trainer, with its samples and its seed."""
-        run, positions = self._node.run, None
         self._node.emit(effect)
-        if run.data.mode != "private":
-            positions = [index for part in effect.assignment for index in sample_indices(part)]
-        seed = derive_secret(self._secret, "trainer-seed", run.run_id, effect.round)
-        self._port.assign(TrainingAssignment(effect.round, positions, seed))
+        ahead = self._plan(effect.round + 1, effect.upcoming) if effect.upcoming else None
+        self._port.assign(replace(self._plan(effect.round, effect.assignment), ahead=ahead))
+
+    def stop_round(self, effect: rounds.StopTraining) -> None:
+        """Have the trainer give up a round for which it is too slow."""
+        self._port.cut(effect.round)
+
+    def _plan(self, number: int, assignment: Assignment) -> TrainingAssignment:
+        run, training = self._node.run, self._node.run.training
+        seed = derive_secret(self._secret, "trainer-seed", run.run_id, number)
+        steps = sample_count(assignment) // (training.accumulate * training.batch_size)
+        if run.data.mode == "private":
+            offset = assignment[0].start if assignment else -1
+            return TrainingAssignment(number, None, seed, steps, offset)
+        positions = [index for part in assignment for index in sample_indices(part)]
+        return TrainingAssignment(number, positions, seed, steps)
 
     def _on_delivery(self, delivery: ipc.IpcDelivery | None) -> None:
         node, lifecycle = self._node, self._lifecycle
@@ -74,7 +87,9 @@ class TrainerSession:
                 self._on_update(message, delivery)
             case ipc.Abstain():
                 node.notice(f"round {message.round}: abstaining: {message.reason}", logging.WARNING)
-                self._submitted(rounds.Abstained(Round(message.round), message.reason))
+                self._submitted(
+                    rounds.Abstained(Round(message.round), message.reason, message.steps)
+                )
             case ipc.VoteStop():
                 node.effects.feed(rounds.StopRequested())
             case ipc.DataDigest():
@@ -110,7 +125,9 @@ class TrainerSession:
         def stored(root: bytes) -> None:
             delivery.blobs[0].close()
             self._node.emit(UpdateStored(round_, length, message.seconds))
-            self._submitted(rounds.Trained(round_, length, root, message.trace_root))
+            self._submitted(
+                rounds.Trained(round_, length, root, message.trace_root, message.seconds)
+            )
 
         self._node.effects.in_thread(lambda: self._node.payloads.put(payload, round_), stored)
 

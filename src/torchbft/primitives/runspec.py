@@ -99,6 +99,20 @@ class Training(_Table, frozen=True):
     """The decay of the moving average if ``contribution`` is ``momentum``."""
     inner_state: Literal["reset", "keep"] = "reset"
     """Whether the inner optimizer's state is reset at the start of each round."""
+    adaptive_steps: bool | msgspec.UnsetType = msgspec.UNSET
+    """Assign fewer than ``inner_steps`` steps to a member that is slower than the others."""
+    overlap: bool | msgspec.UnsetType = msgspec.UNSET
+    """Keep training while the previous round is agreed, at most one round ahead."""
+
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether ``adaptive_steps`` is on."""
+        return self.adaptive_steps is True
+
+    @property
+    def is_overlapped(self) -> bool:
+        """Whether ``overlap`` is on."""
+        return self.overlap is True
 
 
 class Outer(_Table, frozen=True):
@@ -436,6 +450,7 @@ class RunSpec(_Table, frozen=True):
             raise _invalid("two members share a key", code="duplicate-key")
         self._check_addresses()
         self._check_assignment_size()
+        self._check_training()
         if not self.contributors or not self.validators:
             raise _invalid(
                 "a run needs at least one contributor and one validator", code="no-members"
@@ -480,6 +495,8 @@ class RunSpec(_Table, frozen=True):
             **{name: table is not msgspec.UNSET for name, table in tables.items()},
             f"members without an open port ({closed})": closed,
             f"members that do not contribute ({idle})": idle,
+            "overlap; staleness is its counterpart": self.training.is_overlapped,
+            "adaptive_steps": self.training.is_adaptive,
             "both staleness and more than one consensus step": gossip.staleness
             and gossip.steps > 1,
             f'edges and topology = "{gossip.topology}"': gossip.edges
@@ -507,6 +524,25 @@ class RunSpec(_Table, frozen=True):
                 raise _invalid(
                     f"{host}:{port} is used twice; set a ledger_port", code="ledger-port"
                 )
+
+    def _check_training(self) -> None:
+        """Check that the other settings allow ``overlap`` and ``adaptive_steps``."""
+        training = self.training
+        for key in ("overlap", "adaptive_steps"):
+            value = getattr(training, key)
+            if value is not msgspec.UNSET and self.version == RUN_FILE_VERSION:
+                raise _invalid(f"training.{key} needs version = 2, got 1", code="needs-version-2")
+            if value is True and training.contribution != "pseudo_gradient":
+                what = f'training.{key} needs contribution = "pseudo_gradient"'
+                raise _invalid(f"{what}, got {training.contribution!r}", code="needs-inner-steps")
+        if training.is_overlapped and self.audit is not msgspec.UNSET:
+            raise ConfigError(
+                "overlap = true cannot be combined with [audit]: a round then starts from a"
+                " member's own weights, so nobody else can replay it",
+                where="run file",
+                code="overlap-unsupported",
+                hint="remove one of the two; audits do work with adaptive_steps",
+            )
 
     def _check_assignment_size(self) -> None:
         """Check that a round's sample assignment fits in the ledger state."""

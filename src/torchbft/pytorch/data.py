@@ -129,7 +129,7 @@ def _flatten_subset(train_set: MapStyle) -> MapStyle:
     return train_set
 
 
-def own_positions(samples: int, round: int, count: int, seed: bytes) -> list[int]:
+def own_positions(samples: int, round: int, count: int, seed: bytes, offset: int = -1) -> list[int]:
     """Return the indices of a private dataset that a round trains on.
 
     Each pass over the data has its own permutation, so every sample is used once per pass, and a
@@ -140,9 +140,10 @@ def own_positions(samples: int, round: int, count: int, seed: bytes) -> list[int
         round: The round's number.
         count: Samples per round.
         seed: Seeds the permutations; see ``private_seed``.
+        offset: The samples read in earlier rounds, if those were not ``count`` each.
     """
     positions: list[int] = []
-    cursor = round * count
+    cursor = round * count if offset < 0 else offset
     while len(positions) < count:
         index, offset = divmod(cursor + len(positions), samples)
         order = permutation(samples, seed, index)

@@ -84,6 +84,8 @@ class InnerState:
                 target.register_step_pre_hook(self._before_step)
         self._agreed_step = 0
         self._start: list[_SchedulerSnapshot] = []
+        self._before: tuple[list[_SchedulerSnapshot], int] | None = None
+        """``_start`` and ``_agreed_step`` before the latest ``run_ahead``."""
         self._cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
             1 if each in self._plateaus else steps for each in self.schedulers
         ]
@@ -107,6 +109,33 @@ class InnerState:
 
     def begin(self, state: AgreedState) -> None:
         """Prepare for a round that starts from ``state``."""
+        self._begin(state.inner_step)
+
+    def run_ahead(self) -> None:
+        """End a round and begin the next, assuming that the first will count."""
+        is_first, self._before = self._before is None, (self._start, self._agreed_step)
+        self.end(void=False)
+        if is_first:  # a scheduler that steps in on_round has had no step yet
+            self._start = []
+        self._begin(self._agreed_step)
+
+    def fall_back(self) -> None:
+        """Undo ``run_ahead`` and the steps since then."""
+        assert self._before is not None
+        self.end(void=True)
+        self._start, self._agreed_step = self._before
+
+    def complete(self, steps: int) -> None:
+        """After a round of fewer steps, move per-step schedulers to the end of a full round."""
+        for scheduler, start, cadence in zip(
+            self.schedulers, self._start, self._cadences, strict=True
+        ):
+            if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
+                taken = _step_count(scheduler) - start.count
+                with suppress(ValueError):  # a OneCycleLR has reached its end
+                    _step(scheduler, round(taken * (self._steps - steps) / steps))
+
+    def _begin(self, inner_step: int) -> None:
         if self._reset:
             self.reset()
         else:
@@ -115,7 +144,7 @@ class InnerState:
             self._observe_cadences()
         elif self._expected_counts != self._counts():
             self._initial = []  # the script positioned them itself
-        self._catch_up(state.inner_step)
+        self._catch_up(inner_step)
         self._start = self._snapshots()
         self._report_unseen()
         self._save_plateaus()

@@ -32,6 +32,7 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.head_start import HeadStart
 from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
@@ -101,7 +102,8 @@ class LocalRound:
     """Turns the training steps of each round into a contribution.
 
     In each round call ``begin``, then ``batch_done`` after every batch, then ``finish``, then
-    ``settle``. A round that ends without a contribution skips ``finish``.
+    ``settle``. A round that ends without a contribution skips ``finish``. With overlap,
+    ``run_ahead`` and batches of the next round come before ``settle``, and ``begin`` keeps them.
 
     Args:
         model: The model that is trained.
@@ -169,7 +171,8 @@ class LocalRound:
             if training.contribution == "pseudo_gradient"
             else GradientWatch(optimizers, start.layout, model)
         )
-        self._sync, self._traced = ModelSync(model), traced
+        self._sync, self._traced = ModelSync(model), traced and not training.is_overlapped
+        self._ahead: HeadStart | None = None
         self._state, self._round, self.batches = start, 0, 0
         self._origin = start
         """What the model held when it was last loaded: the agreed state, or a shifted copy."""
@@ -257,7 +260,9 @@ class LocalRound:
     @standard_tensor_defaults()
     def unshift(self) -> None:
         """Like ``suspend``, but only before the first batch, where it is usually free."""
-        if self._origin is not self._state and not self.batches:
+        if self._ahead is not None and not self.batches:
+            self.suspend()
+        elif self._origin is not self._state and not self.batches:
             self._sync.load(self._state)
             self._is_unshifted = True
 
@@ -276,14 +281,35 @@ class LocalRound:
         """Load the agreed state, and prepare the optimizers and schedulers for the round."""
         if (earlier := self._submitted) is not None and earlier.round < start.round:
             self._settle_residual(earlier.round, accepted=start.last_accepted == earlier.round)
-        self._round, self.batches, self._submitted = start.round, 0, None
+        self._round, self._submitted = start.round, None
         self._load(start.state, self._shifted(start.state))
+        ahead, self._ahead = self._ahead, None
+        if ahead is not None:
+            ahead.restore()
+            return
+        self.batches = 0
         self._inner.begin(start.state)
         if self._gradients is not None:
             self._gradients.clear()
         self._transcript = (
             TrainingTranscript(start.round, start.state.root()) if self._traced else None
         )
+
+    def end_steps(self) -> None:
+        """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
+        if self._training.is_adaptive:
+            self._inner.complete(self.batches // self._training.accumulate)
+
+    @standard_tensor_defaults()
+    def run_ahead(self) -> None:
+        """After ``finish``, begin the next round from the model's own weights."""
+        self._ahead, self.batches = HeadStart(self.model, self._sent), 0
+        self._inner.run_ahead()
+
+    def fall_back(self) -> None:
+        """Before ``settle``, discard the batches since ``run_ahead``."""
+        self._ahead = None
+        self._inner.fall_back()
 
     def batch_done(self) -> None:
         """Count a batch, and extend the transcript every ``LEAF_STEPS`` inner steps."""
@@ -332,7 +358,10 @@ class LocalRound:
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
         self._settle_residual(outcome.round, accepted=outcome.accepted)
-        self._inner.end(void=outcome.void)
+        if self._ahead is None:
+            self._inner.end(void=outcome.void)
+        else:
+            self._ahead.set_aside()
         self.load(outcome.state)
         if outcome.accepted:
             self._warn_of_discarded(outcome.state.layout)

@@ -18,7 +18,6 @@ from torchbft.pytorch.data import (
     own_positions,
     part_of,
     private_seed,
-    round_samples,
 )
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.rounds import RoundCycle
@@ -105,7 +104,8 @@ class MemberData:
         positions = start.positions
         if positions is None or self._private:
             seed = private_seed(self._run, self._peer)
-            positions = own_positions(samples, start.round, round_samples(self._run), seed)
+            count = self._cycle.round_batches * self._run.training.batch_size
+            positions = own_positions(samples, start.round, count, seed, start.offset)
         return part_of(positions, self._run.training.batch_size, *self._share)
 
     def _stream(

@@ -1,6 +1,9 @@
 """The trainer's round cycle: open a round, count its batches, exchange, and end or leave.
 
 Both kinds of training loop in ``session.py`` drive this one cycle. It knows nothing about data.
+
+With overlap, the exchange only submits the update, and the next round opens at once. When the
+outcome arrives, at the latest at the end of that round, its steps move onto the new agreed model.
 """
 
 from __future__ import annotations
@@ -15,7 +18,14 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
-from torchbft.pytorch.links.base import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.base import (
+    ControlLink,
+    NodeLink,
+    PacedLink,
+    RoundOutcome,
+    RoundStart,
+    RunOver,
+)
 from torchbft.pytorch.local_round import LocalRound
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.progress import MetricsSink, ProgressBar
@@ -43,6 +53,17 @@ class Reporters:
     metrics: MetricsSink
 
 
+@dataclasses.dataclass(frozen=True)
+class _Submitted:
+    """A round whose outcome is not known yet. ``round`` is its number as users count it."""
+
+    start: RoundStart
+    round: int
+    seconds: float
+    losses: list[Tensor | float]
+    abstained: bool
+
+
 class RoundCycle:
     """One member's rounds, from the agreed state that its node started with.
 
@@ -59,6 +80,8 @@ class RoundCycle:
         start: The open round, or None between rounds.
         round: The round in progress as users count it: version 2 runs leave out void rounds.
         ledger_round: The same round as the ledger numbers it.
+        round_batches: The number of batches in that round.
+        interruptions: How many rounds have ended before their last batch.
     """
 
     def __init__(
@@ -76,6 +99,11 @@ class RoundCycle:
         self._reporters, self._notices = reporters, reporters.notices
         self._rank, self._seeded = rank, seeded
         self.control = link if isinstance(link, ControlLink) else None
+        is_paced = run.training.is_adaptive or run.training.is_overlapped
+        self._paced = link if is_paced and isinstance(link, PacedLink) else None
+        self._pending: _Submitted | None = None
+        self._next: RoundStart | RunOver | None = None
+        self.interruptions = 0
         self.randomness = RoundRandomness(work.model)
         self.round_batches = run.training.inner_steps * run.training.accumulate
         self.start: RoundStart | None = None
@@ -91,6 +119,11 @@ class RoundCycle:
         work.resume(state)
         self._notices.resumed(self.round)
 
+    @property
+    def inner_step(self) -> int:
+        """The step of the run at which the round in progress began."""
+        return self.state.inner_step + (self._run.training.inner_steps if self._pending else 0)
+
     def open(self) -> RoundStart | None:
         """Return the open round, waiting for the next if there is none; None once it is over."""
         if self.start is not None or self.over is not None:
@@ -99,8 +132,10 @@ class RoundCycle:
             self.over = RunOver("stopped", "this peer left", self.state)
             self._work.load(self.state)
             return None
+        if self._pending is not None:
+            return self._run_ahead(self._pending.start)
         with self._notices.waiting():
-            start = self._link.next_round()
+            start, self._next = self._next or self._link.next_round(), None
         if isinstance(start, RunOver):
             self._end(start)
             return None
@@ -135,6 +170,12 @@ class RoundCycle:
             self.exchange()
         elif self.control is not None and (over := self.control.poll()) is not None:
             self._end(over)
+        elif self._paced is not None and done % self._run.training.accumulate == 0:
+            has_outcome, cut = self._paced.signals()
+            if self._pending is not None and has_outcome:
+                self._merge(self._pending)
+            elif self._pending is None and cut >= self.ledger_round:
+                self._give_up(self._paced)
 
     def suspend(self) -> None:
         """Load the agreed weights while no loop runs. ``LocalRound.unsuspend`` undoes this."""
@@ -148,24 +189,17 @@ class RoundCycle:
 
     def exchange(self) -> None:
         """Submit the open round's update, wait for the outcome and load the agreed model."""
-        seconds = time.perf_counter() - self._began
-        abstained = self._submit(seconds)
-        self.start = None
-        with self._notices.waiting():
-            outcome = self._link.outcome(self.ledger_round)
-        self._submitted = False
-        if isinstance(outcome, RunOver):
-            self._end(outcome)
+        if self._pending is not None:
+            self._merge(self._pending)
+        if self.start is None:
             return
-        self.state = outcome.state
-        self._work.settle(outcome)
-        self._trained = False
-        self._notices.settled(self.round, outcome, abstained=abstained)
-        if not outcome.void:
-            values = {"accepted": float(outcome.accepted), "train_seconds": seconds}
-            if outcome.members:
-                values["accepted_members"] = len(outcome.members)
-            self._report_round(values)
+        seconds = time.perf_counter() - self._began
+        submitted = self._close(seconds, abstained=self._submit(seconds))
+        is_last = self.round + 1 >= self._run.training.rounds
+        if submitted.start.ahead is not None and not (submitted.abstained or is_last):
+            self._pending, self._submitted = submitted, False
+        elif (outcome := self._outcome(submitted)) is not None:
+            self._settle(submitted, outcome)
 
     def vote_stop(self) -> None:
         """Vote to end the run. See ``Swarm.stop``."""
@@ -220,8 +254,95 @@ class RoundCycle:
         self.losses.clear()
         self._trained = True
         self._work.begin(start)
+        self._start_steps(start)
+
+    def _start_steps(self, start: RoundStart) -> None:
+        training = self._run.training
+        self.round_batches = (start.steps or training.inner_steps) * training.accumulate
         self.seed("train")
         self._began = time.perf_counter()
+
+    def _close(self, seconds: float, *, abstained: bool) -> _Submitted:
+        """End the open round, whose update or abstention has gone to the node."""
+        assert self.start is not None
+        start, self.start = self.start, None
+        self._work.end_steps()
+        return _Submitted(start, self.round, seconds, list(self.losses), abstained)
+
+    def _outcome(self, submitted: _Submitted) -> RoundOutcome | None:
+        """Wait for the outcome of a round. Return None if the run has ended instead."""
+        with self._notices.waiting():
+            outcome = self._link.outcome(submitted.start.round)
+        self._submitted = False
+        if isinstance(outcome, RunOver):
+            self._end(outcome)
+            return None
+        return outcome
+
+    def _settle(self, submitted: _Submitted, outcome: RoundOutcome) -> None:
+        """Load the agreed model after a round, and report that round."""
+        self.state, self.losses = outcome.state, submitted.losses
+        self.round, self.ledger_round = submitted.round, submitted.start.round
+        self._work.settle(outcome)
+        self._trained = False
+        self._notices.settled(self.round, outcome, abstained=submitted.abstained)
+        if not outcome.void:
+            values = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
+            if outcome.members:
+                values["accepted_members"] = len(outcome.members)
+            if self._run.training.is_adaptive:
+                values["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
+            self._report_round(values)
+
+    def _run_ahead(self, before: RoundStart) -> RoundStart:
+        """Open the round after one that has been submitted, from this member's own weights."""
+        plan = before.ahead
+        assert plan is not None
+        self.round, self.ledger_round = self.round + 1, before.round + 1
+        self.start = RoundStart(
+            self.ledger_round, plan.positions, self.state, before.peers, plan.seed,
+            steps=plan.steps, offset=plan.offset,
+        )  # fmt: skip
+        self.losses.clear()
+        self._work.run_ahead()
+        self._start_steps(self.start)
+        return self.start
+
+    def _merge(self, submitted: _Submitted) -> None:
+        """Settle the previous round, and continue the open one from the new agreed model.
+
+        The open round is dropped if the previous one was void or the run has moved past it.
+        """
+        began, losses, number = time.perf_counter(), self.losses, self.ledger_round
+        self.start = self._pending = None
+        if (outcome := self._outcome(submitted)) is None:
+            return
+        start = self._link.next_round()
+        if isinstance(start, RunOver) or outcome.void or start.round != number:
+            self._work.fall_back()
+            self._next, self.interruptions = start, self.interruptions + 1
+            self._settle(submitted, outcome)
+            return
+        self._settle(submitted, outcome)
+        if not self.left:  # a callback may have left the run
+            self.start, self.state, self.ledger_round = start, start.state, start.round
+            self.round, self.losses, self._trained = self._completed_rounds(), losses, True
+            self._work.begin(start)
+            self.seed("merged")
+            self._began += time.perf_counter() - began
+
+    def _give_up(self, link: PacedLink) -> None:
+        """Abstain from the open round, because the other members will not wait for it."""
+        steps = self._work.batches // self._run.training.accumulate
+        self._notices.once(
+            "this member is slower than the others, so it gives up a round and is assigned fewer"
+            " steps for as long as that lasts"
+        )
+        link.give_up(self.ledger_round, steps)
+        self._submitted, self.interruptions = True, self.interruptions + 1
+        submitted = self._close(time.perf_counter() - self._began, abstained=True)
+        if (outcome := self._outcome(submitted)) is not None:
+            self._settle(submitted, outcome)
 
     def _submit(self, seconds: float) -> bool:
         """Hand the round's contribution to the node; returns whether the member abstained."""
@@ -257,7 +378,7 @@ class RoundCycle:
         )
 
     def _end(self, over: RunOver) -> None:
-        self.start, self.over, self.state = None, over, over.state
+        self.start, self.over, self.state, self._pending = None, over, over.state, None
         self._work.load(over.state)
         self._trained = False
         if over.status == "finished":

@@ -66,13 +66,13 @@ class RoundBatchSampler(Sampler[list[int]]):
             )
 
     def _pass(self, round: int) -> Iterator[list[int]]:
-        cycle = self._cycle
+        cycle, interruptions = self._cycle, self._cycle.interruptions
         if cycle.start is None:
             return
         if not self._trained():
             cycle.seed("train")
         for batch in self._indices()[self._trained() :]:
-            if cycle.over is not None or cycle.left:
+            if cycle.over is not None or cycle.left or cycle.interruptions != interruptions:
                 return
             if cycle.ledger_round != round:
                 raise MisuseError(
@@ -83,4 +83,4 @@ class RoundBatchSampler(Sampler[list[int]]):
                     code="too-many-steps",
                 )
             yield batch
-        self._whole_passes += self.served == round
+        self._whole_passes += self.served == round and cycle.interruptions == interruptions

@@ -212,6 +212,11 @@ class Swarm:
         return self._cycle.ledger_round
 
     @property
+    def inner_step(self) -> int:
+        """The optimizer steps of the run before the round in progress, counting full rounds."""
+        return self._cycle.inner_step
+
+    @property
     def over(self) -> RunOver | None:
         """How the run ended, or None while it is in progress."""
         return self._cycle.over

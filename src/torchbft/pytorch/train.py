@@ -168,7 +168,7 @@ def train_with(
         if is_map_style(data):
             swarm.score_with(task_loss(task), data)
         for batch in swarm.batches(data):
-            base, index = swarm.state.inner_step, swarm.batch_index
+            base, index = swarm.inner_step, swarm.batch_index
             swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))
     assert swarm.over is not None  # batches() is exhausted only once the run is over
     return swarm.over

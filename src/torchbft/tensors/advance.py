@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import torch
@@ -44,6 +44,7 @@ from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_ro
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
+from torchbft.tensors.short_updates import aggregate_by_steps
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
@@ -67,6 +68,7 @@ class LedgerFields:
         cursor: Samples consumed in the current data epoch.
         membership_digest: The ledger's 32-byte digest of the membership.
         credit_digest: The ledger's 32-byte digest of the members' credit.
+        steps: Each member's inner steps in the round, or empty if all took the same number.
     """
 
     round: int
@@ -75,6 +77,7 @@ class LedgerFields:
     cursor: int
     membership_digest: bytes
     credit_digest: bytes
+    steps: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -141,19 +144,21 @@ def advance(
     rows = [(update, update.layout or state.layout) for _, update in ordered]
     moving = _select_moving(state, [layout for _, layout in rows], f)
     layout = moving.layout
+    steps = [ledger.steps[peer] for peer in peers if ledger.steps]
     if masked := _readers(MaskReader, ordered):
         turn = state.inner_step // max(ledger.inner_step - state.inner_step, 1)
         parameters_D, momentum_D, rule_state, info = _step_part(
-            moving, *part_rows(masked, layout, turn, f), rule, f, outer
+            moving, *part_rows(masked, layout, turn, f), rule, f, outer, steps
         )
     else:
         sparse = _readers(SparseLoCoReader, ordered)
-        gradient_D, rule_state, info = rule.aggregate(
+        gradient_D, rule_state, info = aggregate_by_steps(
+            rule,
             clipped_rows(sparse, layout, f) if sparse and f else UpdateRows(rows, layout),
             f,
             dict(moving.rule_state),
-            mode="deterministic",
-            out=pooled_empty(layout.parameter_count, moving.parameters_D),
+            steps,
+            pooled_empty(layout.parameter_count, moving.parameters_D),
         )
         parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
     moved = AgreedState(
@@ -201,10 +206,11 @@ def _step_part(
     rule: Rule,
     f: int,
     outer: OuterOptimizer,
+    steps: Sequence[int],
 ) -> tuple[Tensor, Tensor, RuleState, AggregationInfo]:
     """Aggregate and step at some positions. Return parameters, momentum, rule state and info."""
     history = {key: values_D[positions_P] for key, values_D in state.rule_state.items()}
-    gradient_P, history, info = rule.aggregate(rows_NP, f, history, mode="deterministic")
+    gradient_P, history, info = aggregate_by_steps(rule, rows_NP, f, history, steps)
     rule_state = {key: _copy(state.rule_state[key]) for key in history}
     for key, values_P in history.items():
         rule_state[key][positions_P] = values_P

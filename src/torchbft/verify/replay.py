@@ -51,8 +51,9 @@ from torchbft.protocols.round.outcomes import (
     check_malformed,
     payload_holders,
 )
+from torchbft.protocols.round.pacing import steps_of
 from torchbft.protocols.round.queries import equivocators
-from torchbft.protocols.round.state import PayloadRef, RoundState
+from torchbft.protocols.round.state import GenesisConfig, PayloadRef, RoundState
 from torchbft.protocols.round.validation import check_equivocation
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.advance import Advanced, LedgerFields, advance
@@ -474,7 +475,8 @@ class ModelReplay:
 def fields_after(run: RunSpec, before: AgreedState, ended: RoundState) -> LedgerFields:
     """Return the ledger's part of the agreed state after the decided round ``ended``."""
     assert ended.agreed is not None, "a decided round has a ledger summary"
-    return ledger_fields(run, before, ended.number, ended.agreed)
+    steps = steps_of(GenesisConfig.from_run(run), ended) if run.training.is_adaptive else {}
+    return ledger_fields(run, before, ended.number, ended.agreed, steps.items())
 
 
 @dataclass(slots=True)

@@ -168,6 +168,11 @@ class DataPlane:
         """Cancel the pushes and downloads of a round, or only those of one author in it."""
         self._cancel(lambda label: label.round == round and author in (None, label.author))
 
+    def received(self, root: bytes, length: int) -> int:
+        """Return how many bytes of a payload have arrived."""
+        download = self.receiver.downloads.get((root, length))
+        return download.bytes_received() if download else length * self._store.has(root)
+
     def abandon(self, root: bytes, length: int) -> None:
         """Cancel the download of a transient payload."""
         download = self.receiver.downloads.get((root, length))

@@ -115,9 +115,10 @@ def mix_beacon(previous: bytes, secrets: Iterable[tuple[str, bytes]], threshold:
     return sha256("round/beacon/mixed", previous, *parts)
 
 
-def _take(
+def take_samples(
     cursor: Cursor, size: int, samples: int, beacon: bytes, run_id: bytes
 ) -> tuple[Assignment, Cursor]:
+    """Return the next ``size`` positions from the cursor on, and the cursor after them."""
     slices: list[Slice] = []
     while size > 0:
         count = min(size, samples - cursor.start)
@@ -128,6 +129,11 @@ def _take(
             following = cursor.pass_index + 1
             cursor = Cursor(pass_key(beacon, run_id, following), following, 0)
     return tuple(slices), cursor
+
+
+def draw_order(names: Sequence[str], beacon: bytes) -> list[str]:
+    """Return the order in which contributors get their samples in a round."""
+    return sorted(names, key=lambda name: sha256("round/who", beacon, name.encode()))
 
 
 def assign_samples(
@@ -156,7 +162,7 @@ def assign_samples(
     """
     assignments = list(requeue[: len(names)])
     while len(assignments) < len(names):
-        assignment, cursor = _take(cursor, size, samples, beacon, run_id)
+        assignment, cursor = take_samples(cursor, size, samples, beacon, run_id)
         assignments.append(assignment)
-    drawn = sorted(names, key=lambda name: sha256("round/who", beacon, name.encode()))
+    drawn = draw_order(names, beacon)
     return tuple(sorted(zip(drawn, assignments, strict=True))), cursor, tuple(requeue[len(names) :])

@@ -8,7 +8,7 @@ from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.arrivals import ArrivalLog
 from torchbft.protocols.round.signed_log import SignedLog
-from torchbft.protocols.round.state import RoundState
+from torchbft.protocols.round.state import RoundPhase, RoundState
 from torchbft.protocols.round.timeouts import AdaptiveTimeouts
 
 
@@ -23,6 +23,7 @@ class RoundContext:
         timeouts: The timeouts predicted from earlier rounds.
         phase_start: When this peer could begin its part of the current phase. None while the
             commit phase still waits for a quorum of votes for the previous root.
+        head_start: With overlap, the next round and when the trainers could begin it.
         deadline: The earliest time at which a role wants to run again.
     """
 
@@ -33,6 +34,7 @@ class RoundContext:
         self.arrivals = ArrivalLog()
         self.timeouts = AdaptiveTimeouts(timing)
         self.phase_start: float | None = None
+        self.head_start: tuple[int, float] | None = None
         self.deadline: float | None = None
         self._requested: set[tuple[str, int, str]] = set()
 
@@ -50,6 +52,12 @@ class RoundContext:
         """Return whether this peer trains in a round."""
         member = current.member(self.me) if current is not None else None
         return member is not None and member.contributor
+
+    def start_phase(self, now: float) -> None:
+        """Start the current phase's timeout. A commit window counts from the start of training."""
+        state, (number, since) = self.application.state, self.head_start or (None, now)
+        is_ahead = (state.current.number, state.phase) == (number, RoundPhase.COMMIT)
+        self.phase_start = since if is_ahead and not state.void_streak else now
 
     def wake_at(self, at: float | None) -> None:
         """Ask to run again no later than ``at``."""

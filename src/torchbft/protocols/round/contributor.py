@@ -7,10 +7,14 @@ from torchbft.primitives.ids import Round
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.context import RoundContext
+from torchbft.protocols.round.pacing import upcoming_assignment
 from torchbft.protocols.round.progress import stop_voters
 from torchbft.protocols.round.queries import committed_authors, matching_reveals, reveal_of
 from torchbft.protocols.round.relays import push_targets
 from torchbft.protocols.round.state import LedgerState, RoundPhase
+
+LATE_START_SECONDS = 2.0
+"""A peer that catches up later than this in a round starts to train with the next one."""
 
 
 class Contributor:
@@ -27,6 +31,7 @@ class Contributor:
 
     def __init__(self, ctx: RoundContext, secret: bytes) -> None:
         self._ctx, self._secret = ctx, secret
+        self._skipped: int | None = None
         self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
 
     def resume(self, state: LedgerState, now: float) -> list[Effect]:
@@ -45,7 +50,28 @@ class Contributor:
         if not self._owes_update(state, current.number) or not ctx.once("train", current.number):
             return []
         assignment = dict(current.assignments).get(ctx.me, ())
-        return [io.StartTraining(Round(current.number), assignment, root)]
+        upcoming = upcoming_assignment(state, ctx.me)
+        return [io.StartTraining(Round(current.number), assignment, root, upcoming)]
+
+    def sit_out(self, state: LedgerState, root: bytes | None, now: float) -> list[Effect]:
+        """Keep the others from waiting for a peer that is catching up, or has only just done so.
+
+        It abstains once the round can count without it. Abstaining earlier could make round after
+        round void. With a ``root`` it trains instead, unless the round is well under way and the
+        others sufficed in the previous one.
+        """
+        ctx, current, previous = self._ctx, state.current, state.previous
+        if state.genesis.version == 1 or state.phase != RoundPhase.COMMIT:
+            return []
+        if root is not None and ctx.phase_start is not None:
+            is_late = now - ctx.phase_start > LATE_START_SECONDS
+            is_spare = previous is not None and len(previous.accepted) >= current.m_min
+            if is_late and is_spare and ctx.once("train", current.number):
+                self._skipped = current.number
+        is_out = root is None or self._skipped == current.number
+        if not is_out or len(ctx.arrivals.commitments(current.number)) < current.m_min:
+            return []
+        return self.on_abstained(io.Abstained(Round(current.number), "catching up"), state, now)
 
     def on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
         """Sign the reveal and then its commitment, so that a restart can complete the pair.

@@ -37,6 +37,8 @@ class Trained:
     payload_length: int
     payload_root: bytes
     trace_root: bytes
+    seconds: float = 0.0
+    """How long its steps took."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,8 @@ class Abstained:
 
     round: Round
     reason: str
+    steps: int = 0
+    """After ``StopTraining``, the steps that it had taken."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +163,15 @@ class StartTraining:
     round: Round
     assignment: Assignment
     from_root: bytes
+    upcoming: Assignment = ()
+    """With overlap, the samples of the next round."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopTraining:
+    """This peer is too slow for a round. Answer ``Abstained``, unless it has just finished."""
+
+    round: Round
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +214,7 @@ class Advance:
         ledger: The ledger's part of the new state.
         from_root: The root of the state to apply them to.
         f: The number of Byzantine updates that the aggregation rule must tolerate.
+        steps: Each contributor's inner steps. Empty if the run does not adapt them.
     """
 
     round: Round
@@ -208,6 +222,7 @@ class Advance:
     ledger: LedgerSummary
     from_root: bytes
     f: int
+    steps: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from torchbft.protocols.round.audit import cases
 from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.events import Event, RootSigned
 from torchbft.protocols.round.membership import change_error
+from torchbft.protocols.round.pacing import apply_pace, pace_error
 from torchbft.protocols.round.progress import stop_voters
 from torchbft.protocols.round.state import (
     Feature,
@@ -264,6 +265,10 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
         is_late=_after(RoundPhase.COMMIT), check=None, verify=None, apply=None),
+    m.Pace: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=pace_error, verify=None, apply=apply_pace),
     m.Reveal: StatementKind(
         role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,

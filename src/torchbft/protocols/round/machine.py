@@ -5,6 +5,7 @@ committed state and on what the peer has seen itself. Its roles are:
 
 - ``Contributor``: upon holding the newest signed root, train; upon the result, commit; upon the
   close of the commit window, reveal and offer the payload.
+- ``Pacer``: upon being slower than the others, give up the round and declare fewer steps.
 - ``WindowVoter``: upon a window's timeout, vote to close it; upon the close of the reveal window,
   fetch the payloads and attest.
 - ``StateFollower``: upon a decided round, aggregate it, or copy the state if this peer is behind.
@@ -43,6 +44,7 @@ from torchbft.protocols.round.audit.role import AuditRole
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.contributor import Contributor
 from torchbft.protocols.round.kinds import kind_of
+from torchbft.protocols.round.pacer import Pacer
 from torchbft.protocols.round.proposals import MembershipProposals
 from torchbft.protocols.round.results import RoundResults
 from torchbft.protocols.round.root_certifier import RootCertifier
@@ -90,6 +92,7 @@ class RoundMachine:
         self._ctx = ctx = RoundContext(me, timing, application, log)
         self.results = RoundResults(me)
         self._contributor = Contributor(ctx, secret)
+        self._pacer = Pacer(ctx, self._contributor)
         self._voter = WindowVoter(ctx)
         self._roots = RootCertifier(ctx)
         self._follower = StateFollower(ctx, self._roots, self.results)
@@ -132,9 +135,9 @@ class RoundMachine:
                 self._observe_ledger(event.events, now)
                 return [effect for each in event.events for effect in self._on_ledger_event(each)]
             case io.Trained():
-                return self._contributor.on_trained(event, state, now)
+                return self._pacer.on_trained(event, state, now)
             case io.Abstained():
-                return self._contributor.on_abstained(event, state, now)
+                return self._pacer.on_abstained(event, state, now)
             case io.StopRequested():
                 self._contributor.wants_stop = True
             case io.PayloadStored() | io.PayloadRejected():
@@ -232,7 +235,11 @@ class RoundMachine:
         yield self._clerk.run(state)
         yield self._scorer.run(state, follower.applied, now)
         yield follower.advance(state, now)
-        yield self._contributor.train(state, follower.training_root(state))
+        root = follower.training_root(state)
+        if follower.is_catching_up(state):
+            yield self._contributor.sit_out(state, root, now)
+        yield self._pacer.train(state, root)
+        yield self._pacer.run(state, now)
         yield self._voter.vote_timeout(state, now)
         yield self._contributor.offer_payload(state)
         yield self._voter.attest(state, now)
@@ -250,10 +257,11 @@ class RoundMachine:
                 self._voter.measure_phase(state, *self._phase, now)
             self._phase, ctx.phase_start = phase, None
             self._stalls.start_phase(now)
+            self._pacer.on_phase(state, now)
             ctx.forget(state.current.number - 1)
         waits_for_root = state.phase == RoundPhase.COMMIT and self._roots.is_waiting(state)
         if ctx.phase_start is None and not waits_for_root:
-            ctx.phase_start = now
+            ctx.start_phase(now)
 
     def _check_log(self) -> list[Effect]:
         """Halt if this peer may have signed something that it does not remember."""

@@ -319,8 +319,16 @@ CreditStatement = (
     ScoreCommitment | ScoreReveal | ScoreTimeout | SeatRequest | SetStake | DepositVote
 )
 
+
+class Pace(_Header, frozen=True, tag="pace"):
+    """A contributor declares how many steps it can take in a round, until further notice."""
+
+    steps: Count
+
+
 Statement = (
     Ready
+    | Pace
     | Commitment
     | Reveal
     | Attestation

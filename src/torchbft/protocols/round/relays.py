@@ -23,7 +23,8 @@ round of such small payloads has no time in its timeout for a relay that stalls.
 
 def relays_of(current: RoundState, author: str) -> tuple[PeerId, ...]:
     """Return validators with more than f_W power, which differ by author and round."""
-    validators, chosen, power = current.validators, [], 0
+    chosen: list[PeerId] = []
+    validators, power = current.validators, 0
     first = int.from_bytes(sha256("round/relays", encode((current.number, author))), "big")
     while power <= current.voting.f:
         member = validators[(first + len(chosen)) % len(validators)]

@@ -134,7 +134,7 @@ class RootCertifier:
         quorum = FaultModel(len(votes.round.validators)).quorum
         ctx.timeouts.observe("root", delays, quorum, now - self._started_at)
         if ctx.phase_start is None:  # The next commit window's timeout starts now.
-            ctx.phase_start = now
+            ctx.start_phase(now)
 
     def _halt_if_split(self, votes: RootVotes, now: float) -> list[Effect]:
         """Halt at the timeout if no root can reach a quorum any more.

@@ -35,6 +35,7 @@ from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beac
 from torchbft.protocols.round.audit.records import AuditSettings, AuditState
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
+from torchbft.protocols.round.pace_records import Paces, PaceSettings
 
 MAX_STATE_BYTES = 64 * 1024 * 1024
 """Enough for 320 members × 3 rounds × 7 slots × 2 statements of the largest size."""
@@ -377,7 +378,7 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-Feature = AuditSettings | CreditSettings | StakeSettings
+Feature = AuditSettings | CreditSettings | StakeSettings | PaceSettings
 """The settings of an optional feature. To add one, see ``features``."""
 
 _F = TypeVar("_F", bound=Feature)
@@ -394,6 +395,9 @@ def features_of(run: RunSpec) -> tuple[Feature, ...]:
     found: list[Feature] = []
     if (audit := AuditSettings.from_run(run)) is not None:
         found.append(audit)
+    if (training := run.training).is_adaptive or training.is_overlapped:
+        samples = training.accumulate * training.batch_size
+        found.append(PaceSettings(samples, training.is_adaptive, training.is_overlapped))
     return (*found, *credit_features(run))
 
 
@@ -515,7 +519,9 @@ class SecretHashes(Wire, frozen=True, tag="secrets"):
     hashes: tuple[tuple[Name, bytes], ...] = ()
 
 
-Extension = CountedRounds | StopVoters | SecretHashes | AuditState | CreditState | StakeState
+Extension = (
+    CountedRounds | StopVoters | SecretHashes | AuditState | CreditState | StakeState | Paces
+)
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 
 _E = TypeVar("_E", bound=Extension)

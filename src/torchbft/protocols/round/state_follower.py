@@ -1,4 +1,8 @@
-"""The role that keeps this peer's model state in step with the ledger."""
+"""The role that keeps this peer's model state in step with the ledger.
+
+Copying a state can take many rounds. The rounds that are decided meanwhile are remembered, and are
+aggregated one by one once the copy has arrived.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,14 @@ from torchbft.protocols.round import interface as io
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.messages import PayloadStatus
 from torchbft.protocols.round.outcomes import payload_holders
+from torchbft.protocols.round.pacing import steps_of
 from torchbft.protocols.round.relays import is_relayed
 from torchbft.protocols.round.results import RoundResults
 from torchbft.protocols.round.root_certifier import RootCertifier
 from torchbft.protocols.round.state import LedgerState, RoundState, RoundVerdict, SignedRoot
+
+MAX_BACKLOG = 64
+"""The most rounds that may be decided while one copy of the state is in progress."""
 
 
 class StateFollower:
@@ -26,8 +34,13 @@ class StateFollower:
         self._ctx, self._roots, self._results = ctx, roots, results
         self.applied: io.StateAdvanced | None = None
         self._copied_round: int | None = None
-        self._bases: dict[int, SignedRoot | None] = {}
-        """For each recent decided round, the state that its updates were trained from."""
+        self._backlog: dict[int, tuple[SignedRoot | None, RoundState]] = {}
+        """The decided rounds that are not applied yet, each with the state that it starts from."""
+        self._first_copy: int | None = None
+        """While catching up, the round of the oldest state that was requested."""
+        self._caught_up_in: int | None = None
+        self._replaying = (0, 0.0)
+        """The latest round of the backlog that was left to aggregate after a copy, and when."""
 
     @property
     def computed(self) -> io.StateAdvanced | None:
@@ -48,10 +61,15 @@ class StateFollower:
             return None
         return self.applied.root if self.is_at(self._roots.newest_root(state)) else None
 
+    def is_catching_up(self, state: LedgerState) -> bool:
+        """Return whether this peer has been behind at any time in the current round."""
+        return self._first_copy is not None or self._caught_up_in == state.current.number
+
     def drop_round(self, number: Round, reason: str) -> io.DropRound:
         """Discard a void round. If it was applied, wait for the host to report the rollback."""
         if self.applied is not None and self.applied.round == number:
             self.applied = None
+        self._backlog.pop(number, None)
         self._results.record_void(number, reason)
         return io.DropRound(number, reason)
 
@@ -62,15 +80,20 @@ class StateFollower:
             return []
         if (reason := _void_reason(state, applied.round)) is not None:
             return [self.drop_round(applied.round, reason)]
-        if (unsigned := state.unsigned_round) is not None and unsigned.number not in self._bases:
-            self._bases = {k: v for k, v in self._bases.items() if state.round_of(k) is not None}
-            self._bases[unsigned.number] = state.signed
+        if (unsigned := state.unsigned_round) is not None and unsigned.number not in self._backlog:
+            oldest = max(applied.round, unsigned.number - MAX_BACKLOG)
+            self._backlog = {k: v for k, v in self._backlog.items() if k > oldest}
+            self._backlog[unsigned.number] = (state.signed, unsigned)
         newest = self._roots.newest_root(state)
+        if self._first_copy is not None and self.is_at(newest):
+            self._first_copy, self._caught_up_in = None, state.current.number
         if newest is not None and applied.round == newest.round and applied.root != newest.root:
             return self._copy_state(state, newest, applied)
-        for known in state.rounds:
-            is_ahead = known.verdict == RoundVerdict.DECIDED and known.number > applied.round
-            if is_ahead and known.number in self._bases and self.is_at(self._bases[known.number]):
+        has_copied = self._first_copy is not None and applied.round >= self._first_copy
+        for number, (base, decided) in self._backlog.items():
+            known = state.round_of(number) or (decided if has_copied else None)
+            is_ahead = known and known.verdict == RoundVerdict.DECIDED and number > applied.round
+            if known is not None and is_ahead and self.is_at(base):
                 return self._aggregate(state, known, applied, now)
         if newest is not None and applied.round < newest.round:
             return self._copy_state(state, newest, applied)
@@ -85,7 +108,8 @@ class StateFollower:
         if not missing:
             if decided.agreed is None or not ctx.once("advance", number):
                 return []
-            return [io.Advance(number, accepted, decided.agreed, applied.root, decided.f_accepted)]
+            f, steps = decided.f_accepted, tuple(steps_of(state.genesis, decided).items())
+            return [io.Advance(number, accepted, decided.agreed, applied.root, f, steps)]
         effects: list[Effect] = []
         for item in missing:
             if ctx.once("fetch-accepted", number, item.author):
@@ -94,6 +118,9 @@ class StateFollower:
                 holders = tuple(x for x in payload_holders(decided, item.author) if x not in spared)
                 effects.append(io.FetchPayload.of(number, item, holders))
         newest, quorum_at = self._roots.newest_root(state), self._roots.quorum_at
+        if state.round_of(number) is None:  # The latest quorum keeps moving, so time this round.
+            self._replaying = self._replaying if self._replaying[0] == number else (number, now)
+            quorum_at = self._replaying[1]
         if newest is None or newest.round < number or quorum_at is None:
             return effects
         size = sum(item.payload_length for item in missing)
@@ -104,8 +131,11 @@ class StateFollower:
     def _copy_state(
         self, state: LedgerState, newest: SignedRoot, applied: io.StateAdvanced
     ) -> list[Effect]:
-        if not self._ctx.once("copy", newest.round):
+        is_outdated = self._first_copy is not None and applied.round >= self._first_copy
+        if not self._ctx.once("copy", newest.round, str(applied.round) if is_outdated else ""):
             return []
+        if self._first_copy is None:
+            self._first_copy = newest.round
         self._copied_round = newest.round
         number, signers = Round(newest.round), self._roots.signers(state, newest)
         if applied.round == newest.round:

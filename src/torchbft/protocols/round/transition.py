@@ -36,6 +36,8 @@ from torchbft.protocols.round.assignment import Assignment, assign_samples, mix_
 from torchbft.protocols.round.convictions import convict
 from torchbft.protocols.round.kinds import CarryOver, EvidenceChecks, Step, kind_of
 from torchbft.protocols.round.outcomes import TRANSFERABLE, equivocation, is_attested, outcomes
+from torchbft.protocols.round.pace_records import PaceSettings
+from torchbft.protocols.round.pacing import assign_paced
 from torchbft.protocols.round.queries import (
     abstainers,
     committed_authors,
@@ -51,6 +53,7 @@ from torchbft.protocols.round.state import (
     RoundState,
     RoundVerdict,
     Slot,
+    feature,
     find_slot,
     ledger_summary,
     next_round_members,
@@ -420,6 +423,8 @@ def _assign(
     state: LedgerState, names: Sequence[str]
 ) -> tuple[LedgerState, tuple[tuple[str, Assignment], ...]]:
     genesis = state.genesis
+    if (settings := feature(state, PaceSettings)) is not None:
+        return assign_paced(state, names, settings)
     if not genesis.assigned:
         return state, ()
     assignments, cursor, requeue = assign_samples(

@@ -20,6 +20,16 @@ from torchbft.tensors.update import Update
 
 
 @dataclass(frozen=True, eq=False)
+class RoundPlan:
+    """The round after the open one, in a run with overlap. The fields are as in ``RoundStart``."""
+
+    positions: Sequence[int] | None
+    steps: int
+    offset: int = -1
+    seed: bytes = field(default=b"", repr=False)
+
+
+@dataclass(frozen=True, eq=False)
 class RoundStart:
     """A round for this member to train.
 
@@ -33,6 +43,11 @@ class RoundStart:
             has no secret.
         last_accepted: The latest round that aggregated this member's update, or -1 if none is
             known. A restarted trainer settles its saved residual by it.
+        steps: The inner steps to take. 0 means the run file's.
+        offset: With private data, how many samples this member was assigned before. −1 means a
+            full round's for each earlier round.
+        ahead: The next round, if this member may begin it before this one's outcome is known. The
+            link must then be a ``PacedLink``.
     """
 
     round: int
@@ -41,6 +56,9 @@ class RoundStart:
     peers: tuple[PeerId, ...] = ()
     seed: bytes = field(default=b"", repr=False)
     last_accepted: int = -1
+    steps: int = 0
+    offset: int = -1
+    ahead: RoundPlan | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -147,6 +165,23 @@ class ControlLink(Protocol):
 
         Each member's trainer logs a warning that names the members whose digest differs.
         """
+
+
+@runtime_checkable
+class PacedLink(Protocol):
+    """The calls for ``overlap`` and ``adaptive_steps``. Without them, a trainer uses neither.
+
+    With overlap, ``poll`` may also be called between ``submit`` and ``outcome``.
+    """
+
+    def signals(self) -> tuple[bool, int]:
+        """Return whether ``outcome`` would return at once, and the last round to give up, or −1.
+
+        Does not block.
+        """
+
+    def give_up(self, round: int, steps: int) -> None:
+        """Abstain from a round after ``steps`` steps, because it takes this member too long."""
 
 
 class TrainerHook(Protocol):

@@ -16,7 +16,15 @@ import torch.distributed as dist
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.links.base import ControlLink, NodeLink, RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.base import (
+    ControlLink,
+    NodeLink,
+    PacedLink,
+    RoundOutcome,
+    RoundPlan,
+    RoundStart,
+    RunOver,
+)
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_root import tensor_view
@@ -47,6 +55,7 @@ class DdpLink:
             raise MisuseError("pass link= on rank 0 and on no other rank", where="process_group")
         self._link, self._group, self._layout = link, group, layout
         self._control = link if isinstance(link, ControlLink) else None
+        self._paced = link if isinstance(link, PacedLink) else None
         self._initial_values: Mapping[str, Tensor] = {}
         self._source = dist.get_global_rank(group, 0)
         self._device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
@@ -86,6 +95,19 @@ class DdpLink:
         if self._control:
             self._control.abstain(round, reason)
 
+    def give_up(self, round: int, steps: int) -> None:
+        """See ``PacedLink.give_up``."""
+        if self._paced:
+            self._paced.give_up(round, steps)
+
+    def signals(self) -> tuple[bool, int]:
+        """See ``PacedLink.signals``. It costs one small broadcast."""
+        values = self._paced.signals() if self._paced else (False, -1)
+        signals = torch.tensor(values, dtype=torch.int64, device=self._device)
+        dist.broadcast(signals, self._source, self._group)
+        has_outcome, cut = signals.tolist()
+        return bool(has_outcome), cut
+
     def vote_stop(self) -> None:
         """See ``ControlLink.vote_stop``."""
         if self._control:
@@ -118,6 +140,8 @@ class DdpLink:
         header = msgspec.msgpack.encode((type(reply).__name__, fields), enc_hook=list)
         kind, fields = msgspec.msgpack.decode(self.broadcast(header))
         fields = {k: tuple(v) if isinstance(v, list) else v for k, v in fields.items()}
+        if fields.get("ahead"):
+            fields["ahead"] = RoundPlan(**fields["ahead"])
         fields["state"] = self._broadcast_state(reply.state if reply else None)
         return _REPLY_TYPES[kind](**fields)
 

@@ -20,7 +20,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.jobs import JobRunner
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
 from torchbft.tensors.state import AgreedState
 
 NODE_ENDED = "this member's node has exited"
@@ -39,6 +39,7 @@ class ProcessLink:
         self._unread: deque[ipc.IpcDelivery | None] = deque()
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
+        self._cut, self._runs_ahead = -1, False
         self.jobs = JobRunner(self._finish_job)
 
     def start(self, initial: AgreedState) -> AgreedState:
@@ -70,9 +71,14 @@ class ProcessLink:
         positions = np.frombuffer(delivery.take(1), "<i8").tolist() if opened.assigned else None
         peers = tuple(map(PeerId, opened.peers))
         self.jobs.on_round()
-        return RoundStart(
-            opened.round, positions, self._state, peers, opened.seed, opened.last_accepted
-        )
+        ahead, self._runs_ahead = None, opened.ahead is not None
+        if (then := opened.ahead) is not None:
+            later = None
+            if positions is not None:
+                positions, later = positions[: -then.samples], positions[-then.samples :]
+            ahead = RoundPlan(later, then.steps, then.offset, then.seed)
+        rest = (opened.seed, opened.last_accepted, opened.steps, opened.offset, ahead)
+        return RoundStart(opened.round, positions, self._state, peers, *rest)
 
     def submit(
         self,
@@ -84,6 +90,8 @@ class ProcessLink:
     ) -> None:
         """See ``NodeLink.submit``."""
         self._send(ipc.SubmitUpdate(round, trace_root, seconds), payload)
+        if self._runs_ahead:  # this trainer will not wait for the outcome, when jobs usually run
+            self.jobs.run_until(lambda: False)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """See ``NodeLink.outcome``."""
@@ -111,6 +119,16 @@ class ProcessLink:
     def abstain(self, round: int, reason: str) -> None:
         """See ``ControlLink.abstain``."""
         self._send(ipc.Abstain(round, reason[: ipc.MAX_TEXT_CHARS]))
+
+    def give_up(self, round: int, steps: int) -> None:
+        """See ``PacedLink.give_up``."""
+        self._send(ipc.Abstain(round, "slower than the other members", steps))
+
+    def signals(self) -> tuple[bool, int]:
+        """See ``PacedLink.signals``."""
+        while not (self._unread or self._left or self._ended) and self._endpoint.has_message(0):
+            self._read()
+        return bool(self._unread), self._cut
 
     def vote_stop(self) -> None:
         """See ``ControlLink.vote_stop``."""
@@ -156,6 +174,8 @@ class ProcessLink:
         delivery = self._endpoint.receive()
         if delivery is not None and isinstance(delivery.message, ipc.TrainerWarning):
             _log.warning("%s", delivery.message.text)
+        elif delivery is not None and isinstance(delivery.message, ipc.CutRound):
+            self._cut = delivery.message.round
         elif delivery is not None and isinstance(delivery.message, ipc.StartJob):
             self.jobs.add(delivery.message.kind, delivery.take(), delivery.message.age)
         else:

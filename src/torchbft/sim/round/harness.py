@@ -44,6 +44,7 @@ from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.changes import Admit, Change, Rotate
 from torchbft.protocols.round.events import RevealsClosed
 from torchbft.protocols.round.messages import ParsedTx
+from torchbft.protocols.round.pacing import sample_count
 from torchbft.protocols.round.state import PayloadRef
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
@@ -233,6 +234,10 @@ class RoundHarness(ClusterObserver):
         """Probability that a trainer has no update at the end of a round."""
         self.pauses: dict[int, float] = {}
         """Extra seconds that all trainers spend in a round, as for an evaluation."""
+        self.slowness: dict[PeerId, float] = {}
+        """How many times longer than the others a trainer takes per step."""
+        self._training: dict[PeerId, tuple[Round, float, float]] = {}
+        """For each trainer at work: its round, when it began, and its seconds per step."""
         self._stoppers = set(self.byzantine)
         self._unreadable: set[bytes] = set()
         self._last_message = b""
@@ -390,6 +395,8 @@ class RoundHarness(ClusterObserver):
         match effect:
             case rounds.StartTraining():
                 self._train(peer, effect)
+            case rounds.StopTraining():
+                self._stop_training(peer, effect.round)
             case rounds.OfferPayload():
                 self.plane.push(peer, effect.payload_root, effect.to or self.names)
             case rounds.FetchPayload():
@@ -432,10 +439,25 @@ class RoundHarness(ClusterObserver):
 
     def _train(self, peer: PeerId, effect: rounds.StartTraining) -> None:
         seconds = self.trainer.seconds + self.random.random() * self.trainer.spread
+        training = self.run.training
+        step = seconds * self.slowness.get(peer, 1.0) / training.inner_steps
+        if training.is_adaptive or peer in self.slowness:
+            samples = training.accumulate * training.batch_size
+            seconds = step * (sample_count(effect.assignment) // samples)
+        self._training[peer] = (effect.round, self.cluster.clock.now, step)
         done = partial(self._trained, peer, effect.round, effect.from_root)
         if self.abstention_rate and self.random.random() < self.abstention_rate:
             done = partial(self.cluster.feed, peer, rounds.Abstained(effect.round, "simulated"))
         self.cluster.call_later(peer, seconds + self.pauses.get(effect.round, 0.0), done)
+
+    def _stop_training(self, peer: PeerId, number: Round) -> None:
+        """Abstain after the step in progress. The machine then ignores the finished update."""
+        current, began, step = self._training.get(peer, (None, 0.0, 0.0))
+        if current == number:
+            elapsed = self.cluster.clock.now - began
+            steps = int(elapsed / step) + 1
+            gave_up = rounds.Abstained(number, "too slow", steps)
+            self.cluster.feed(peer, gave_up, steps * step - elapsed)
 
     def _trained(self, peer: PeerId, number: Round, from_root: bytes) -> None:
         """Store a payload. Its root depends on the life, as retraining may give other bytes."""
@@ -451,6 +473,9 @@ class RoundHarness(ClusterObserver):
         root, number = effect.payload_root, effect.round
         if self.plane.has(peer, root):
             self._report_payloads(peer, root)
+            if not self._needs_payloads(peer, number):  # a round that was missed during a copy
+                item = PayloadRef(effect.author, root, effect.length, TRACE_ROOT)
+                self.cluster.feed(peer, self._inspect(peer, number, item))
         elif effect.length > self.trainer.payload_bytes:
             rejected = rounds.PayloadRejected(number, effect.author, root, "oversized")
             self.cluster.feed(peer, rejected)

@@ -1,0 +1,192 @@
+"""The trainer with overlap and with unequal steps."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, TensorDataset
+
+import torchbft
+from checks import raises
+from paced_link import ScriptedNode
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import RunSpec, dump_run
+from torchbft.pytorch.solo import local_run
+
+STEPS, ROUNDS, BATCH, RATE, OUTER = 4, 3, 4, 0.1, 0.5
+
+
+def make_run(codec: str = "float32", *, private: bool = False, **training: object) -> RunSpec:
+    return local_run(
+        training={"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH, **training},
+        data={"mode": "private"} if private else {"samples": 96},
+        outer={"learning_rate": OUTER, "momentum": 0.0},
+        aggregation={"codec": codec},
+    )
+
+
+def weights(model: nn.Module) -> Tensor:
+    return parameters_to_vector(model.parameters()).detach().clone()
+
+
+class Loop:
+    """A plain loop with a scheduler whose factor is the number of its step, plus one."""
+
+    def __init__(self, run: RunSpec, model: nn.Module, **script: Any) -> None:
+        self.model, self.node = model, ScriptedNode(run, **script)
+        self.optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda i: 1 / (i + 1))
+        private = run.data.mode == "private"
+        self.swarm = torchbft.join(
+            run, model, self.optimizer, self.scheduler, private=private, link=self.node
+        )
+        self.positions: list[int] = []
+        self.inputs: list[Tensor] = []
+        self.reported: list[tuple[int, int]] = []
+        self.swarm.on_round(self._on_round)
+
+    def _on_round(self, round: int) -> None:
+        assert torch.equal(weights(self.model), self._agreed())
+        self.reported.append((round, len(self.positions)))
+
+    def _agreed(self) -> Tensor:
+        model = copy.deepcopy(self.model)
+        self.swarm.state.load_into(model)
+        return weights(model)
+
+    def _step(self, x: Tensor, y: Tensor) -> None:
+        self.positions.append(self.scheduler.last_epoch)
+        self.inputs.append(x)
+        self.optimizer.zero_grad()
+        functional.cross_entropy(self.model(x), y).backward()
+        self.optimizer.step()
+        self.scheduler.step()
+
+    def batches(self, points: TensorDataset) -> Loop:
+        for x, y in self.swarm.batches(points):
+            self._step(x, y)
+        return self._finished()
+
+    def steps(self, points: TensorDataset) -> Loop:
+        loader = DataLoader(points, batch_sampler=self.swarm.batch_sampler(points))
+        while not self.swarm.over:
+            for x, y in loader:
+                self._step(x, y)
+                self.swarm.step()
+                if not self.swarm.batch_index:
+                    self.swarm.load_agreed()
+                    self.swarm.begin()
+        return self._finished()
+
+    def _finished(self) -> Loop:
+        assert (self.swarm.over.status, self.swarm.state.inner_step) == ("finished", STEPS * ROUNDS)
+        assert torch.equal(weights(self.model), self._agreed())
+        return self
+
+
+def overlapped_by_hand(model: nn.Module, points: TensorDataset, delay: int) -> Tensor:
+    """Train in float64, and merge each round's result ``delay`` steps into the next round."""
+    model, (inputs, labels) = copy.deepcopy(model).double(), points.tensors
+    agreed = local = weights(model)
+    result = end = None
+    for step in range(STEPS * ROUNDS):
+        nn.utils.vector_to_parameters(local.clone(), model.parameters())
+        batch = slice(step * BATCH, (step + 1) * BATCH)
+        loss = functional.cross_entropy(model(inputs[batch].double()), labels[batch])
+        gradient = parameters_to_vector(torch.autograd.grad(loss, list(model.parameters())))
+        local = local - RATE / (step + 1) * gradient
+        if result is not None and step % STEPS + 1 == min(delay, STEPS):
+            agreed, local = result, result + (local - end)
+        if step % STEPS + 1 == STEPS:
+            result, end = agreed - OUTER * (agreed - local), local
+    return result
+
+
+STYLES = pytest.mark.parametrize("style", [Loop.batches, Loop.steps])
+Style = Callable[[Loop, TensorDataset], Loop]
+
+
+@STYLES
+@pytest.mark.parametrize("delay", [1, 3, 99])
+def test_early_steps_move_onto_the_agreed_model_within_one_round(
+    model: nn.Module, points: TensorDataset, style: Style, delay: int
+) -> None:
+    expected, other = (overlapped_by_hand(model, points, each) for each in (delay, 2))
+    loop = style(Loop(make_run(overlap=True), model, delay=delay), points)
+    assert torch.allclose(weights(model).double(), expected, atol=1e-6)
+    assert not torch.allclose(weights(model).double(), other, atol=1e-6)
+    late = min(delay, STEPS)
+    assert loop.reported == [(0, STEPS + late), (1, 2 * STEPS + late), (2, 3 * STEPS)]
+    assert loop.positions == list(range(STEPS * ROUNDS))
+
+
+@pytest.mark.parametrize("codec", ["int8", "mask:dense=0", "sparseloco:dense=0"])
+def test_both_loops_reach_the_same_compressed_model_with_overlap(
+    model: nn.Module, points: TensorDataset, codec: str
+) -> None:
+    start, twin = weights(model), copy.deepcopy(model)
+    Loop(make_run(codec, overlap=True), model, delay=2).batches(points)
+    Loop(make_run(codec, overlap=True), twin, delay=2).steps(points)
+    assert torch.equal(weights(model), weights(twin))
+    assert not torch.equal(weights(model), start)
+
+
+@STYLES
+def test_a_void_round_discards_the_steps_that_built_on_it(
+    model: nn.Module, points: TensorDataset, style: Style
+) -> None:
+    loop = style(Loop(make_run(overlap=True), model, delay=2, void={0}), points)
+    assert loop.positions == [0, 1, 2, 3, 4, 5, *range(STEPS * ROUNDS)]
+    assert [round for round, _ in loop.reported] == [0, 1, 2]
+    assert torch.equal(torch.cat(loop.inputs[6:]), points.tensors[0][16:64])
+
+
+def test_buffers_are_trained_even_if_every_outcome_comes_last(points: TensorDataset) -> None:
+    model = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3))
+    Loop(make_run(overlap=True), model, delay=99).batches(points)
+    assert model[0].num_batches_tracked == STEPS * ROUNDS
+
+
+@STYLES
+def test_a_short_round_keeps_the_scheduler_at_the_agreed_step(
+    model: nn.Module, points: TensorDataset, style: Style
+) -> None:
+    node = {"steps": {1: 1, 2: 3}, "cut": {0: 2}}  # alone, a member that gives up voids the round
+    loop = style(Loop(make_run(adaptive_steps=True), model, **node), points)
+    assert loop.node.gave_up == [(0, 2)]
+    assert loop.positions == [0, 1, 0, 4, 5, 6, 8, 9, 10, 11]
+    assert torch.equal(torch.cat(loop.inputs[2:]), points.tensors[0][16:48])
+
+
+def test_private_samples_are_not_repeated_or_skipped_after_a_short_round(model: nn.Module) -> None:
+    points = TensorDataset(torch.arange(28.0)[:, None].repeat(1, 6) / 28, torch.arange(28) % 3)
+    run = make_run(private=True, adaptive_steps=True, overlap=True)
+    loop = Loop(run, model, steps={0: 1, 1: 2}).batches(points)
+    assert torch.equal(torch.cat(loop.inputs)[:, 0].sort().values, points.tensors[0][:, 0])
+
+
+@pytest.mark.parametrize(
+    ("tables", "code"),
+    [
+        ({"training": {"overlap": True}, "audit": {"rate": 0.1}}, "overlap-unsupported"),
+        ({"training": {"overlap": True}, "gossip": {}}, "gossip-unsupported"),
+        ({"training": {"adaptive_steps": True}, "gossip": {}}, "gossip-unsupported"),
+        ({"training": {"overlap": False}, "version": 1}, "needs-version-2"),
+        ({"training": {"adaptive_steps": True, "contribution": "gradient"}}, "needs-inner-steps"),
+    ],
+)
+def test_settings_that_cannot_be_combined_are_rejected(tables: dict[str, Any], code: str) -> None:
+    with raises(ConfigError, code):
+        local_run(4, **tables).check()
+
+
+def test_a_run_without_the_keys_does_not_mention_them() -> None:
+    assert "overlap" not in dump_run(make_run())
+    assert "adaptive" not in dump_run(make_run())
