@@ -99,7 +99,7 @@ def format_run(run: RunSpec, previous: RunSpec | None) -> str:
 
 def _format(value: Any) -> str:
     """Format a value on one line. A member's identity key stands for the keys that it certifies."""
-    if not isinstance(value, dict):
+    if not isinstance(value, dict) or not value:
         return json.dumps(value, ensure_ascii=False)
     omitted = ("voting", "voting_certificate", "ledger_id", "start_checksum")
     return ", ".join(f"{key} = {_format(v)}" for key, v in value.items() if key not in omitted)

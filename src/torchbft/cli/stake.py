@@ -99,7 +99,11 @@ def stake(
         order, text = Seat(_read_application(run, target), sponsor), "the applicant is queued"
     else:
         order = _parse_amount(target)
-        text = f"the stake of {me} is {order:,} units" if order else f"{me} leaves after this round"
+        text = (
+            f"the stake of {me} is {order:,} units"
+            if order
+            else f"{me} leaves once its audits are over"
+        )
     is_done = _submit(directory, order)
     print_result({"name": me, "done": is_done}, as_json=as_json, text=text if is_done else "")
 

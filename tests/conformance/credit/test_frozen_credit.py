@@ -19,7 +19,7 @@ FROZEN = {
     "settings": "53c0e5df5680b54aa8a1d6962e41a0bd",
     "digests": "bfa062b2ba8ed3f7b23c152693ca3c47",
     "credit": "6bf104eb1715be5814fd739af3daead5",
-    "stake": "f000c6293e23cfb98113be7d5e917ab0",
+    "stake": "def3b8586a84269ddf4ea024e696caed",
 }
 
 

@@ -13,7 +13,6 @@ from torchbft.protocols.credit.interface import (
 )
 from torchbft.protocols.credit.records import ChainEvent, StakeSettings
 from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.changes import Remove
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.membership import is_in_force
 from torchbft.protocols.round.state import LedgerState, RoundPhase, feature
@@ -78,5 +77,5 @@ class StakeClerk:
             is_waiting = admit in stake.queue or admit in state.passed
             return admit is not None and (is_waiting or is_in_force(state, admit))
         if order == 0:
-            return Remove(me) in state.passed
+            return me in staking.leaver_names(state)
         return stake.books.get(staking.identity_of(state, me)).stake == order

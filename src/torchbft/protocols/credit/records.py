@@ -191,6 +191,13 @@ class Newcomer(Wire, frozen=True):
     since: Count
 
 
+class Leaver(Wire, frozen=True):
+    """A member that gives up its seat. From round ``since`` on it is left out and unpaid."""
+
+    name: Name
+    since: Count
+
+
 class StakeState(Wire, frozen=True, tag="stake"):
     """The accounts and the admissions. See ``staking.stake_state`` for the value at genesis.
 
@@ -199,6 +206,7 @@ class StakeState(Wire, frozen=True, tag="stake"):
         admissions: How many have been given one.
         events: The number of ``ChainEvent``s taken.
         settlement: The newest settlement, in a run on a chain.
+        leavers: They stay members until the audits of their earlier updates are over.
     """
 
     books: Books = Books()
@@ -207,3 +215,4 @@ class StakeState(Wire, frozen=True, tag="stake"):
     admissions: Count = 0
     events: Count = 0
     settlement: Settlement | None = None
+    leavers: tuple[Leaver, ...] = ()

@@ -54,7 +54,7 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
             case ev.RunFinished():
                 state = _close(state)
     if state.phase not in (RoundPhase.ROOT, RoundPhase.FINISHED):
-        state = staking.seat_applicants(_review_newcomers(state))
+        state = staking.seat_applicants(_review_leavers(_review_newcomers(state)))
     if is_on_chain and any(isinstance(event, ev.RootSigned | ev.RunFinished) for event in events):
         settlement = next_settlement(state, final=not is_open)
         state = staking.update_stake(state, settlement=settlement)
@@ -65,22 +65,18 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
 def _pay(state: LedgerState, rated: RoundRated) -> LedgerState:
     settings, books = staking.stake_settings(state), stake_state(state).books
     eligible = set(rated.payable).difference(audits.suspended(state))
+    eligible -= {one.name for one in stake_state(state).leavers if one.since <= rated.round}
     credits = dict(rated.credits)
     weights = {
         member.identity: credits[member.name]
         for member in state.members
         if member.name in eligible
         and not member.convicted
-        and _is_staked(books.get(member.identity), settings.minimum, has_left=member.left)
+        and books.get(member.identity).stake >= settings.minimum
     }
     due = state.current.number + settings.unbonding_rounds
     books = accounts.pay(books, weights, FULL_REWARD_CREDIT * len(weights), settings.reward, due)
     return staking.update_stake(state, books=books)
-
-
-def _is_staked(account: accounts.Account, minimum: int, *, has_left: bool) -> bool:
-    """Return whether work is backed by stake. That of a member who just left is unbonding."""
-    return account.stake + (accounts.total_of(account.unbonding) if has_left else 0) >= minimum
 
 
 def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
@@ -153,11 +149,25 @@ def _review_newcomers(state: LedgerState) -> LedgerState:
         elif member is None or member.identity != admit.identity or member.left:
             state = staking.refund(state, admit)
         elif member.convicted:
-            continue
+            kept += [newcomer] if state.current.member(admit.name) else []
         elif known[admit.name].on_probation or _awaits_audits(state, admit.name):
             kept.append(newcomer)
             if state.current.number >= newcomer.since + limit - 1:
-                state = staking.remove_member(state, admit.name)
+                state = staking.start_leaving(state, admit.name)
     return (
         state if len(kept) == len(newcomers) else staking.update_stake(state, newcomers=tuple(kept))
     )
+
+
+def _review_leavers(state: LedgerState) -> LedgerState:
+    """Remove each leaver once no audit can convict it of an update that counted."""
+    leavers, known = extension(state, StakeState).leavers, audits.audits(state)
+    if not leavers:
+        return state
+    seated = {member.name for member in state.members if not member.left and not member.convicted}
+    claims = (*known.undrawn, *(case.claim for case in known.cases if not case.is_silent))
+    kept = tuple(leaver for leaver in leavers if leaver.name in seated)
+    for leaver in kept:
+        if not any(claim.member == leaver.name and claim.round < leaver.since for claim in claims):
+            state = staking.remove_member(state, leaver.name)
+    return state if kept == leavers else staking.update_stake(state, leavers=kept)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS
 from torchbft.protocols.credit import accounts
 from torchbft.protocols.credit.bridge import is_signed, next_chain_event, stake_state
-from torchbft.protocols.credit.records import Newcomer, StakeSettings, StakeState
+from torchbft.protocols.credit.records import Leaver, Newcomer, StakeSettings, StakeState
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.changes import Admit, Remove
 from torchbft.protocols.round.events import Event
@@ -54,6 +54,19 @@ def newcomer_names(state: LedgerState) -> frozenset[str]:
     """Return the members admitted by stake that have not completed their first probation."""
     keys = {one.admit.identity for one in extension(state, StakeState).newcomers}
     return frozenset(member.name for member in state.members if member.identity in keys)
+
+
+def leaver_names(state: LedgerState) -> list[str]:
+    """Return the members that are giving up their seats."""
+    return [leaver.name for leaver in extension(state, StakeState).leavers]
+
+
+def start_leaving(state: LedgerState, name: str) -> LedgerState:
+    """Begin to end a member's seat. Removing it at once would drop its open audits."""
+    if name in leaver_names(state):
+        return state
+    leavers = (*stake_state(state).leavers, Leaver(name, state.current.number))
+    return update_stake(state, leavers=leavers)
 
 
 def start_unbonding(state: LedgerState, identity: bytes, amount: int) -> LedgerState:
@@ -102,7 +115,9 @@ def seat_applicants(state: LedgerState) -> LedgerState:
         if is_full or len(stake.newcomers) >= max(1, state.current.f):
             break
         admit, state = stake.queue[0], update_stake(state, queue=stake.queue[1:])
-        is_funded = stake.books.get(admit.identity).stake >= stake_settings(state).minimum
+        # The stake of a member that is about to be removed will unbond, so it cannot buy a seat.
+        is_bonded = stake.books.get(admit.identity).stake >= stake_settings(state).minimum
+        is_funded = is_bonded and not _has_seat(state, admit.identity)
         if not is_funded or stake.admissions >= MAX_ADMISSIONS or change_error(state, admit):
             state = refund(state, admit)
             continue
@@ -112,10 +127,14 @@ def seat_applicants(state: LedgerState) -> LedgerState:
     return state
 
 
+def _has_seat(state: LedgerState, identity: bytes) -> bool:
+    return any(member.identity == identity and not member.left for member in state.members)
+
+
 def refund(state: LedgerState, admit: Admit) -> LedgerState:
     """Unbond the stake of an applicant that gets no seat, unless votes have given it one."""
-    has_seat = any(x.identity == admit.identity and not x.left for x in state.members)
-    if has_seat or any(isinstance(x, Admit) and x.identity == admit.identity for x in state.passed):
+    is_voted_in = any(isinstance(x, Admit) and x.identity == admit.identity for x in state.passed)
+    if is_voted_in or _has_seat(state, admit.identity):
         return state
     return start_unbonding(state, admit.identity, accounts.MAX_UNITS)
 
@@ -167,6 +186,8 @@ def target_error(order: m.SetStake, state: LedgerState) -> str | None:
     settings, member = stake_settings(state), state.member(order.author)
     if member is None or member.left:
         return f"{order.author} is not a member"
+    if member.name in leaver_names(state):
+        return f"{member.name} is leaving"
     account = stake_state(state).books.get(member.identity)
     if order.amount == 0:
         if member.validator:
@@ -184,7 +205,7 @@ def target_error(order: m.SetStake, state: LedgerState) -> str | None:
 def apply_target(order: m.SetStake, state: LedgerState) -> tuple[LedgerState, list[Event]]:
     """Bond or unbond the difference. At 0 the member leaves first, and then its stake unbonds."""
     if order.amount == 0:
-        return remove_member(state, order.author), []
+        return start_leaving(state, order.author), []
     identity, books = identity_of(state, order.author), stake_state(state).books
     change = order.amount - books.get(identity).stake
     if change < 0:

@@ -30,7 +30,7 @@ class FeatureRules:
         left_out: Returns the members whose updates should not be aggregated, worst first.
         is_busy: Returns whether the run must not finish yet.
         uncounted: Returns the contributors that do not count towards n, and so raise neither f nor
-            ``m_min``.
+            ``m_min``. Their updates are never aggregated.
     """
 
     on_events: Callable[[LedgerState, Sequence[Event]], Step]
@@ -46,7 +46,9 @@ RULES: Mapping[type[Feature], FeatureRules] = {
     CreditSettings: FeatureRules(
         on_events=rating.on_events, left_out=sheets.left_out, is_busy=rating.is_busy
     ),
-    StakeSettings: FeatureRules(on_events=rewards.on_events, uncounted=staking.newcomer_names),
+    StakeSettings: FeatureRules(
+        on_events=rewards.on_events, left_out=staking.leaver_names, uncounted=staking.newcomer_names
+    ),
 }
 """The rules of each feature by the type of its settings, in the order in which they run."""
 
@@ -80,6 +82,6 @@ def is_busy(state: LedgerState) -> bool:
     return any(rules.is_busy(state) for rules in _enabled(state))
 
 
-def count_contributors(state: LedgerState, names: Sequence[str]) -> int:
-    """Return the n from which the thresholds of a round with these contributors follow."""
-    return len(set(names).difference(*(rules.uncounted(state) for rules in _enabled(state))))
+def uncounted(state: LedgerState) -> set[str]:
+    """Return the contributors that f does not account for."""
+    return {name for rules in _enabled(state) for name in rules.uncounted(state)}

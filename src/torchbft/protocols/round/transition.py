@@ -249,14 +249,16 @@ def _try_decide(state: LedgerState) -> Step | None:
     if not current.is_quorum(current.timely_authors("attest")):
         return None
     excluded = equivocators(current)
-    accepted = tuple(
+    held = tuple(
         item
         for item in current.revealed
         if item.author not in excluded and is_attested(current, item.author, m.PayloadStatus.HELD)
     )
+    uncounted = features.uncounted(state)
+    accepted = tuple(item for item in held if item.author not in uncounted)
     if len(accepted) < current.m_min:
         return _void_for_shortage(state, len(accepted), "payloads held")
-    return _decide(state, accepted, features.without_left_out(state, accepted))
+    return _decide(state, held, features.without_left_out(state, accepted))
 
 
 def _try_finish(state: LedgerState) -> Step | None:
@@ -410,7 +412,7 @@ def _freeze_round(
 ) -> tuple[LedgerState, RoundState]:
     """Fix a new round's thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
-    bounds = membership.feasible_bounds(state.genesis, features.count_contributors(state, names))
+    bounds = membership.feasible_bounds(state.genesis, len(set(names) - features.uncounted(state)))
     records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)

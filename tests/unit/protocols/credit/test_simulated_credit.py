@@ -21,13 +21,25 @@ from torchbft.protocols.credit.bridge import (
 )
 from torchbft.protocols.credit.claims import Seat
 from torchbft.protocols.credit.interface import ChainEventsSeen
-from torchbft.protocols.credit.staking import newcomer_names
+from torchbft.protocols.credit.staking import (
+    enqueue,
+    newcomer_names,
+    remove_member,
+    seat_applicants,
+)
 from torchbft.protocols.credit.summary import summarize_accounts
-from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.peer import BlockCommitted, create_application
+from torchbft.protocols.round.interface import Abstained
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.state import decode_state
 from torchbft.sim.round.credit import CreditHarness, application_of, books_violations
-from torchbft.sim.round.harness import admission_of, identity_of, simulated_run
+from torchbft.sim.round.harness import (
+    admission_of,
+    certificate_of,
+    identity_of,
+    key_of,
+    simulated_run,
+)
 
 MINIMUM = 10_000
 
@@ -152,6 +164,34 @@ def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:
     assert (new.reputation, new.status) == (0.0, "probation")
     play(harness, lambda: accounts_of(harness)["e"].unbonding == 0)
     assert accounts_of(harness)["e"].balance >= MINIMUM
+
+
+def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates() -> None:
+    run = staked_run(9, admission="stake", balances=funds("e"))
+    harness = CreditHarness(run, lambda name, _: name != "e", joiners=["e"])
+    play(harness, in_round(harness, 0))
+    harness.order("a", Seat(application_of(run, "e"), sponsored=False))
+    play(
+        harness, lambda: any("e" in dict(e.credits) for e in events_of(harness, events.RoundRated))
+    )
+    number = harness.state.current.number + 1
+    play(harness, in_round(harness, number))
+    harness.cluster.run(0.1)  # until all have opened the round
+    for name in "ab":
+        harness.cluster.feed(name, Abstained(number, "no update"))
+    play(harness, in_round(harness, number + 1))
+    assert "payloads held" in harness.sets.void[number]
+
+
+def test_stake_that_is_about_to_unbond_buys_no_second_seat() -> None:
+    run = staked_run(4, (*NAMES, "e"), admission="stake")
+    state = remove_member(create_application(run).state, "e")
+    key = key_of("e/2")
+    again = replace(
+        application_of(run, "e").admit, voting=key.public, certificate=certificate_of(run, "e", key)
+    )
+    assert change_error(state, again) is None
+    assert seat_applicants(enqueue(state, again)).passed == state.passed
 
 
 def test_members_bond_sponsor_and_unbond_only_what_they_have() -> None:
