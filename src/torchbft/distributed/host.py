@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from torchbft.distributed.bulletins import BULLETIN, Bulletins
 from torchbft.distributed.mailbox import MAIL, Mailbox
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
@@ -100,6 +101,7 @@ class CollectiveHost:
         accused: The faults that were proven.
         suspected: The latest unproven fault of each member.
         mailbox: Point-to-point messages, outside any call.
+        bulletins: Best-effort messages to all members, outside any call.
     """
 
     def __init__(
@@ -126,6 +128,8 @@ class CollectiveHost:
         self._parts = TensorPlane(endpoint, encrypt)
         self._control = ControlChannel(endpoint, self._receive)
         self.mailbox = Mailbox(me, self._parts, self._control.send)
+        broadcast = partial(self._loop.call_soon_threadsafe, self._control.broadcast)
+        self.bulletins = Bulletins(me, broadcast)
         self._control.connect_all()
         handlers: dict[type, Callable[[Any], None]] = {
             FetchPart: self._fetch,
@@ -215,8 +219,8 @@ class CollectiveHost:
         self._effects.close(wait=False)
 
     def _receive(self, sender: PeerId, message: bytes) -> None:
-        handle = self.mailbox.on_message if message[:1] == MAIL else self._effects.receive
-        handle(sender, message)
+        direct = {MAIL: self.mailbox.on_message, BULLETIN: self.bulletins.on_message}
+        direct.get(message[:1], self._effects.receive)(sender, message)
 
     def _in_thread(self, call: int, work: Callable[[], _T], then: Callable[[_T], None]) -> None:
         """Run ``work`` on the worker thread, then ``then`` on the event loop. An error fails the

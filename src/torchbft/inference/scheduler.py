@@ -89,7 +89,7 @@ class Scheduler:
             self._offering,
             self._lobby.next_group(partial(self._while_waiting, deadline)),
         )
-        timeout = group.session.timeout_milliseconds / 1000
+        timeout = group.pace.timeout
         rank = ServingRank(offering.served, group, shards_only=offering.shards_only)
         try:
             for returned in sorted(self._excluded.keys() - rank.excluded.keys()):

@@ -9,7 +9,8 @@ A call proceeds as follows:
 
 1. Upon a row layer, all-gather the partial sums and add them in rank order. Include a digest of the
    *activations*, the outputs of the column layers since the previous row layer, and any new
-   entries of the key-value cache (``kv_cache``).
+   entries of the key-value cache (``kv_cache``). Small pieces are first tried without consensus
+   (``direct``).
 2. Upon the end of the pass, fetch the activations of the authors to check. Replay the model for
    their heads with their results in place of the large products, and test each product with
    Freivalds' check. The verdict on each author is RIGHT, WRONG or MISSING.
@@ -45,6 +46,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from torchbft.distributed.process_group import get_process_group
 from torchbft.inference.tensor_parallel import kv_cache
+from torchbft.inference.tensor_parallel.direct import DirectPass, ExchangeFailed, Pauses
 from torchbft.inference.tensor_parallel.sharding import DEFAULT_PLAN as DEFAULT_PLAN
 from torchbft.inference.tensor_parallel.sharding import (
     Column,
@@ -69,6 +71,7 @@ from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import HaltError, PreconditionError, TorchbftError, UserCodeError
 from torchbft.primitives.faults import FaultModel
+from torchbft.protocols.allreduce.arithmetic import as_bytes
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.tensors.verification.freivalds import concat_shards
 from torchbft.tensors.workspace import pooled_empty
@@ -141,6 +144,11 @@ def _offer_key(rank: int, digests: Sequence[bytes]) -> bytes:
     return sha256("parallel/tapes", rank.to_bytes(8, "big"), *digests)
 
 
+def _split_like(pieces: NamedTensors, flat: Tensor) -> NamedTensors:
+    parts = torch.split(flat, [piece.numel() for piece in pieces.values()])
+    return {kind: part.view(pieces[kind].shape) for kind, part in zip(pieces, parts, strict=True)}
+
+
 class GroupPeers:
     """Implements ``Peers`` on a process group of the ``torchbft`` backend.
 
@@ -162,12 +170,25 @@ class GroupPeers:
         spec = self._group.spec("all_gather", "gather", joined)
         outcome = self._group.call(spec, joined if sent else None).result()
         result = self._group.result(outcome)
-        sizes = [piece.numel() for piece in pieces.values()]
-        rows = {}
-        for rank, name in zip(result.ranks, outcome.accepted, strict=True):
-            split = zip(pieces.items(), torch.split(outcome.rows[name], sizes), strict=True)
-            rows[rank] = {kind: flat.view(piece.shape) for (kind, piece), flat in split}
+        accepted = zip(result.ranks, outcome.accepted, strict=True)
+        rows = {rank: _split_like(pieces, outcome.rows[name]) for rank, name in accepted}
         return rows, dict(result.excluded)
+
+    def begin_direct(self) -> None:
+        """See ``DirectPeers.begin_direct``."""
+        self._group.bulletins.begin()
+
+    def swap(self, pieces: NamedTensors, live: Sequence[int]) -> dict[int, NamedTensors] | None:
+        """See ``DirectPeers.swap``. It gives up in time for the group's next call."""
+        sent, names = apply_tamper(pieces, self._tamper), self._group.members.names
+        joined = torch.cat([piece.reshape(-1) for piece in (sent or pieces).values()])
+        data = as_bytes(joined).tobytes() if sent else None
+        senders, seconds = [names[rank] for rank in live], self._group.pace.timeout / 3
+        found = self._group.bulletins.swap(data, senders, seconds)
+        if found is None or any(len(each) != joined.nbytes for each in found.values()):
+            return None
+        flat = [torch.frombuffer(bytearray(found[name]), dtype=joined.dtype) for name in senders]
+        return {rank: _split_like(pieces, row) for rank, row in zip(live, flat, strict=True)}
 
     def show(self, tape: Tensor) -> Tensor:
         """See ``Peers.show``."""
@@ -279,6 +300,8 @@ class _Pass:
     heads: tuple[int, ...]
     peers: Peers
     gather: Callable[[NamedTensors], dict[int, NamedTensors]]
+    exchange: Callable[[NamedTensors], dict[int, NamedTensors]]
+    """Like ``gather``, for row layers. Its results are agreed only at the end of the pass."""
     checked: bool
     steps: list[Any] = field(default_factory=list)
     segments: list[_Segment] = field(default_factory=list)
@@ -335,7 +358,7 @@ class _Pass:
             size = len(entries) // len(self.heads) * self.sharding.max_heads
             pieces["cache"] = pieces["partial"].new_zeros(size, *entries.shape[1:])
             pieces["cache"][: len(entries)] = entries
-        segment.rows, self.segment = self.gather(pieces), None
+        segment.rows, self.segment = self.exchange(pieces), None
         self.segments.append(segment)
         first, *others = self.sharding.workers
         total = segment.rows[first]["partial"].clone()
@@ -501,7 +524,7 @@ class TensorParallelRank:
         self._secret = np.random.default_rng()  # seeded with 128 bits of OS entropy
         self.running: _Pass | _Replay
         """The pass or replay that the layers report to. It exists only during a call."""
-        self._use_barrier = True
+        self._use_barrier, self._pauses = True, Pauses()
         self._disputes: frozenset[frozenset[int]] = frozenset()
         self.excluded: dict[int, str] = {}
         self._intercept_layers()
@@ -581,12 +604,17 @@ class TensorParallelRank:
         heads, gather = sharding.heads_of(self._peers.rank), partial(self._gather, live)
         if self._checked:
             self._peers.hide()  # the previous pass has been checked
-        self.running = record = _Pass(sharding, heads, self._peers, gather, self._checked)
+        direct = DirectPass(self._peers, live, gather, self._pauses)
+        record = _Pass(sharding, heads, self._peers, gather, direct.exchange, self._checked)
+        self.running = record
         output, failure = None, None
         try:
-            output = call_user_code(forward)
+            with suppress(ExchangeFailed):
+                output = call_user_code(forward)
         except UserCodeError as error:  # an incorrect shard may be the cause, so verify first
             failure = error.__cause__
+        if not direct.confirm():
+            return None
         if self._checked and record.segments and not self._verify(record, forward):
             return None
         if failure is not None:

@@ -15,7 +15,7 @@ Tamper = Callable[[str, Tensor], Tensor | None]
 """Simulates a Byzantine rank: maps (kind, honest tensor) to what is sent instead, or None.
 
 The kinds are ``"partial"`` (a partial sum), ``"tape"`` (activations), ``"cache"`` (new keys and
-values), ``"digest"``, ``"verdict"`` and ``"finding"``.
+values), ``"digest"``, ``"transcript"``, ``"verdict"`` and ``"finding"``.
 """
 
 ABSENT_REASON = "absent: did not deliver in time"
