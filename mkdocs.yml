@@ -29,6 +29,7 @@ nav:
       - guides/audits.md
       - guides/ddp-backend.md
       - guides/inference.md
+      - guides/serving.md
       - guides/membership.md
       - guides/stake.md
       - guides/run-file-by-hand.md
@@ -60,6 +61,7 @@ nav:
       - protocol/pbft.md
       - protocol/collectives.md
       - protocol/tensor-parallel.md
+      - protocol/serving.md
       - protocol/chain.md
       - protocol/wire-and-versioning.md
   - benchmarks.md

@@ -32,7 +32,7 @@ from torchbft.primitives.faults import FaultModel
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MESSAGES = [{"role": "user", "content": "Explain why the sky is blue."}]
-STEPS, SHARDED_TOKENS, TOKENS = 9, 8, 48
+STEPS, SHARDED_TOKENS, TOKENS = 15, 24, 48
 CLIENTS, CLIENT_TOKENS = 100, 2
 
 
@@ -109,7 +109,6 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
     model, results = client.models.list().data[0].id, {}
     full = 2 * chat(0, 1).assurance["f"] + 1
     processes = [server, *server.children(recursive=True)]
-    results["resident_megabytes_rank_0"] = round(server.memory_info().rss / 1e6)
     ways = {"tensor_parallel": (0, SHARDED_TOKENS), "redundant": (full, TOKENS)}
     for way, (redundancy, tokens) in ways.items():
         wall, cpu = time.perf_counter(), cpu_seconds()
@@ -118,6 +117,9 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
         results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds() - cpu)
         results[way]["equals_plain"] = answer.choices[0].message.content == decode(tokens)
         results[way]["outliers"] = answer.excluded
+        memory = [process.memory_info() for process in processes]
+        private = max(each.rss - getattr(each, "shared", 0) for each in memory)
+        results[way]["megabytes_of_largest_rank"] = round(private / 1e6)
     wall, cpu = time.perf_counter(), cpu_seconds()
     with ThreadPoolExecutor(CLIENTS) as pool:
         statuses = Counter(pool.map(outcome, range(CLIENTS)))

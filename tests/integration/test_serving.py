@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,7 @@ from torchbft.primitives.runspec import RunSpec, dump_run, new_member
 from torchbft.pytorch.task import load_task
 
 openai = pytest.importorskip("openai")
+psutil = pytest.importorskip("psutil")
 transformers = pytest.importorskip("transformers")
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 pytestmark += [pytest.mark.filterwarnings("ignore:deprecated")]  # the client's completions
@@ -211,6 +213,17 @@ def test_a_byzantine_rank_changes_no_text_and_is_identified(
     assert (last["member"], last["detail"], last["requests"]) == ("c", WRONG_PART, [answer.id])
 
 
+def test_the_others_wait_for_rank_0_to_restart(group: Servers) -> None:
+    group.cheat_flag("c").unlink()
+    group.processes["a"].kill()
+    group.processes["a"].join()
+    (group.directory / "a.json").unlink()
+    start_member(group, "a")
+    with connect(group.printed("a")) as client:
+        answer = complete(client)
+    assert (answer.choices[0].text, answer.excluded) == (plain("Once"), {})
+
+
 def test_stopping_rank_0_stops_all(group: Servers) -> None:
     group.processes["a"].terminate()
     for process in group.processes.values():
@@ -251,12 +264,19 @@ def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) ->
         (tmp_path / f"{package}.py").write_text("raise ImportError")  # found first, through -m
     command = [sys.executable, "-m", "torchbft.cli.main", "serve", ".", "--task", "kjv"]
     with subprocess.Popen(
-        [*command, "--port", "0", "--json"], cwd=tmp_path, stdout=subprocess.PIPE, text=True
+        [*command, "--port", "0", "--timeout", str(TIMEOUT), "--json"],
+        cwd=tmp_path,
+        stdout=subprocess.PIPE,
+        text=True,
     ) as server:
         try:
             printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
             with connect(printed) as client:
                 answer = client.completions.create(model="kjv", prompt="In the", max_tokens=3)
+                descendants = psutil.Process(server.pid).children(recursive=True)
+                next(rank for rank in descendants if rank.ppid() != server.pid).kill()
+                ask = partial(client.completions.create, model="kjv", prompt="a", max_tokens=1)
+                wait_for(lambda: ask().assurance["workers"] == [0, 1, 2, 3])  # it is restarted
         finally:
             server.terminate()
     assert (printed["url"], printed["peers"]) == (printed["base_url"] + "/completions", 4)

@@ -16,16 +16,17 @@ MAX_CONNECTIONS = 512
 """Each takes a file descriptor, of which 1024 is a common limit. Further ones are closed."""
 
 CLIENT_SECONDS = 30.0
-"""Time for a client to send its whole request."""
+"""Time for a client to send its whole request, and to accept each piece of the response."""
 
 CLOSE_SECONDS = 2
 """Time for responses in progress when the server stops."""
 
 
 class _LimitedProtocol(H11Protocol):
-    """Adds what uvicorn lacks: a connection limit, and a deadline that a trickle cannot extend."""
+    """Adds what uvicorn lacks: a connection limit, and deadlines that a trickle cannot extend."""
 
     _request_timer: asyncio.TimerHandle | None = None
+    _write_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -38,9 +39,18 @@ class _LimitedProtocol(H11Protocol):
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._request_timer:
-            self._request_timer.cancel()
+        for timer in filter(None, (self._request_timer, self._write_timer)):
+            timer.cancel()
         super().connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._write_timer = self.loop.call_later(CLIENT_SECONDS, self.transport.abort)
+        super().pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._write_timer:
+            self._write_timer.cancel()
+        super().resume_writing()
 
     def _restart_timer(self) -> None:
         if self._request_timer:

@@ -90,7 +90,7 @@ def locate(name: str, *, weights: bool = True) -> Path:
         raise _unusable("not a directory or a hub name", name, "for a checkpoint, add --task")
     from huggingface_hub import snapshot_download
 
-    patterns = [*TOKENIZER_PATTERNS, *(["*.safetensors"] if weights else [])]
+    patterns = [*TOKENIZER_PATTERNS, *(["*model*.safetensors"] if weights else [])]
     try:
         ignored = [*UNUSED_DIRECTORIES]
         return Path(snapshot_download(name, allow_patterns=patterns, ignore_patterns=ignored))

@@ -50,14 +50,9 @@ class Scheduler:
         self._offering, self._jobs, self._lobby, self._log = offering, jobs, lobby, log
         self._excluded: dict[int, str] = {}
         self._batch: list[Job] = []
-        self._is_stopping = False
-
-    def stop(self) -> None:
-        """Make ``run`` return after the current batch. Any thread may call it."""
-        self._is_stopping = True
 
     def run(self) -> None:
-        """Serve until ``stop`` or Ctrl-C, and then stop the other ranks.
+        """Serve until Ctrl-C, and then stop the other ranks.
 
         Raises:
             HaltError: More than f ranks were caught cheating.
@@ -67,7 +62,7 @@ class Scheduler:
         deadline = float("inf")
         try:
             with suppress(KeyboardInterrupt):
-                while not self._is_stopping:
+                while True:
                     timeout = self._run_session(deadline)
                     deadline = time.monotonic() + timeout
         finally:
@@ -77,8 +72,6 @@ class Scheduler:
             self._jobs.fail_all(RequestError(503, "shutting_down", "the server has stopped"))
 
     def _while_waiting(self, deadline: float) -> None:
-        if self._is_stopping:
-            raise KeyboardInterrupt
         if time.monotonic() > deadline:
             message = f"more than {self._offering.f} ranks are unavailable; retry later"
             self._jobs.fail_all(RequestError(503, "too_few_ranks", message))
@@ -131,7 +124,7 @@ class Scheduler:
     def _serve(self, rank: ServingRank, heartbeat: float) -> None:
         """Compute batches until the session should end."""
         due = time.monotonic() + heartbeat
-        while not self._is_stopping and not self._lobby.has_returning_rank():
+        while not self._lobby.has_returning_rank():
             self._batch = self._jobs.take(min(HELLO_SECONDS, heartbeat))
             if not self._batch and time.monotonic() < due:
                 continue

@@ -158,6 +158,16 @@ def test_the_digest_depends_only_on_the_tensors(tmp_path: Path) -> None:
     assert find_model(str(tmp_path), tmp_path).digest != before
 
 
+def test_weights_in_another_format_are_loaded_whole(tmp_path: Path) -> None:
+    model = tiny_models.build("DistilBert")
+    (tiny_models.save("DistilBert", tmp_path) / "model.safetensors").unlink()
+    with raises(ConfigError, "unusable-model"):
+        find_model(str(tmp_path), tmp_path)
+    torch.save(model.state_dict(), tmp_path / "pytorch_model.bin")
+    loaded = load_model(find_model(str(tmp_path), tmp_path).path)
+    assert torch.equal(loaded(**PROMPTS)[0], model(**PROMPTS)[0])
+
+
 def test_an_export_without_a_tokenizer_needs_one_named(tmp_path: Path) -> None:
     tiny_models.build("GPT2").save_pretrained(export := tmp_path / "export")
     tiny_models.tokenizer().save_pretrained(words := tmp_path / "words")

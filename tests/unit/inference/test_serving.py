@@ -284,6 +284,18 @@ def test_a_client_that_never_finishes_its_request_is_disconnected(
                 assert connection.recv(1) == b""
 
 
+def test_a_client_that_never_reads_its_stream_loses_its_place(
+    start: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    post, cancelled = start(answers=False), threading.Event()
+    monkeypatch.setattr(post.jobs, "cancel", lambda job: cancelled.set())
+    with closing(post.send(COMPLETIONS, {"prompt": "a", "stream": True})):
+        (job,) = post.jobs.take(60)
+        monkeypatch.setattr(asgi, "CLIENT_SECONDS", 0.05)
+        job.emit(TextPiece(0, "b" * (32 << 20)))  # more than the kernel buffers
+        assert cancelled.wait(60)
+
+
 def test_connections_are_bounded(
     start: Callable[..., Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
