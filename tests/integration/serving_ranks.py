@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import multiprocessing
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -51,6 +53,7 @@ def _cheat_while(flag: Path) -> None:
 def _run(output: Path, arguments: list[str], flag: Path) -> None:
     from torchbft.cli.main import main
 
+    faulthandler.register(signal.SIGUSR1)
     os.chdir(output.parent)
     os.dup2(os.open(output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 1)
     _cheat_while(flag)

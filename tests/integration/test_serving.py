@@ -214,7 +214,7 @@ def test_a_byzantine_rank_changes_no_text_and_is_identified(
 
 
 def test_the_others_wait_for_rank_0_to_restart(group: Servers) -> None:
-    group.cheat_flag("c").unlink()
+    group.cheat_flag("c").unlink(missing_ok=True)
     group.processes["a"].kill()
     group.processes["a"].join()
     (group.directory / "a.json").unlink()

@@ -47,6 +47,7 @@ NOTICE_SECONDS = 10.0
 """A rank that waits for others says so after this long, and then at doubling intervals."""
 RECONNECT_SECONDS = 15.0
 """Without a run file, a rank exits if it has lost rank 0 for this long."""
+STOP_SECONDS = 5.0
 MAX_WELCOME_BYTES = 1 << 16
 FRONT = PeerId("server")
 """Rank 0's name in the lobby. It sorts last, so the other ranks dial without delay."""
@@ -264,7 +265,8 @@ class FrontLobby(_Lobby):
         self._admissions = Admissions(len(seat.publics), weights, timeout)
         self._weights, self._is_stopping = weights, False
         self._ranks = {_lobby_name(rank): rank for rank in range(len(seat.publics))}
-        super().__init__(seat, {n: Contact("", 0, seat.publics[r]) for n, r in self._ranks.items()})
+        roster = {name: Contact("", 0, seat.publics[rank]) for name, rank in self._ranks.items()}
+        super().__init__(seat, roster | {FRONT: Contact(*seat.meet, seat.publics[0])})
 
     def _handle(self, peer: PeerId, data: bytes) -> None:
         hello, rank = decode(data, RankHello), self._ranks[peer]
@@ -302,9 +304,15 @@ class FrontLobby(_Lobby):
             return self._admissions.has_returning_rank(time.monotonic())
 
     def stop_all(self) -> None:
-        """Make the other ranks exit."""
+        """Make the other ranks exit, and wait briefly until they have disconnected."""
         self._is_stopping = True
-        self._loop.call_soon_threadsafe(self._channel.broadcast, self._welcome())
+        asyncio.run_coroutine_threadsafe(self._announce_stop(), self._loop).result()
+
+    async def _announce_stop(self) -> None:
+        self._channel.broadcast(self._welcome())
+        deadline = time.monotonic() + STOP_SECONDS
+        while self._channel.connected() and time.monotonic() < deadline:
+            await asyncio.sleep(HELLO_SECONDS / 10)
 
 
 class WorkerLobby(_Lobby):

@@ -66,10 +66,10 @@ class Scheduler:
                     timeout = self._run_session(deadline)
                     deadline = time.monotonic() + timeout
         finally:
-            self._lobby.stop_all()
             for job in self._batch:
                 self._jobs.put(job)
             self._jobs.fail_all(RequestError(503, "shutting_down", "the server has stopped"))
+            self._lobby.stop_all()
 
     def _while_waiting(self, deadline: float) -> None:
         if time.monotonic() > deadline:
