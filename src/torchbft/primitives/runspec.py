@@ -244,7 +244,7 @@ class Gossip(_Table, frozen=True):
     """The graph over the members in order of name. ``exponential`` joins members that are 1, 2, 4,
     ... places apart, and ``random`` is a random regular graph drawn from ``seed``.
     """
-    degree: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 4
+    degree: Annotated[int, msgspec.Meta(ge=2, le=32)] = 4
     """The neighbours per member if ``topology`` is ``random``."""
     edges: tuple[tuple[wire.Name, wire.Name], ...] = ()
     """Pairs of member names, if ``topology`` is ``edges``."""

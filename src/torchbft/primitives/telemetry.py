@@ -126,7 +126,7 @@ class Gossiped(Record, frozen=True, tag="gossip"):
     """Each mixed neighbour's weight in the round's last consensus step, after the mixing rule."""
     distances: dict[str, float] = {}
     """The distances of their models from this peer's before that step."""
-    received: dict[str, int] = {}
+    received: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**62)]] = {}
     """Model bytes fetched from each neighbour since the previous record."""
     sketch: tuple[float, ...] = ()
     """A count sketch of the model after the round, from which reports estimate distances."""

@@ -132,8 +132,10 @@ class GossipMachine:
             self.phase = GossipPhase.OVER
             return [io.GossipOver(self._done.early, self._has_signed)]
         self._enter(GossipPhase.READY, now)
+        # Neighbours get time to connect, but less after a restart, when the others are waiting.
+        grace = CONTACT_SECONDS if self._has_signed else SILENCE_SECONDS - CONTACT_SECONDS
         for neighbour in self.neighbours.values():
-            neighbour.heard_at = now - CONTACT_SECONDS
+            neighbour.heard_at = now + grace - SILENCE_SECONDS
         effects = self._heartbeat(now) + (self._vote("ready") if self._config.quorum else [])
         return effects + self._advance(now)
 
@@ -386,7 +388,7 @@ class GossipMachine:
             is_missing = neighbour.settled < self.step and not neighbour.is_done
             if is_missing and neighbour.is_expected and not neighbour.excluded:
                 neighbour.is_expected = False
-                effects.append(self._fault(name, Fault.LATE, "no model in time; going on without"))
+                effects.append(self._fault(name, Fault.LATE, "its model is late and is left out"))
         leading = self._leading_round()
         if leading - self.round > max(self._staleness // 4, 1):
             return effects + self._mix(leading, catch_up=True)

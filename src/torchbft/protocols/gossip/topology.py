@@ -84,7 +84,10 @@ class Topology:
     @cached_property
     def tolerance(self) -> int:
         """The largest b such that removing any 2b members leaves the graph connected."""
-        return int(nx.node_connectivity(nx.Graph(self.edges)) - 1) // 2
+        graph, most = nx.Graph(self.edges), min(map(len, self.neighbours.values()))
+        least = nx.approximation.node_connectivity(graph)  # a lower bound, and much faster
+        is_known = (least - 1) // 2 == (most - 1) // 2
+        return int((least if is_known else nx.node_connectivity(graph)) - 1) // 2
 
     def check_bound(self, byzantine: int) -> None:
         """Raise ConfigError, naming the weak members, unless the graph can tolerate the bound."""
