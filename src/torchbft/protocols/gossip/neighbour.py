@@ -91,12 +91,13 @@ class Neighbour:
     def usable_step(self, step: int, staleness: int) -> int | None:
         """Return the step of the held model to mix at ``step``, if there is one.
 
-        Synchronous gossip takes the first one from that step on. Asynchronous gossip takes the
-        newest, and only once, or a slow neighbour would pull back again and again.
+        Synchronous gossip takes only that step's, or an attacker could give each neighbour another
+        model, under another step, without leaving evidence. Asynchronous gossip takes the newest,
+        and only once, or a slow neighbour would pull back again and again.
         """
         if self.excluded:
             return None
         if not staleness:
-            return min((held for held in self.held if held >= step), default=None)
+            return step if step in self.held else None
         newest = max(self.held, default=-1)
         return newest if newest > self.used and newest >= step - staleness else None

@@ -14,6 +14,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import messages as m
+from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.sim.gossip.harness import GossipWorld
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.tensors.state import AgreedState
@@ -226,6 +227,16 @@ def test_forged_and_malformed_messages_convict_nobody_and_change_nothing():
     assert world.run()
     assert {(peer, named) for peer, _, named in faults(world)} == {(forger, False)}
     assert rounds_of(world, target) == list(range(30))
+
+
+def test_a_synchronous_member_does_not_mix_a_model_of_another_step():
+    world = world_of(4, descend, rounds=6, byzantine=1)
+    early, *honest = world.names
+    world.machines[early] = lambda *arguments: GossipMachine(*arguments[:-1], saved_round=5)
+    world.cluster.start(early)
+    assert world.run(names=honest)
+    mixes = world.reports(honest[0], io.RoundMixed)
+    assert [early in each.mixed.weights for each in mixes] == [False] * 5 + [True]
 
 
 def test_one_byzantine_neighbour_cannot_make_a_member_skip_rounds():
