@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import secrets
 import time
@@ -39,6 +40,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.runspec import (
     MAX_MEMBERS,
+    MAX_ROSTER,
     Member,
     RunSpec,
     load_run,
@@ -90,7 +92,7 @@ def invite(
             help="Tokens whose holders choose their own names. Default without any NAME: 3 for a"
             " new run, otherwise 1.",
             min=0,
-            max=MAX_MEMBERS,
+            max=MAX_ROSTER,
         ),
     ] = 0,
     expires: Annotated[
@@ -204,13 +206,17 @@ def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSp
     trial = draft = refresh_pin(
         run, task, previous, force=False, is_vouched=bool(run.countersigned_by())
     )
-    for guest in guests:
+    taken = {port for m in run.members for port in (m.port, m.ledger_address[1])}
+    ports = (port for port in itertools.count(1, 2) if taken.isdisjoint((port, port + 1)))
+    for guest in guests:  # placeholders, since only the number of members is known so far
         if all(member.name != guest for member in run.members):
-            keys, placeholder = PeerKeys.generate(), secrets.token_hex(8)
-            name = guest or placeholder  # the edges of a gossip run name the guests
-            entry = new_member(name, keys.identity, keys.voting, host=placeholder, port=1)
+            keys, has_vote = PeerKeys.generate(), len(trial.validators) < MAX_MEMBERS
+            fields = {"host": inviter.entry.host, "port": next(ports), "validator": has_vote}
+            entry = new_member(secrets.token_hex(8), keys.identity, keys.voting, **fields)
             trial = with_member(trial, entry, "")
     check_runnable(trial)
+    for warning in run_warnings(trial):
+        print_status(f"warning: {warning}")
     return replace(draft, signatures=())
 
 

@@ -30,7 +30,7 @@ from torchbft.primitives.platforms import check_platform
 
 COMMANDS = (
     *("demo", "init", "invite", "request", "admit", "install"),
-    *("doctor", "up", "join", "status", "leave", "members", "stake", "accounts"),
+    *("doctor", "up", "join", "status", "dashboard", "leave", "members", "stake", "accounts"),
     *("void", "report", "verify", "verify-evidence", "export", "sim", "bench", "calibrate"),
     *("serve", "chain"),
 )

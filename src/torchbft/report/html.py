@@ -32,13 +32,17 @@ MAX_MATRIX_ROUNDS = 400
 MIB = 1024.0 * 1024.0
 
 
-def render(view: RunView, verdict: Verdict | None = None) -> str:
+def render(
+    view: RunView, verdict: Verdict | None = None, *, template: str = "report.html", **extra: object
+) -> str:
     """Return the HTML report of a run.
 
     Args:
         view: The run's traces.
         verdict: The result of offline verification, if it was run. Accusations come only from it,
             and its rounds replace those of the traces.
+        template: Another page that is made of the report's sections.
+        extra: Further variables for that template.
 
     Example:
         >>> from pathlib import Path
@@ -50,8 +54,9 @@ def render(view: RunView, verdict: Verdict | None = None) -> str:
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
     rule = view.spec.aggregation.rule if view.spec else view.started.rule if view.started else ""
     gossip = gossip_view(view, summary.demo_attackers(view))
-    template = _environment().get_template("report.html")
-    return template.render(
+    page = _environment().get_template(template)
+    return page.render(
+        extra,
         view=view,
         verdict=verdict,
         matrix=matrix,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -267,6 +267,19 @@ class RunView:
         if verdict is None or not verdict.checked.get("blocks"):
             return self
         return replace(self, ledger={ended.round: ended for ended in verdict.rounds}, _agreed={})
+
+    def keep_latest(self, count: int) -> None:
+        """Forget all but about the latest ``count`` rounds, and as many records of other kinds."""
+        latest = [max(peer.rounds) for peer in self.peers.values() if peer.rounds]
+        first = statistics.median_high(latest) + 1 - count if latest else 0
+        for peer in self.peers.values():
+            peer.rounds = {number: r for number, r in peer.rounds.items() if number >= first}
+            for records in (getattr(peer, each.name) for each in fields(peer)):
+                if isinstance(records, list):
+                    del records[:-count]
+                for key in list(records)[:-count] if isinstance(records, dict) else ():
+                    del records[key]
+        self._agreed.clear()
 
     @property
     def source(self) -> str:
@@ -544,9 +557,15 @@ class RunFollower:
             the run is that of ``run.toml``.
     """
 
+    read_bytes = MAX_READ_BYTES
+
     def __init__(self, run_dir: Path, run: RunSpec | None = None) -> None:
         self.view, self._is_fixed = RunView(run_dir, {}, run), run is not None
-        self._offsets: dict[str, int] = {}
+        self.offsets: dict[str, int] = {}
+
+    def peer_directories(self) -> list[Path]:
+        """Return the directories to read."""
+        return sorted((self.view.run_dir / "peers").glob("*/"))
 
     def refresh(self) -> RunView:
         """Read what has changed and return the updated view."""
@@ -554,13 +573,13 @@ class RunFollower:
         self._read_demo()
         self._read_spec()
         run_id = view.spec.run_id if view.spec else None
-        for directory in sorted((view.run_dir / "peers").glob("*/")):
+        for directory in self.peer_directories():
             folder = run_folder(directory, run_id) if run_id else None
             if folder is None and self._is_fixed:
                 continue
             name, folder = directory.name, folder or directory
             peer = view.peers.setdefault(name, PeerView(name))
-            for record in self._new_records(name, folder / "trace.jsonl"):
+            for record in self.new_records(name, folder / "trace.jsonl"):
                 peer.add(record)
             peer.status = read_status(folder / "status.json") or peer.status
         self._compare_run_ids()
@@ -594,19 +613,21 @@ class RunFollower:
             return
         self.view.demo = content if isinstance(content, dict) else {}
 
-    def _new_records(self, name: str, path: Path) -> Iterable[TraceRecord]:
+    def new_records(self, name: str, path: Path) -> Iterable[TraceRecord]:
+        """Yield the valid records in the next ``read_bytes`` of a peer's trace."""
         try:
             with path.open("rb") as file:
-                file.seek(self._offsets.get(name, 0))
-                data = file.read(MAX_READ_BYTES)
+                file.seek(self.offsets.get(name, 0))
+                data = file.read(self.read_bytes)
         except OSError:
             return
         complete = data[: data.rfind(b"\n") + 1]  # a partial last line is read once it is complete
-        self._offsets[name] = self._offsets.get(name, 0) + len(complete)
+        is_overlong = not complete and len(data) == self.read_bytes
+        self.offsets[name] = self.offsets.get(name, 0) + len(data if is_overlong else complete)
         for line in complete.splitlines():
             try:
                 yield _DECODER.decode(line)
-            except msgspec.DecodeError:
+            except (msgspec.DecodeError, UnicodeDecodeError):
                 continue
 
 

@@ -1,0 +1,1 @@
+"""The live dashboard: a read-only web page that follows a run directory."""

@@ -1,0 +1,95 @@
+// The line charts. They share a cursor, and dragging over one selects a range of rounds.
+const HEIGHT = 180;
+
+export const colour = (name) => getComputedStyle(document.body).getPropertyValue(`--${name}`);
+const short = (value) => String(Number(value.toPrecision(3)));
+const percent = (value) => `${short(100 * value)} %`;
+
+export function seconds(value) {
+  if (value >= 7200) return `${short(value / 3600)} h`;
+  if (value >= 120) return `${short(value / 60)} min`;
+  return value && value < 1 ? `${short(1000 * value)} ms` : `${short(value)} s`;
+}
+
+function bytes(value) {
+  const power = Math.min(4, Math.max(0, Math.floor(Math.log2(value || 1) / 10)));
+  return `${short(value / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+// Per chart: its format, and each series' key in the server's reply, label and colour.
+const CHARTS = {
+  loss: [short, [["loss", "loss", "c0"], ["train_loss", "training", "c5"], ["accuracy", "accuracy", "c2"]]],
+  latency: [seconds, [["train", "training", "c0"], ["wait", "waiting", "c4"], ["consensus", "consensus", "c1"]]],
+  traffic: [bytes, [["sent_payload", "updates sent", "c0"], ["sent_control", "control", "c1"]]],
+};
+const steps = (base, factors, powers) => powers.flatMap((p) => factors.map((f) => f * base ** p));
+const ROUND_STEPS = steps(10, [1, 2, 5], [...Array(13).keys()]);
+const BYTE_STEPS = steps(1024, [1, 2, 5, 10, 20, 50, 100, 200, 512], [0, 1, 2, 3, 4]);
+const plots = new Map();
+
+function axis(format, more) {
+  return {
+    stroke: colour("soft"),
+    font: "11px system-ui, sans-serif",
+    grid: { stroke: colour("grid"), width: 1 },
+    ticks: { show: false },
+    values: (_, ticks) => ticks.map(format),
+    size: 54,
+    ...more,
+  };
+}
+
+// Without a cursor, the legend shows the newest value.
+const legendValue = (format) => (plot, value, series, index) => {
+  const shown = index == null ? plot.data[series].findLast((each) => each != null) : value;
+  return shown == null ? "–" : format(shown);
+};
+
+function create(element, format, lines, onSelect) {
+  const hasAccuracy = lines.some(([key]) => key === "accuracy");
+  const series = lines.map(([key, label, name]) => ({
+    label,
+    stroke: colour(name),
+    width: 1.75,
+    spanGaps: true,
+    points: { show: (plot) => plot.data[0].length < 25, size: 4, fill: colour(name) },
+    scale: key === "accuracy" ? "share" : "y",
+    value: legendValue(key === "accuracy" ? percent : format),
+  }));
+  const select = (plot) => {
+    const { left, width } = plot.select;
+    if (width < 4) return;
+    const [first, last] = [left, left + width].map((x) => plot.posToVal(x, "x"));
+    plot.setSelect({ width: 0, height: 0 }, false);
+    onSelect(Math.max(0, Math.floor(first)), Math.max(0, Math.ceil(last)));
+  };
+  const fromZero = (_, low, high) => [Math.min(0, low ?? 0), 1.08 * high || 1];
+  return new uPlot({
+    width: element.clientWidth,
+    height: HEIGHT,
+    cursor: { y: false, drag: { setScale: false }, sync: { key: "rounds", filters: { pub: (type) => !/down|up/.test(type) } } },
+    legend: { markers: { width: 0, fill: (plot, index) => plot.series[index].stroke?.(plot, index) } },
+    scales: { x: { time: false }, y: format === short ? {} : { range: fromZero }, share: { range: [0, 1] } },
+    axes: [
+      axis((round) => round.toLocaleString("en"), { size: 24, incrs: ROUND_STEPS, grid: { show: false } }),
+      axis(format, format === bytes ? { incrs: BYTE_STEPS } : {}),
+      ...(hasAccuracy ? [axis(percent, { scale: "share", side: 1, size: 46, grid: { show: false } })] : []),
+    ],
+    series: [{ label: "round", value: legendValue((round) => Math.round(round).toLocaleString("en")) }, ...series],
+    hooks: { setSelect: [select] },
+  }, [[], ...lines.map(() => [])], element);
+}
+
+export function drawCharts(data, onSelect) {
+  for (const [id, [format, all]] of Object.entries(CHARTS)) {
+    const element = document.getElementById(id);
+    const lines = all.filter(([key]) => data[key].some((value) => value != null));
+    const look = JSON.stringify([lines, colour("ink"), element.clientWidth]);
+    element.classList.toggle("empty", !lines.length);
+    if (plots.get(id)?.look !== look) {
+      plots.get(id)?.plot.destroy();
+      plots.set(id, { look, plot: create(element, format, lines, onSelect) });
+    }
+    plots.get(id).plot.setData([data.round, ...lines.map(([key]) => data[key])]);
+  }
+}
