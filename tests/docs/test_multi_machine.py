@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dashboard_page import dashboard_page, needs_chromium
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives.runspec import load_run
@@ -118,6 +119,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     machines.close()
 
 
+@needs_chromium
 def test_the_tutorial_starts_four_members_and_adds_a_fifth(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -149,11 +151,19 @@ def test_the_tutorial_starts_four_members_and_adds_a_fifth(
     for name in ("lab-c", "shop-d"):
         machines.wait_until(lambda name=name: f"admit {NEWCOMER}@" in machines.output(name))
         assert machines.run(name, *machines.commands("vote")) == 0
-    machines.wait_until(lambda: "3 of 3 needed votes" in machines.output(FOUNDER))
-    machines.allow_rounds(PAUSE_AFTER + 2)
-    machines.wait_until(lambda: load_run_view(machines.root / NEWCOMER).last_round >= PAUSE_AFTER)
-    machines.allow_rounds(2 * ROUNDS)
-    machines.wait_until(lambda: all(p.poll() == 0 for p in machines.processes.values()))
+    assert machines.commands("dashboard") == [["dashboard", "."]]
+    with dashboard_page(machines.root / FOUNDER) as page:
+        page.wait_for_selector(f"#now :text('Round {PAUSE_AFTER}')")
+        page.wait_for_selector("#now :text('3 of 3 needed votes')")
+        machines.allow_rounds(PAUSE_AFTER + 2)
+        newcomer = machines.root / NEWCOMER
+        machines.wait_until(lambda: load_run_view(newcomer).last_round >= PAUSE_AFTER)
+        machines.allow_rounds(2 * ROUNDS)
+        machines.wait_until(lambda: all(p.poll() == 0 for p in machines.processes.values()))
+        page.wait_for_selector("#now :text('The run finished')")
+        page.wait_for_selector(f"#names :text('{NEWCOMER}')")
+        assert f"{ROUNDS} of {ROUNDS}" in page.inner_text(".tiles")
+        assert page.locator(".plot:not(.empty) canvas").count() == 3
 
     roots = {re.findall(r"model root (\w+)", machines.output(n))[-1] for n in machines.processes}
     assert len(roots) == 1

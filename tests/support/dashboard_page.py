@@ -40,7 +40,7 @@ def dashboard_page(run_dir: Path, **options: Any) -> Iterator[Any]:
         page.on("console", lambda line: line.type == "error" and problems.append(line.text))
         page.on("request", lambda sent: sent.url.startswith(url) or problems.append(sent.url))
         page.goto(url)
-        expect(page.locator("#connection")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("connected")
         yield page
         assert problems == []
     assert server.returncode == 0

@@ -151,7 +151,7 @@ class FoundingDesk(InvitationDesk):
                 await asyncio.sleep(POLL_SECONDS)
         if late := sorted({each.holder for each in self._invitations.values()} - self._served):
             names = _list_names(late, 0)
-            print_status(f"note: {names} did not fetch the run file; your node will serve it")
+            print_status(f"note: {names} did not fetch the run file; if their join fails, send it")
         return run
 
     async def _collect_signatures(self) -> RunSpec:

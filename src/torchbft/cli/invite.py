@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.admit import check_own_entry, edited_text, with_member
@@ -195,6 +196,12 @@ def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSp
     """Return the run file with a fresh pin, after checking that it can run with the guests."""
     run, me = inviter.run, inviter.entry.name
     check_own_entry(run, me, inviter.keys)
+    if run.stake is not UNSET and run.stake.on_chain:
+        raise ConfigError(
+            "each founding validator needs an address in [stake], which a token does not carry",
+            code="stake-addresses",
+            hint="found the run with torchbft request and admit; tokens work once it has started",
+        )
     if others := sorted({member.name for member in run.members} - {me, *guests}):
         raise ConfigError(
             f"the run file lists {', '.join(others)}, who would not sign it",
@@ -212,7 +219,7 @@ def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSp
         if all(member.name != guest for member in run.members):
             keys, has_vote = PeerKeys.generate(), len(trial.validators) < MAX_MEMBERS
             fields = {"host": inviter.entry.host, "port": next(ports), "validator": has_vote}
-            entry = new_member(secrets.token_hex(8), keys.identity, keys.voting, **fields)
+            entry = new_member(guest or secrets.token_hex(8), keys.identity, keys.voting, **fields)
             trial = with_member(trial, entry, "")
     check_runnable(trial)
     for warning in run_warnings(trial):

@@ -124,7 +124,7 @@ class RunHistory:
     def _kind(self, cell: MatrixCell) -> int:
         texts = (text[:MAX_TEXT] for text in (cell.outcome, cell.reason, cell.evidence))
         outcome, reason, evidence = texts
-        cell = MatrixCell(outcome, reason, evidence, equal_share=1.0)
+        cell = MatrixCell(outcome, "" if reason == outcome else reason, evidence, equal_share=1.0)
         if cell not in self._kinds and len(self._cells) >= MAX_KINDS:
             cell = MatrixCell(outcome, equal_share=1.0)  # keep at least the known outcomes
             if cell_style(cell) not in LEGEND:
@@ -218,5 +218,6 @@ class RunHistory:
 
 
 def _starts(count: int, limit: int) -> NDArray[np.int64]:
-    """Return the first indices of at most ``limit`` equal groups. The last may be shorter."""
-    return np.arange(0, count, -(-count // limit), dtype=np.int64)
+    """Return the first indices of at most ``limit`` groups of 1, 2, 5, 10, 20... rounds each."""
+    sizes = (factor * 10**power for power in range(19) for factor in (1, 2, 5))
+    return np.arange(0, count, next(s for s in sizes if s * limit >= count), dtype=np.int64)

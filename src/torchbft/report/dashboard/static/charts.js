@@ -6,6 +6,7 @@ const short = (value) => String(Number(value.toPrecision(3)));
 const percent = (value) => `${short(100 * value)} %`;
 
 export function seconds(value) {
+  if (value >= 172800) return `${short(value / 86400)} days`;
   if (value >= 7200) return `${short(value / 3600)} h`;
   if (value >= 120) return `${short(value / 60)} min`;
   return value && value < 1 ? `${short(1000 * value)} ms` : `${short(value)} s`;

@@ -89,6 +89,6 @@ events.addEventListener("message", (event) => {
   times = { ...rest, at: performance.now() };
   showPanels(panels);
   showClock();
-  showConnection("live", "live");
+  showConnection("connected", "live");
   loadRounds();
 });

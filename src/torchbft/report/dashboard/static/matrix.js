@@ -1,7 +1,7 @@
 // The member-by-round matrix, on a canvas. Names and reasons come from peers: they are only ever text.
 import { colour } from "./charts.js";
 
-const MIN_CELL = 6, MAX_CELL = 44, FEW_MEMBERS = 20;
+const MIN_CELL = 4, MAX_CELL = 44, FEW_MEMBERS = 20;
 const HINT = "Point at a cell for its reason. Click a cell of several rounds to zoom in.";
 const byId = (id) => document.getElementById(id);
 const canvas = document.querySelector("#cells canvas");
@@ -27,7 +27,7 @@ function paint(context) {
     if (style.tone === "none") return;
     const left = Math.round(x * width), top = y * height;
     const across = Math.round((x + 1) * width) - left - gap, down = height - 2;
-    const filled = style.tone === "ok" ? down : Math.max(3, Math.round(down * row.shares[x] / 255));
+    const filled = ["ok", "bad"].includes(style.tone) ? down : Math.max(3, Math.round(down * row.shares[x] / 255));
     context.fillStyle = pale;
     context.fillRect(left, top, across, down);
     context.globalAlpha = style.tone === "ok" ? 0.42 : 1;
@@ -42,7 +42,7 @@ function paint(context) {
 }
 
 function drawRuler() {
-  const every = Math.ceil(70 / width);
+  const every = [1, 2, 5, 10, 20].find((columns) => columns * width >= 60);
   byId("ruler").replaceChildren(...matrix.columns.flatMap(([first], x) => {
     if (x % every) return [];
     const label = element("span", first.toLocaleString("en"));
