@@ -19,8 +19,8 @@ function bytes(value) {
 
 // Per chart: its format, and each series' key in the server's reply, label and colour.
 const CHARTS = {
-  loss: [short, [["loss", "loss", "c0"], ["train_loss", "training", "c5"], ["accuracy", "accuracy", "c2"]]],
-  latency: [seconds, [["train", "training", "c0"], ["wait", "waiting", "c4"], ["consensus", "consensus", "c1"]]],
+  loss: [short, [["loss", "loss", "c0"], ["train_loss", "train", "c5"], ["accuracy", "accuracy", "c2"]]],
+  latency: [seconds, [["train", "train", "c0"], ["wait", "wait", "c4"], ["consensus", "consensus", "c1"]]],
   traffic: [bytes, [["sent_payload", "updates sent", "c0"], ["sent_control", "control", "c1"]]],
 };
 const steps = (base, factors, powers) => powers.flatMap((p) => factors.map((f) => f * base ** p));
