@@ -18,7 +18,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.integrations import loaders
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.rounds import Measured
+from torchbft.pytorch.scoring import LossFunction
 from torchbft.pytorch.session import Swarm, join
 
 SHARDED_HINT = "each process needs the whole model: train on one device or with DDP"
@@ -73,6 +75,7 @@ class BaseSwarmCallback:
         self._private = self.run.data.mode == "private"
         self._options = {"private": self._private, **options}
         self._round_callbacks: list[Callable[[int], Measured]] = []
+        self._scoring: Callable[[Swarm], None] = lambda swarm: None
         self._loader: Any = None
         self._repeated: Generator[Any, None, None] | None = None
         self._batch_size, self._accumulate = 0, 1
@@ -90,6 +93,24 @@ class BaseSwarmCallback:
         if self.swarm is not None:
             self.swarm.on_round(function)
         return function
+
+    def score_with(
+        self,
+        loss_fn: LossFunction,
+        dataset: MapStyle,
+        *,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+    ) -> None:
+        """Score the members' updates in a run with credit. May be called before training starts.
+
+        Args:
+            loss_fn: As for ``Swarm.score_with``.
+            dataset: As for ``Swarm.score_with``.
+            collate_fn: As for a DataLoader.
+        """
+        self._scoring = lambda swarm: swarm.score_with(loss_fn, dataset, collate_fn=collate_fn)
+        if self.swarm is not None:
+            self._scoring(self.swarm)
 
     def stop(self) -> None:
         """Vote to end the run early, as ``Swarm.stop`` does. Training continues until it ends.
@@ -160,6 +181,7 @@ class BaseSwarmCallback:
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         for function in self._round_callbacks:
             swarm.on_round(function)
+        self._scoring(swarm)
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
         swarm.begin()

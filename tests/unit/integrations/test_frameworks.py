@@ -229,3 +229,12 @@ def test_a_missing_framework_names_the_extra_to_install(
     monkeypatch.setitem(sys.modules, library, None)
     with pytest.raises(ImportError, match=rf"pip install '\.\[{extra}\]'"):
         importlib.import_module(f"torchbft.integrations.{extra}")
+
+
+def test_a_callback_passes_its_loss_function_to_the_session_once_training_starts() -> None:
+    run = make_run()
+    trainer = hf_trainer(Member(run, tiny_gpt2(), options={"link": SoloNode(run)}))
+    (callback,) = (x for x in trainer.callback_handler.callbacks if isinstance(x, SwarmCallback))
+    callback.score_with(torch.nn.MSELoss(), [])
+    with raises(MisuseError, "bad-loss-function"):
+        trainer.train()
