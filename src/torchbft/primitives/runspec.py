@@ -535,13 +535,14 @@ class RunSpec(_Table, frozen=True):
             if value is True and training.contribution != "pseudo_gradient":
                 what = f'training.{key} needs contribution = "pseudo_gradient"'
                 raise _invalid(f"{what}, got {training.contribution!r}", code="needs-inner-steps")
-        if training.is_overlapped and self.audit is not msgspec.UNSET:
+        used = [key for key in ("audit", "credit", "stake") if getattr(self, key)]
+        if training.is_overlapped and used:
             raise ConfigError(
-                "overlap = true cannot be combined with [audit]: a round then starts from a"
-                " member's own weights, so nobody else can replay it",
+                f"overlap = true cannot be combined with [{used[0]}]: a round then starts from a"
+                " member's own weights, so nobody else can replay or score it",
                 where="run file",
                 code="overlap-unsupported",
-                hint="remove one of the two; audits do work with adaptive_steps",
+                hint="remove one of the two; adaptive_steps works with both",
             )
 
     def _check_assignment_size(self) -> None:

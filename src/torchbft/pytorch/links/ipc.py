@@ -39,7 +39,7 @@ class ProcessLink:
         self._unread: deque[ipc.IpcDelivery | None] = deque()
         """Messages that ``poll`` received ahead of their turn; None is the end of the stream."""
         self._ended: RunOver | None = None
-        self._cut, self._runs_ahead = -1, False
+        self._cut = -1
         self.jobs = JobRunner(self._finish_job)
 
     def start(self, initial: AgreedState) -> AgreedState:
@@ -71,7 +71,7 @@ class ProcessLink:
         positions = np.frombuffer(delivery.take(1), "<i8").tolist() if opened.assigned else None
         peers = tuple(map(PeerId, opened.peers))
         self.jobs.on_round()
-        ahead, self._runs_ahead = None, opened.ahead is not None
+        ahead = None
         if (then := opened.ahead) is not None:
             later = None
             if positions is not None:
@@ -90,8 +90,6 @@ class ProcessLink:
     ) -> None:
         """See ``NodeLink.submit``."""
         self._send(ipc.SubmitUpdate(round, trace_root, seconds), payload)
-        if self._runs_ahead:  # this trainer will not wait for the outcome, when jobs usually run
-            self.jobs.run_until(lambda: False)
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """See ``NodeLink.outcome``."""
