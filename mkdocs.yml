@@ -25,6 +25,8 @@ nav:
       - guides/finetuning.md
       - guides/choosing-a-rule.md
       - guides/compression.md
+      - guides/wide-area.md
+      - guides/scaling.md
       - guides/gossip.md
       - guides/audits.md
       - guides/ddp-backend.md
@@ -53,6 +55,7 @@ nav:
   - Protocol:
       - protocol/threat-model.md
       - protocol/round.md
+      - protocol/network.md
       - protocol/credit.md
       - protocol/compression.md
       - protocol/audits.md
