@@ -120,7 +120,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 @needs_chromium
-def test_the_tutorial_starts_four_members_and_adds_a_fifth(
+def test_the_tutorial_starts_four_members_and_adds_a_fifth_behind_nat(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def tokens(text: str) -> list[str]:
@@ -146,7 +146,7 @@ def test_the_tutorial_starts_four_members_and_adds_a_fifth(
     assert "[token-used]" in capsys.readouterr().err, "the founder's node still knows the token"
     assert machines.run("bank-b", *machines.commands("invite")) == 0
     (token,) = tokens(capsys.readouterr().out)
-    machines.start(NEWCOMER, *machines.commands("join", token))
+    machines.start(NEWCOMER, *machines.commands("join", token, "--behind-nat"))
     machines.wait_until(lambda: "waiting for votes (1 of 3" in machines.output(NEWCOMER))
     for name in ("lab-c", "shop-d"):
         machines.wait_until(lambda name=name: f"admit {NEWCOMER}@" in machines.output(name))
