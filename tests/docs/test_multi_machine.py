@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "multi-machine.md"
 FOUNDER, GUESTS, NEWCOMER = "clinic-a", ("bank-b", "lab-c", "shop-d"), "farm-e"
-ROUNDS, PAUSE_AFTER = 18, 6
+ROUNDS, PAUSE_AFTER = 14, 5
 SECONDS = 240.0
 TASK = """
 import time

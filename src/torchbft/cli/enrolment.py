@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -69,6 +70,8 @@ MAX_REJECTIONS = 3
 """Rejected handshakes at first contact after which the token counts as unknown."""
 RECEIPT_FILE = "used-token.toml"
 """In the peer directory: the public guest key of the token by which this member joined."""
+_NOT_ADMITTED = ("name-taken", "not-admissible", "token-used", "token-expired", "token-revoked")
+"""Rejections after which the inviter has not stored the guest's keys."""
 
 
 @dataclass(frozen=True)
@@ -310,13 +313,21 @@ class _Enrolment:
 
     def _send_request(self, run: RunSpec) -> None:
         """Save the keys and the entry, and only then bind the token to them."""
-        if not (self.directory / KEY_FILES[0]).exists():
-            self.keys.save(self.directory)
-        write_atomic(self.directory / "member.toml", to_toml(self.member))
-        request = to_toml(sign_request(run, self.member, self.keys.identity))
-        self.inviter.query = replace(self.inviter.query, request=request)
-        self.inviter.ask()
-        self.inviter.query = replace(self.inviter.query, request="")
+        directory, member, inviter = self.directory, self.member, self.inviter
+        is_new = not directory.exists()
+        if not (directory / KEY_FILES[0]).exists():
+            self.keys.save(directory)
+        if not (own_entry(directory) and rotated_keys(directory)):  # it lists the first voting key
+            write_atomic(directory / "member.toml", to_toml(member))
+        request = to_toml(sign_request(run, member, self.keys.identity))
+        inviter.query = replace(inviter.query, request=request)
+        try:
+            inviter.ask()
+        except ConfigError as error:
+            if is_new and error.code in _NOT_ADMITTED:  # or the next name would be ambiguous
+                shutil.rmtree(directory)
+            raise
+        inviter.query = replace(inviter.query, request="")
 
     def _apply_for_vote(self, run: RunSpec) -> RunSpec:
         run.check_signed()

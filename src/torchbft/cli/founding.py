@@ -131,7 +131,7 @@ class FoundingDesk(InvitationDesk):
         """Answer guests until all have signed, and return the run file after ``save`` has it.
 
         Raises:
-            ConfigError: The address is unusable, or a token expired unused or was revoked.
+            ConfigError: The address is unusable, or a token expired unused.
         """
         me, identity = PeerId(self._own.name), self._identity
         roster = {me: Contact(*address, identity.public)}

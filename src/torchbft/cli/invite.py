@@ -138,11 +138,14 @@ def invite(
     is_founding = inviter.is_founding
     guests += [""] * (count if count or guests else DEFAULT_GUESTS if is_founding else 1)
     _check_guests(inviter, guests)
+    options = TrainingOptions(task, data, listen, "", metrics, threads, train)
+    if wait and not is_founding and _have_founded(inviter, guests):
+        print_status(f"all guests have already signed; continuing with {run_file}")
+        return train_or_explain(run_file, me, options, as_json=as_json)
     if not is_founding:
         _check_accepts_newcomers(inviter, guests)
         _print_tokens(inviter, _issue(inviter, guests, lifetime), as_json=as_json)
         return _explain_vote(inviter, guests)
-    options = TrainingOptions(task, data, listen, "", metrics, threads, train)
     draft = _checked_draft(inviter, guests, task)
     if wait:
         options.check(draft)
@@ -170,6 +173,13 @@ def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:
         if guest == me.name or named.count(guest) > 1:
             what, hint = f"two members would be named {guest!r}", "list each other member once"
             raise ConfigError(what, code="name-taken", hint=hint)
+
+
+def _have_founded(inviter: _Inviter, guests: Sequence[str]) -> bool:
+    """Return whether this is the command that set up the run, repeated to resume training."""
+    run, requests = inviter.run, ((each, each.request) for each in inviter.store.load_all())
+    founders = [each.name for each, used in requests if used and used.member in run.members]
+    return sorted(founders) == sorted(guests) and lock_holder(inviter.directory) is None
 
 
 def _check_accepts_newcomers(inviter: _Inviter, guests: Sequence[str]) -> None:

@@ -69,12 +69,12 @@ def unverified_reports(view: RunView, verdict: Verdict | None = None) -> list[Ac
         for record in peer.accusations:
             if record.peer != accuser and (record.peer, record.fault) not in confirmed:
                 groups[record.peer, record.fault].append((accuser, record))
-    result = []
+    result, contributors = [], _contributors(view) if groups else set()
     for (name, fault), reports in sorted(groups.items()):
         reason = Counter(record.reason for _, record in reports).most_common(1)[0][0]
         rounds = tuple(sorted({record.round for _, record in reports}))
         accusers = tuple(sorted({accuser for accuser, _ in reports}))
-        absent = reason == NOT_CONNECTED and _has_never_contributed(view, name)
+        absent = reason == NOT_CONNECTED and name not in contributors
         result.append(Accusation(name, fault, False, rounds, accusers, reason, absent))
     return result
 
@@ -84,6 +84,8 @@ def has_claim_of_proof(view: RunView) -> bool:
     return any(record.named for peer in view.peers.values() for record in peer.accusations)
 
 
-def _has_never_contributed(view: RunView, name: str) -> bool:
-    cells = [round_cells(ended, view.members_of(ended)).get(name) for ended in view.rounds()]
-    return {cell.outcome for cell in cells if cell} <= {ContributionOutcome.ABSENT, VOID}
+def _contributors(view: RunView) -> set[str]:
+    """Return the members that sent anything in some round."""
+    rows = (round_cells(ended, view.members_of(ended)) for ended in view.rounds())
+    idle = ContributionOutcome.ABSENT, VOID
+    return {name for row in rows for name, cell in row.items() if cell.outcome not in idle}

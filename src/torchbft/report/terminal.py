@@ -352,7 +352,7 @@ class _LineLog:
         self._next_round = 0
         self._printed: Counter[str] = Counter()
         self._missed: list[RoundEnded] = []
-        self._missed_at, self._last_wait = 0.0, ""
+        self._missed_at, self._last_wait, self._is_behind = 0.0, "", False
 
     def new_lines(self, view: RunView, *, final: bool) -> list[str]:
         """Return the lines that have not been returned before."""
@@ -367,6 +367,7 @@ class _LineLog:
                 self._missed_at = self._missed_at if self._missed else time.monotonic()
                 self._missed.append(ended)
             else:
+                self._is_behind = False
                 lines += self._catch_up_lines(view)
                 lines.append(round_line(view, ended, self._total or view.total_rounds))
         if final or time.monotonic() - self._missed_at >= CATCH_UP_SECONDS:
@@ -395,6 +396,10 @@ class _LineLog:
         waits = {n.text for peer in view.peers.values() for n in peer.notices if n.waiting_for}
         lines = []
         for text in new:
+            if text.startswith("this peer is behind"):  # once, however many states it fetches
+                lines += [] if self._is_behind else [text]
+                self._is_behind = True
+                continue
             before = self._last_wait
             self._last_wait = without_countdown(text) if text in waits else before
             if text not in waits or self._last_wait != before:

@@ -108,6 +108,7 @@ def test_four_members_end_with_one_run_file_that_all_have_signed(founder: Founde
         PeerKeys.load(founder.root / name / "peers" / name).check(run, name)
     again = founder.join(b, "b", "--json")
     assert again.data["run_id"] == run.run_id.hex(), "the same command resumes without the inviter"
+    assert founder.torchbft(*commands[0], "--json").data["run_id"] == run.run_id.hex()
     stored = "".join(path.read_text() for path in founder.root.glob("*/peers/**/*.toml"))
     assert not any(parse_token(token).secret.hex() in stored or token in stored for token in (b, c))
 
@@ -217,6 +218,7 @@ def test_a_mistake_of_the_guest_leaves_its_token_unused(founder: Founder) -> Non
         for name in "ab":
             founder.join(anyone, name + "2", "--name", name).assert_error("name-taken")
     assert other.read_bytes() == before
+    assert list(founder.root.glob("?2/peers/*")) == []
     assert [each.request for each in founder.store.load_all()] == [None, None]
 
 

@@ -23,7 +23,7 @@ from torchbft.report.dashboard.app import create_app
 from torchbft.report.dashboard.history import STYLES
 from torchbft.report.dashboard.monitor import RunMonitor
 from torchbft.report.formatting import cell_style, describe_cell
-from torchbft.report.run_view import load_run_view
+from torchbft.report.run_view import RunFollower, load_run_view
 
 Make = Callable[..., Path]
 MARKUP = '<img src=x onerror="document.title=1"><b id=injected>'
@@ -98,6 +98,21 @@ def test_only_appended_bytes_are_read(make_run: Make) -> None:
     path.write_bytes(whole)
     monitor.refresh()
     assert monitor.history.numbers == [0, 1, 2, 3]
+
+
+def test_a_trace_that_grows_while_it_is_read_is_not_read_again(
+    make_run: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_dir, read = make_run(1), RunFollower.new_records
+
+    def grow_and_read(follower: RunFollower, name: str, path: Path) -> Any:
+        write_peer(run_dir, name, [Evaluated(at=1.0, round=0, loss=1.0)])
+        return read(follower, name, path)
+
+    monkeypatch.setattr(RunFollower, "new_records", grow_and_read)
+    history = (monitor := loaded(run_dir)).history
+    monitor.refresh()
+    assert monitor.history is history
 
 
 def test_a_new_run_in_the_same_directory_replaces_the_old_one(make_run: Make) -> None:

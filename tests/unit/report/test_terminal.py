@@ -206,6 +206,28 @@ def test_an_unmeasured_round_is_not_shown_as_zero(make_run: Make) -> None:
     assert "not measured" not in render(complete)
 
 
+def test_catching_up_prints_one_line_and_an_unchanged_wait_none(
+    make_run: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("torchbft.report.terminal.CATCH_UP_SECONDS", 1e9)
+    run_dir = make_run(0)
+    without_end(run_dir)
+    view, stream = plain_view(run_dir, total=50)
+    with view:
+        for number in range(43):
+            wait = f"round 0, ready: waiting for peer-b, at most {number} s more"
+            add(run_dir, "peer-a", Notice(at=1.0, text=wait, waiting_for=("peer-b",)))
+            add(run_dir, "peer-a", Notice(at=1.0, text=f"this peer is behind at round {number}"))
+            add(run_dir, "peer-a", RoundEnded(at=1.0, round=number, void=False, accepted=NAMES))
+            view.refresh()
+        add(run_dir, "peer-a", RoundEnded(at=1.0, round=43, void=False, consensus_seconds=1.0))
+    lines = [line for line in stream.getvalue().splitlines() if "round" in line]
+    assert [line[:27] for line in lines] == [
+        "round 0, ready: waiting for", "this peer is behind at roun",
+        "caught up on rounds 0 to 42", "round 43 (44/50)  accepted ",
+    ]  # fmt: skip
+
+
 def test_void_rounds_show_in_every_row(make_run: Make) -> None:
     text = status_text(make_run(8, void=frozenset({7})))
     assert "last round: void" in text

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from html import escape
 from pathlib import Path
 
 from torchbft.primitives.errors import INPUT_ERRORS
@@ -29,6 +30,9 @@ IDLE_FACTOR = 4
 LOADING_SECONDS = 2.0
 """How often the page is updated while old rounds are read."""
 
+_FAILURE = (
+    '<div id="notes"><p class="banner">A trace has a value that cannot be shown: {}</p></div>'
+)
 _log = logging.getLogger(__name__)
 
 
@@ -78,13 +82,13 @@ class _BoundedFollower(RunFollower):
 
     def new_records(self, name: str, path: Path) -> Iterable[TraceRecord]:
         """See ``RunFollower``."""
-        self.sizes[name] = _size(path)
         for record in super().new_records(name, path) if path.is_file() else ():
             if isinstance(record, RoundEnded | Evaluated):
                 if not 0 <= record.round < MAX_ROUND:
                     continue
                 self.touched.add(record.round)
             yield record
+        self.sizes[name] = _size(path)  # afterwards, or a trace that grew would seem truncated
 
 
 def _size(path: Path) -> int:
@@ -115,7 +119,7 @@ class RunMonitor:
         return 0, 0
 
     def follow(self, stop: threading.Event) -> None:
-        """Refresh until ``stop`` is set. A refresh that fails is logged once and tried again."""
+        """Refresh until ``stop`` is set. A failure is shown in place of the text panels."""
         failure = ""
         while not stop.is_set():
             began, is_loading = time.thread_time(), False
@@ -124,6 +128,8 @@ class RunMonitor:
             except (OSError, *INPUT_ERRORS) as error:
                 if failure != repr(error):
                     _log.warning("warning: cannot show the traces: %s", failure := repr(error))
+                panels = _FAILURE.format(escape(failure[:300]))
+                self.snapshot = Snapshot(self.snapshot.version + 1, panels)
             pause = max(REFRESH_SECONDS, IDLE_FACTOR * (time.thread_time() - began))
             stop.wait(0 if is_loading else pause)
 
