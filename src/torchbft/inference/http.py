@@ -12,7 +12,6 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -55,9 +54,8 @@ class _EventStream(StreamingResponse):
         self._on_close = on_close
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            with suppress(ClientDisconnect):
-                await super().__call__(scope, receive, send)
+        try:  # under later versions of ASGI, Starlette would not listen for a disconnect
+            await super().__call__({**scope, "asgi": {"spec_version": "2.3"}}, receive, send)
         finally:
             self._on_close()
 

@@ -92,13 +92,21 @@ class Seat:
         """Take ranks from a signed run file: ``front`` or the first member, then the rest.
 
         Raises:
-            ConfigError: The file lacks signatures, a member is unknown, or the key is another.
+            ConfigError: The file lacks signatures, a member is unknown or has no address, or the
+                key is another.
         """
         run.check_signed()
         first, me = run.member(front) if front else run.members[0], run.member(name)
         if key.public.hex() != me.identity:
             what, hint = f"the identity key is not that of {name}", "restore its identity.key"
             raise ConfigError(what, where="serve", hint=hint, code="rank-key-mismatch")
+        if hidden := [member.name for member in run.members if not (member.host and member.port)]:
+            raise ConfigError(
+                f"every rank needs an address, but {', '.join(hidden)} has none",
+                where="serve",
+                hint="use a run file in which every member has a --host and a --port",
+                code="no-address",
+            )
         members = [first, *(member for member in run.members if member != first)]
         return Seat(
             members.index(me),

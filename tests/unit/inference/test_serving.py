@@ -23,6 +23,7 @@ import torch
 from checks import raises
 from torchbft.inference import asgi
 from torchbft.inference import http as routes
+from torchbft.inference.checkpoint import find_model
 from torchbft.inference.decoding import Continuation
 from torchbft.inference.http import CHAT, COMPLETIONS, EMBEDDINGS, MODELS, InferenceApp
 from torchbft.inference.jobs import (
@@ -46,6 +47,8 @@ from torchbft.inference.models import (
 from torchbft.inference.openai_api import Offering
 from torchbft.inference.serving import Batch, decode_batch
 from torchbft.primitives.errors import ConfigError, HaltError
+from torchbft.pytorch.task import load_task
+from torchbft.tensors.state import AgreedState
 
 OUTLIERS = {2: "returned a wrong part"}
 LETTERS = CharacterModel(torch.nn.Identity(), "abcdefgh", 8)
@@ -340,6 +343,14 @@ def test_rank_0_cannot_exceed_the_request_limits() -> None:
     ]:
         with raises(HaltError, code):
             decode_batch(msgspec.msgpack.encode(batch))
+
+
+@pytest.mark.slow
+def test_a_tasks_checkpoint_is_served(tmp_path: Path) -> None:
+    model = load_task("kjv").build_model()
+    AgreedState.initial(model).save(tmp_path / "state")
+    served = Served.load(find_model(str(tmp_path / "state"), tmp_path, task="kjv"))
+    torch.testing.assert_close(served.model.state_dict(), model.state_dict())
 
 
 def test_a_text_is_truncated_to_the_context() -> None:

@@ -6,6 +6,7 @@ import itertools
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from checks import raises
 from run_directories import make_spec
@@ -109,13 +110,19 @@ def test_the_encoding_of_a_session_is_stable() -> None:
 
 
 def test_ranks_are_the_members_of_a_signed_run() -> None:
-    names, key = ("a", "b", "c", "d"), SigningKey.derive(bytes(32), "b")
-    seat = Seat.from_run(make_spec(names), "b", key, front="c")
+    names = ("a", "b", "c", "d")
+    keys, run = {name: SigningKey.derive(bytes(32), name) for name in names}, make_spec(names)
+    with raises(ConfigError, "no-address"):
+        Seat.from_run(run, "b", key := keys["b"])
+    run = replace(run, members=tuple(replace(m, port=7000 + i) for i, m in enumerate(run.members)))
+    with raises(ConfigError, "not-signed"):
+        Seat.from_run(run, "b", key)
+    for name in names:
+        run = run.signed(name, keys[name])
+    seat = Seat.from_run(run, "b", key, front="c")
     assert (seat.rank, seat.names, seat.publics[2]) == (2, ("c", "a", "b", "d"), key.public)
     with raises(ConfigError, "rank-key-mismatch"):
-        Seat.from_run(make_spec(names), "a", key)
-    with raises(ConfigError, "not-signed"):
-        Seat.from_run(make_spec(names, signers=2), "b", key)
+        Seat.from_run(run, "a", key)
 
 
 def test_the_log_survives_damage_and_is_bounded(
