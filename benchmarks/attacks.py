@@ -45,7 +45,7 @@ def select_attacks(text: str) -> list[str]:
     """Parse ``--attacks``: a list, ``adaptive``, or an empty string for all other attacks."""
     if text == "adaptive":
         return [name for name in attacks.adaptive() if attacks.get(name).kind != "gossip"]
-    others = {*attacks.adaptive(), *attacks.known("cheat")}
+    others = {*attacks.adaptive(), *attacks.known("cheat"), *attacks.known("rollout")}
     standard = [name for name in attacks.names() if name not in others]
     return text.split(",") if text else standard
 

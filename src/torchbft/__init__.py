@@ -19,6 +19,7 @@ __all__ = [
     "all_reduce",
     "join",
     "parallelize",
+    "rl",
     "robust",
     "robust_hook",
     "train",
@@ -27,7 +28,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from torchbft import robust
+    from torchbft import rl, robust
     from torchbft.distributed.comm_hook import robust_hook
     from torchbft.distributed.process_group import all_reduce
     from torchbft.inference.redundant import vote, vote_among_ranks
@@ -55,8 +56,8 @@ _aliases.install()
 
 def __getattr__(name: str) -> Any:
     """Import the public API, and with it torch, on first use."""
-    if name == "robust":
-        return import_module("torchbft.robust")
+    if name in ("rl", "robust"):
+        return import_module(f"torchbft.{name}")
     if name not in _LAZY:
         raise AttributeError(f"module 'torchbft' has no attribute {name!r}")
     return getattr(import_module(f"torchbft.{_LAZY[name]}"), name)

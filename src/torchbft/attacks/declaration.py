@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar, Literal
 
-Kind = Literal["vector", "agent", "cheat", "gossip"]
+Kind = Literal["vector", "agent", "cheat", "gossip", "rollout"]
 
 
 class Knowledge(StrEnum):
@@ -56,7 +56,8 @@ class Attack:
     Attributes:
         name: The name in the registry and on the command line.
         kind: ``"vector"`` for a gradient attack, ``"agent"`` for a protocol attack, ``"cheat"``
-            for an attack that audits are meant to catch, ``"gossip"`` for one on gossip.
+            for an attack that audits are meant to catch, ``"gossip"`` for one on gossip,
+            ``"rollout"`` for one on reinforcement learning.
         knowledge: What the attacker knows.
         leaves: The evidence that the attack leaves; none unless a subclass says otherwise.
         default_strength: Each attack documents its meaning and unit. 0 if it has no strength.

@@ -70,10 +70,26 @@ _CHEATS: dict[str, str] = {
 }
 """Attacks that leave no trace unless the run has audits."""
 
+_ROLLOUTS: dict[str, str] = {
+    "wrong_model": "rollouts:WrongModel",
+    "stale_policy": "rollouts:StalePolicy",
+    "forged_reward": "rollouts:ForgedReward",
+    "cherry_picked": "rollouts:CherryPicked",
+    "truncated": "rollouts:Truncated",
+    "injected_tokens": "rollouts:InjectedTokens",
+    "copied_rollouts": "rollouts:CopiedRollouts",
+    "empty_rollouts": "rollouts:EmptyRollouts",
+    "oversized_rollouts": "rollouts:OversizedRollouts",
+    "malformed_rollouts": "rollouts:MalformedRollouts",
+    "withheld_rollouts": "rollouts:WithheldRollouts",
+    "byzantine_learner": "rollouts:ByzantineLearner",
+}
+"""Attacks on reinforcement learning."""
+
 
 def names() -> tuple[str, ...]:
     """Return the names of all attacks."""
-    return (*_STANDARD, *_ADAPTIVE, *_CHEATS)
+    return (*_STANDARD, *_ADAPTIVE, *_CHEATS, *_ROLLOUTS)
 
 
 def adaptive() -> tuple[str, ...]:
@@ -87,11 +103,11 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
     Args:
         kind: ``"vector"`` for gradient attacks, ``"agent"`` for protocol attacks (which does not
             import torch), ``"cheat"`` for attacks on audited training, ``"gossip"`` for those on
-            gossip, or None for all.
+            gossip, ``"rollout"`` for those on reinforcement learning, or None for all.
     """
     prefixes = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats."}
-    prefix = {**prefixes, "gossip": "dissensus", None: ""}[kind]
-    locations = _STANDARD | _ADAPTIVE | _CHEATS
+    prefix = {**prefixes, "gossip": "dissensus", "rollout": "rollouts", None: ""}[kind]
+    locations = _STANDARD | _ADAPTIVE | _CHEATS | _ROLLOUTS
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 
 
@@ -108,7 +124,7 @@ def get(name: str) -> type[Attack]:
         >>> get("sign-flip").default_strength
         4.0
     """
-    location = (_STANDARD | _ADAPTIVE | _CHEATS).get(name.replace("-", "_"))
+    location = (_STANDARD | _ADAPTIVE | _CHEATS | _ROLLOUTS).get(name.replace("-", "_"))
     if location is None:
         hint = f"{did_you_mean(name, names())}choose one of {', '.join(names())}"
         raise ConfigError(f"unknown attack {name[:40]!r}", code="unknown-attack", hint=hint)

@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from torchbft import attacks
-from torchbft.cli import finetuning, gossip
+from torchbft.cli import finetuning, gossip, rl
 from torchbft.cli.audits import AuditRate, Exact, audit_table
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
@@ -68,7 +68,8 @@ _T = TypeVar("_T")
 def _size_option(what: str, field: str) -> Any:
     """Return an option whose default depends on the task."""
     default, for_lora = getattr(SwarmPlan, field), finetuning.LORA_DEFAULTS[field]
-    return typer.Option(help=f"{what}. Default: {default}, or {for_lora} with --data lora.", min=1)
+    others = f"{for_lora} with --data lora, or {rl.DEMO_SIZES[field]} with --data rl"
+    return typer.Option(help=f"{what}. Default: {default}, {others}.", min=1)
 
 
 def demo(
@@ -119,6 +120,8 @@ def demo(
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: gossip.TopologyOption = "",
+    workers: rl.Workers = None,
+    max_staleness: rl.MaxStaleness = None,
 ) -> None:
     """Train a model on this machine while some of the peers attack.
 
@@ -131,6 +134,8 @@ def demo(
     Example: torchbft demo --attack alie --byzantine 2 --json
 
     To fine-tune a pretrained language model: torchbft demo --data lora --peers 4 --byzantine 1
+
+    For reinforcement learning: torchbft demo --data rl --attack wrong_model
     """
     if data == "lora":  # read when torch loads; spinning threads waste most CPU on a busy machine
         os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
@@ -146,7 +151,8 @@ def demo(
             hint="add --data lora",
         )
     overrides = {"rounds": rounds, "inner_steps": inner_steps, "batch_size": batch_size}
-    sizes: dict[str, Any] = dict(finetuning.LORA_DEFAULTS) if data == "lora" else {}
+    presets = {"lora": finetuning.LORA_DEFAULTS, "rl": rl.DEMO_SIZES}
+    sizes: dict[str, Any] = dict(presets.get(data, {}))
     sizes |= {field: value for field, value in overrides.items() if value is not None}
     plan = SwarmPlan(
         out=out or new_run_directory("demo"),
@@ -165,6 +171,8 @@ def demo(
         credit=credit,
         stake=stake,
         gossip=gossip.parse_topology(topology),
+        workers=rl.demo_workers(data, attack, peers, workers),
+        rl=rl.rl_table(max_staleness),
         **sizes,
     )
     result = run_demo(plan, attack, byzantine, strength=strength, references=references)
@@ -212,7 +220,9 @@ def run_demo(
     from torchbft.verify.run import verify
 
     started = time.monotonic()
-    attackers = () if attack in NO_ATTACK else choose_attackers(plan.names, byzantine, plan.seed)
+    attackers: tuple[PeerId, ...] = ()
+    if attack not in NO_ATTACK:
+        attackers = choose_attackers(rl.suspects(plan, attack, byzantine), byzantine, plan.seed)
     if attackers:
         gossip.check_attack(plan.gossip, plan.names, plan.seed, attacks.get(attack).kind, attackers)
     else:
@@ -235,10 +245,11 @@ def run_demo(
         raise KeyboardInterrupt  # an interrupted run has no result to compare
     if lora:
         torch.set_num_threads(threads)  # nothing is forked from here on
-    if references and known is None:
+    if references and known is None and local.run.rl is msgspec.UNSET:
         known = train_references(local, attack, attackers, strength)
     verdict = verify(plan.out)
     result = assess_run(local, settings, attackers, status, known, verdict)
+    result |= rl.baseline_rewards(local, references=references)
     if lora and before:
         result |= finetuning.finetuning_results(local, lora, before)
         if known and result["accuracy"] is not None:
@@ -443,8 +454,9 @@ def format_summary(result: Mapping[str, Any]) -> str:
         ("status:", ": ".join(filter(None, (result["status"], result["halted_because"])))),
         ("rounds:", f"{result['rounds_counted']} counted, {result['rounds_void']} void"),
         ("peers:", f"{result['peers']}; Byzantine: {attackers}"),
-        *compare("accuracy:", "accuracy", percent),
     ]
+    is_rl = "rollout_result" in result
+    rows += rl.summary_rows(result) if is_rl else compare("accuracy:", "accuracy", percent)
     if "attack_success_rate" in result:
         rows += [("backdoor:", f"{percent(result['attack_success_rate'])}  attack success rate")]
     if "loss_before" in result:

@@ -23,6 +23,7 @@ from torchbft.cli.init import DEFAULT_PORT
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine
 from torchbft.cli.output import ExitCode, print_status
+from torchbft.cli.rl import role_fields
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
@@ -86,6 +87,7 @@ class GuestOptions:
     vote: bool | None = None
     behind_nat: bool = False
     yes: bool = False
+    role: str | None = None
 
 
 def enrol(
@@ -167,6 +169,9 @@ def _own_entry(
     if re.match(HOST, fields["host"]) is None:
         what, hint = f"invalid host {fields['host'][:60]!r}", "use an ASCII name or an IP address"
         raise ConfigError(what, code="invalid-host", where="--host", hint=hint)
+    if earlier and options.role is None:
+        fields |= {"contributor": earlier[0].contributor, "rollouts": earlier[0].rollouts}
+    fields |= role_fields(options.role)
     voting = (keys.voting, *rotated_keys(directory))[-1]
     return new_member(name, keys.identity, voting, **fields)
 

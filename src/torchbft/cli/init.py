@@ -34,6 +34,7 @@ from torchbft.cli.options import (
 from torchbft.cli.output import print_result, print_status, report_if_slow
 from torchbft.cli.pinning import draft_error, pin_task
 from torchbft.cli.quantities import parse_bytes
+from torchbft.cli.rl import MaxStaleness, Role, check_role, rl_table, role_fields
 from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.node.launch import PeerKeys
@@ -67,7 +68,7 @@ DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
     *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
-    *("credit", "stake", "topology", "overlap", "adaptive_steps"),
+    *("credit", "stake", "max_staleness", "topology", "overlap", "adaptive_steps"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -142,6 +143,8 @@ def init(
     topology: TopologyOption = "",
     overlap: Overlap = False,
     adaptive_steps: AdaptiveSteps = False,
+    role: Role = None,
+    max_staleness: MaxStaleness = None,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -161,6 +164,7 @@ def init(
     if behind_nat:
         _check_behind_nat(context, existing)
         fields, vote = {"host": "", "port": 0}, False
+    fields |= role_fields(role)
     trial = PeerKeys.generate()  # so that nothing is written before all options are checked
     member = new_member(name, trial.identity, trial.voting, validator=vote, **fields)
     if (run := existing) is not None:
@@ -185,10 +189,12 @@ def init(
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
             audit=audit_table(audit_rate, exact),
+            rl=rl_table(max_staleness),
             **default_tables(credit=credit, stake=stake),
         )
         is_large = members > DEFAULT_RULE_MEMBERS and not _given(context, ["rule"])
         run, is_runnable = _complete_run(_with_presets(draft, topology, is_large=is_large), task)
+    check_role(run, member)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
     member = new_member(name, keys.identity, keys.voting, validator=vote, **fields)
@@ -249,7 +255,7 @@ def _storage_settings(disk_budget: str, archive: bool) -> Storage:
 
 def _check_entry(run: RunSpec, member: Member) -> None:
     """Raise ConfigError for an address that ``torchbft admit`` would reject in any roster."""
-    alone = (replace(member, validator=True),)
+    alone = (replace(member, validator=True, contributor=True),)
     check_readable(replace(run, members=alone, f=-1, stake=UNSET, chain=UNSET))
 
 

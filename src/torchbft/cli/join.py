@@ -19,6 +19,7 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName
 from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
 from torchbft.cli.pinning import check_pinned_task
+from torchbft.cli.rl import Role, check_role
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.invitations.token import is_token, parse_token
@@ -129,6 +130,7 @@ def join(
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="With a token: sign without asking.")] = False,
     train: Train = True,
+    role: Role = None,
 ) -> None:
     """Join a run, and train until it ends.
 
@@ -143,7 +145,7 @@ def join(
     Example: torchbft join TOKEN --host b.example.org --task task.py:Digits
     """
     options = TrainingOptions(task, data, listen, head, metrics, threads, train)
-    guest = GuestOptions(name, directory, host, port, ledger_port, vote, behind_nat, yes)
+    guest = GuestOptions(name, directory, host, port, ledger_port, vote, behind_nat, yes, role)
     if head:
         from torchbft.cometbft.sync.state_sync import parse_head
 
@@ -164,6 +166,7 @@ def join(
 def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> bool:
     """Raise what would keep this member from training, and return whether it trains next."""
     options.check(run)
+    check_role(run, member)
     if member.port:
         check_port(*options.address(member))
     if run.task.digest and (spec := options.task or builtin_task(run)):

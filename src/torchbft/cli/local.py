@@ -20,12 +20,14 @@ from torchbft.cli.gossip import with_gossip
 from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
 from torchbft.cli.output import print_status, report_if_slow
 from torchbft.cli.pinning import pin_task
+from torchbft.cli.rl import check_workers
 from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import default_tables
+from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
     NEW_MAX_PAYLOAD_BYTES,
@@ -75,6 +77,7 @@ class SwarmPlan:
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         gossip: Makes it a gossip run.
+        workers: How many peers, from the last, only generate rollouts. They open no port.
     """
 
     out: Path
@@ -100,6 +103,8 @@ class SwarmPlan:
     gossip: Gossip | None = None
     overlap: bool = False
     adaptive_steps: bool = False
+    workers: int = 0
+    rl: Rl | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -165,10 +170,14 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
             f" torchbft join {run_file} --name NAME",
         )
     task = _load_task(plan)
+    check_workers(plan, task)
     keys = {name: PeerKeys.generate() for name in plan.names}
-    validators = plan.names[: plan.voters or plan.peers]
+    learners = plan.names[: plan.peers - plan.workers]
+    validators = learners[: plan.voters or plan.peers]
     members = tuple(
         new_member(name, own.identity, own.voting, validator=name in validators, **ports)
+        if name in learners
+        else new_member(name, own.identity, own.voting, host="", validator=False, contributor=False)
         for (name, own), ports in zip(keys.items(), _ports(plan), strict=True)
     )
     shards = _private_shards(plan, task) if plan.alpha else None
@@ -208,7 +217,7 @@ def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
 def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
     from torchbft.tensors.compression.presets import with_codec_preset
 
-    rule = plan.rule if plan.peers > 3 else "mean"  # up to three peers tolerate no faults
+    rule = plan.rule if plan.peers - plan.workers > 3 else "mean"  # up to three tolerate no faults
     run = RunSpec(
         name=f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}",
         seed=plan.seed.to_bytes(32, "big").hex(),
@@ -228,6 +237,7 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
         storage=Storage(),
         audit=plan.audit,
+        rl=plan.rl,
         **default_tables(credit=plan.credit, stake=plan.stake),
     )
     return with_gossip(run, plan.gossip) if plan.gossip else with_codec_preset(run)

@@ -13,6 +13,7 @@ from torchbft.cli.audits import audit_results
 from torchbft.cli.gossip import gossip_results
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
+from torchbft.cli.rl import rl_results
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.report.accusations import unverified_reports
@@ -86,6 +87,7 @@ def assess_run(
         **asdict(compression_stats(view)),
         **flagged_peers(view, verdict, honest),
         **audit_results(verdict, [local.peer_directory(name) for name in honest]),
+        **rl_results(view, verdict, honest),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from torchbft.cli.output import print_status, report_if_slow
 from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import RUN_FILE_VERSION, Data, RunSpec, Task
 from torchbft.pytorch.runnable import (
     NEEDS_MORE_MEMBERS,
@@ -60,13 +61,21 @@ def pin_task(
         ConfigError: The task is broken, or the result cannot be run.
     """
     from torchbft.pytorch.data import dataset_digest
+    from torchbft.pytorch.rl import member as rl
+    from torchbft.pytorch.rl.task import Task as RlTask
     from torchbft.pytorch.task import dry_run, exact_version, load_task, source_digest, start_state
 
-    unpinned = replace(run, task=Task(), data=Data(mode="private"), audit=UNSET)
+    unpinned = replace(run, task=Task(), data=Data(mode="private"), audit=UNSET, rl=UNSET)
     draft_error(unpinned)  # before the slow part
     with user_code_errors(spec):
         task = task or load_task(spec)
-        if ".py:" in spec:
+        if isinstance(task, RlTask) and run.rl is UNSET:
+            run = replace(run, rl=Rl())
+            run.check()
+        rl.check_rl_task(task, run)
+        if ".py:" in spec and isinstance(task, RlTask):
+            rl.try_rl_task(task, run)
+        elif ".py:" in spec:
             dry_run(task, run)
         state, data = start_state(task, run), Data(mode=run.data.mode)
         if data.mode == "assigned":

@@ -30,6 +30,7 @@ from torchbft.cli.options import (
 )
 from torchbft.cli.outcome import assess_run, describe_compression, outcome_exit_code
 from torchbft.cli.output import print_result, print_status
+from torchbft.cli.rl import MaxStaleness, Workers, rl_table
 from torchbft.primitives.errors import ConfigError
 
 TIME_LIMIT_SECONDS = 7 * 86_400.0
@@ -59,6 +60,8 @@ def up(
     topology: TopologyOption = "",
     overlap: Overlap = False,
     adaptive_steps: AdaptiveSteps = False,
+    workers: Workers = None,
+    max_staleness: MaxStaleness = None,
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -90,6 +93,8 @@ def up(
         gossip=parse_topology(topology),
         overlap=overlap,
         adaptive_steps=adaptive_steps,
+        workers=workers or 0,
+        rl=rl_table(max_staleness),
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)
@@ -100,6 +105,8 @@ def up(
         text += f", same model on all peers: {'yes' if result['honest_roots_equal'] else 'NO'}"
     if result["accuracy"] is not None:
         text += f", accuracy {result['accuracy']:.1f} %"
+    if result.get("reward") is not None:
+        text += f", reward {result['reward']:.3f}\nrollouts: {result['rollout_result']}"
     if codec != DEFAULT_CODEC:
         text += f"\ncompression: {describe_compression(result)}"
     if "audit_result" in result:

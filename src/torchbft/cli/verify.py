@@ -71,11 +71,14 @@ def verify(
     }
     if verdict.accounts is not None:
         data["accounts"] = verdict.accounts.accounts
+    if verdict.rollouts is not None:
+        data["rollouts"] = verdict.rollouts
     text = describe_failure(verdict)
     if verdict.ok:
         what = "verified" if verdict.model else "verified the ledger only"
         text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
         text += f"\naudits: {describe_audits(verdict.audits.summary)}" if verdict.audits else ""
+        text += f"\nrollouts: {verdict.rollouts.describe()}" if verdict.rollouts else ""
         text += f"\n{anchored.summary}" if anchored else ""
     if anchor:
         data["anchor"] = anchored

@@ -9,6 +9,7 @@ it, and hands each effect to one of these services:
 - ``MembershipService`` follows membership changes and the operator's proposals.
 - ``AuditService`` keeps and fetches what audits need, and has the trainer run their replays.
 - ``ChainBridge`` anchors checkpoints and confirms deposits, in a run that settles on a chain.
+- ``RolloutService`` moves rollouts, and has the trainer generate and check them.
 - ``NodeLifecycle`` ends the run and decides when the process exits.
 - ``TelemetrySubscriber`` writes the trace, the status file and the metrics.
 
@@ -50,6 +51,7 @@ from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
 from torchbft.node.payload_service import PayloadService
+from torchbft.node.rollout_service import RolloutService
 from torchbft.node.shutdown import FINISHED
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
@@ -66,6 +68,7 @@ from torchbft.protocols.credit.interface import ScoreUpdates, StakeOrderEnded
 from torchbft.protocols.gossip.messages import GOSSIP
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.audit.interface import AuditPlan
+from torchbft.protocols.round.rollouts.interface import RolloutPlan
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
@@ -205,6 +208,7 @@ class PeerHost:
         self._credit = CreditService(node)
         self._payloads = PayloadService(node)
         self._audits = AuditService(node)
+        self._rollouts = RolloutService(node)
         self._model = ModelService(node, self._payloads)
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
@@ -226,6 +230,7 @@ class PeerHost:
         return {
             rounds.StartTraining: self._start_training,
             AuditPlan: self._audits.on_plan,
+            RolloutPlan: self._rollouts.on_plan,
             rounds.StopTraining: self._trainer.stop_round,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
@@ -302,7 +307,7 @@ class PeerHost:
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
         self._audits.resume()
-        self._trainer.start_round(effect)
+        self._trainer.start_round(effect, self._rollouts.training)
 
     def _submit_to_engine(self, effect: peers.SubmitToEngine) -> None:
         if self._orderer is not None:
@@ -317,6 +322,7 @@ class PeerHost:
         if is_voted_out(self._node.state, self._member, self._folder):
             self._lifecycle.voted_out()
         self._credit.on_block(block)
+        self._rollouts.on_block(block)
         self._node.emit(block)
         self._payloads.on_block(block)
 
@@ -354,6 +360,7 @@ class PeerHost:
         if not self._effects.stopped and not self._model.state_sync.on_stored(root):
             self._payloads.validate(root)
             self._audits.on_stored(root)
+            self._rollouts.on_stored(root)
 
     def _on_admin_signal(self) -> None:
         """Pick up what ``torchbft vote`` or ``torchbft void`` left in the peer directory."""

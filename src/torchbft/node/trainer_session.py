@@ -46,11 +46,14 @@ class TrainerSession:
         """Start reading the trainer's messages."""
         self._port.listen(self._on_delivery)
 
-    def start_round(self, effect: rounds.StartTraining) -> None:
-        """Assign a round to the trainer, with its samples and its seed."""
+    def start_round(
+        self, effect: rounds.StartTraining, rollouts: tuple[int, ...] | None = None
+    ) -> None:
+        """Assign a round to the trainer, with its seed, and its samples or batches of rollouts."""
         self._node.emit(effect)
         ahead = self._plan(effect.round + 1, effect.upcoming) if effect.upcoming else None
-        self._port.assign(replace(self._plan(effect.round, effect.assignment), ahead=ahead))
+        plan = replace(self._plan(effect.round, effect.assignment), ahead=ahead)
+        self._port.assign(plan if rollouts is None else replace(plan, positions=rollouts))
 
     def stop_round(self, effect: rounds.StopTraining) -> None:
         """Have the trainer give up a round for which it is too slow."""

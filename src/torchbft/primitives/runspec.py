@@ -24,6 +24,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake, incentives_error
 from torchbft.primitives.keys import SigningKey, verify
+from torchbft.primitives.rl import Rl, rl_error
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
 RUN_FILE_VERSION = 1
@@ -291,6 +292,8 @@ class Member(_Table, frozen=True):
     """Whether the member's updates are aggregated."""
     power: Positive = 1
     """The member's voting power in consensus. It does not weight its updates."""
+    rollouts: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the member generates rollouts in a run with ``[rl]``. By default it does."""
 
     @property
     def is_behind_nat(self) -> bool:
@@ -341,6 +344,7 @@ class RunSpec(_Table, frozen=True):
     stake: Stake | msgspec.UnsetType = msgspec.UNSET
     gossip: Gossip | msgspec.UnsetType = msgspec.UNSET
     chain: Chain | msgspec.UnsetType = msgspec.UNSET
+    rl: Rl | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:
@@ -475,7 +479,7 @@ class RunSpec(_Table, frozen=True):
                     f"invalid voting_certificate of {member.name!r}", code="key-certificate"
                 )
         _ = self.contributor_faults
-        if (error := incentives_error(self)) is not None:
+        if (error := incentives_error(self) or rl_error(self)) is not None:
             raise error
         if (what := chain_error(self.chain, self.stake)) is not None:
             raise _invalid(what, code="chain-settings")

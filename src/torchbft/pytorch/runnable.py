@@ -44,6 +44,8 @@ def check_runnable(run: RunSpec) -> None:
     check_readable(run)
     _check_settings(run)
     check_auditable(run)
+    if not (run.task.digest and run.task.start_root):
+        check_no_rollouts(run)
     _check_pins(run)
     _check_addresses(run)
     _check_pipeline(run)
@@ -124,6 +126,18 @@ def check_not_audited(run: RunSpec) -> None:
             where="[audit]",
             hint="pin a task with --task file.py:Class and train it with torchbft join or"
             " torchbft.train, or run without audits",
+        )
+
+
+def check_no_rollouts(run: RunSpec) -> None:
+    """Raise ConfigError if a run that a plain training loop takes part in has rollouts."""
+    if run.rl is not msgspec.UNSET:
+        raise ConfigError(
+            "workers and learners must run the same code, so rollouts need a torchbft.rl.Task",
+            code="rl-needs-task",
+            where="[rl]",
+            hint="pin one with --task file.py:Class, and train it with torchbft join or"
+            " torchbft.train",
         )
 
 

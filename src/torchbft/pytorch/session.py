@@ -46,7 +46,7 @@ from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
-from torchbft.pytorch.runnable import check_not_audited
+from torchbft.pytorch.runnable import check_no_rollouts, check_not_audited
 from torchbft.pytorch.sampling import RoundBatchSampler
 from torchbft.pytorch.scoring import LossFunction, ScoringJobs
 from torchbft.tensors.layout import StateLayout
@@ -87,6 +87,7 @@ class Swarm:
             seeding to the task.
         residual_folder: Where the error-feedback residual is saved. Defaults to ``folder``.
         local_round: Creates the object that turns a round's steps into an update.
+        member_data: Creates the object that reads a round's batches.
 
     Attributes:
         run: The run's settings.
@@ -141,6 +142,7 @@ class Swarm:
         replayable: bool = False,
         residual_folder: Path | None = None,
         local_round: Callable[..., LocalRound] = LocalRound,
+        member_data: Callable[..., MemberData] = MemberData,
     ) -> None:
         self.run, self.peer, self.private = run, peer, private
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -156,6 +158,7 @@ class Swarm:
             _check_data_mode(run, private)
             if not replayable:
                 check_not_audited(run)
+                check_no_rollouts(run)
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
             check_model(self.model, optimizers, schedulers)
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
@@ -192,7 +195,7 @@ class Swarm:
                 run, link, self._work, state, reporters, rank=share[0], seeded=not replayable
             )
             on_failure.pop_all()
-        self._data = MemberData(run, self._cycle, self._notices, peer=peer, share=share)
+        self._data = member_data(run, self._cycle, self._notices, peer=peer, share=share)
         self._scoring = ScoringJobs(run, link, peer, share[1], self._notices.once)
         atexit.register(self.leave)
 

@@ -317,7 +317,8 @@ def _find_task_class(module: ModuleType, name: str, path: Path) -> type[Task]:
         raise ConfigError(
             f"{name} lacks {', '.join(sorted(missing))}",
             where=str(path),
-            hint="a task must define build_model, build_optimizer, loss and evaluate",
+            hint="a task must define build_model, build_optimizer, loss and evaluate; a"
+            " torchbft.rl.Task, build_model and reward",
             code="incomplete-task",
         )
     return tasks[name]

@@ -14,7 +14,9 @@ from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
 from torchbft.pytorch.local_round import LocalRound
+from torchbft.pytorch.member_data import MemberData
 from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.rl.member import join_rollouts
 from torchbft.pytorch.scoring import task_loss
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
@@ -130,6 +132,9 @@ def train_with(
         failed.callback(link.leave)
         torch.set_num_threads(threads)
         model = build_model(task, run)
+        rollouts = join_rollouts(task, run, link, model, peer, folder, adversary)
+        if rollouts is not None and not rollouts.is_learner:
+            return rollouts.serve(link, folder)
         optimizer = task.build_optimizer(model)
         step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)
         audits = join_audits(task, run, link, peer, folder, train_set, adversary)
@@ -146,6 +151,7 @@ def train_with(
         replayable=True,
         residual_folder=folder,
         local_round=audits.local_round if audits else LocalRound,
+        member_data=rollouts.member_data if rollouts else MemberData,
     ) as swarm:
         if folder is not None:
             save_model_config(model, folder)
@@ -165,7 +171,9 @@ def train_with(
         swarm.on_finish(measure)
         step = audits.recording(step) if audits else step
         data = task.train_set if train_set is None else train_set
-        if is_map_style(data):
+        if rollouts is not None:
+            swarm.score_with(rollouts.scoring_loss, range(len(data)))
+        elif is_map_style(data):
             swarm.score_with(task_loss(task), data)
         for batch in swarm.batches(data):
             base, index = swarm.inner_step, swarm.batch_index

@@ -24,6 +24,7 @@ from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import GossipView, gossip_view
+from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
 from torchbft.verify.findings import Verdict
 
@@ -78,6 +79,7 @@ def render(
         stats=consensus_stats(view, verdict),
         compression=compression_stats(view),
         audits=audit_view(view, verdict),
+        rollout_charts=rollout_charts(view, verdict),
         accounts=accounts.accounts_view(view, verdict),
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),

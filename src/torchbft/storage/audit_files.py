@@ -11,8 +11,6 @@ The trainer writes transcripts, its own openings and drafts. The node deletes wh
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +18,7 @@ from typing import Literal
 
 from torchbft.primitives.wire import Wire
 from torchbft.protocols.round.audit.interface import AuditTask
-from torchbft.storage.fsync import replace_file
+from torchbft.storage.fsync import link_file
 from torchbft.tensors.layout import StateLayout
 
 AUDITS, EVIDENCE = "audits", "evidence"
@@ -85,11 +83,7 @@ class AuditFiles:
 
     def link(self, shelf: Shelf, digest: bytes, source: Path) -> None:
         """Keep a file that its owner may delete. A hard link needs no space."""
-        if not (target := self.path(shelf, digest)).exists():
-            try:
-                os.link(source, target)
-            except OSError:
-                replace_file(target, lambda copy: shutil.copyfile(source, copy))
+        link_file(source, self.path(shelf, digest))
 
     def prune(self, shelf: Shelf, kept: Collection[bytes]) -> None:
         """Delete the finished files of one kind whose digest is not in ``kept``."""

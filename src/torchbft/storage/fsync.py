@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -51,6 +52,16 @@ def sync_directory(folder: Path) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def link_file(source: Path, target: Path) -> None:
+    """Keep a file that its owner may delete, unless ``target`` exists. A link needs no space."""
+    if not target.exists():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            os.link(source, target)
+        except OSError:  # a file system without hard links
+            replace_file(target, lambda copy: shutil.copyfile(source, copy))
 
 
 def replace_file(path: Path, fill: Callable[[Path], object]) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from torchbft.primitives.telemetry import AuditSummary
 from torchbft.protocols.credit.records import Settlement
 from torchbft.protocols.credit.rows import AccountsSummary
+from torchbft.verify.rollouts import VerifiedRollouts
 
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""
@@ -175,6 +176,7 @@ class Verdict:
         audits: The audits on the ledger, or None if the run has none.
         accounts: Credit, reputation and stake after the last verified block. None without credit.
         settlements: The settlements for the contract, in a run on a chain.
+        rollouts: The workers' records and the staleness, in reinforcement learning.
         unchecked: What cannot be verified in this kind of run. Empty unless it is a gossip run.
     """
 
@@ -193,6 +195,7 @@ class Verdict:
     accounts: AccountsSummary | None = None
     settlements: tuple[Settlement, ...] = ()
     unchecked: str = ""
+    rollouts: VerifiedRollouts | None = None
 
     @property
     def ok(self) -> bool:

@@ -72,6 +72,7 @@ from torchbft.verify.findings import (
 )
 from torchbft.verify.logs import LogRecord, transaction_error
 from torchbft.verify.pruning import PayloadListing
+from torchbft.verify.rollouts import RolloutLog
 from torchbft.verify.run_directory import member_name
 from torchbft.verify.validator_sets import ValidatorSets
 
@@ -500,6 +501,7 @@ class LedgerReplay:
     application: RoundApplication = field(init=False)
     audits: AuditLog = field(init=False)
     credit: CreditReplay = field(init=False)
+    rollouts: RolloutLog = field(init=False, default_factory=RolloutLog)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
@@ -540,6 +542,7 @@ class LedgerReplay:
             for event in result.events:
                 self._on_event(event, application.state.round_of, place)
                 self.credit.on_event(event, application.state, place)
+                self.rollouts.on_event(event)
 
     def _check_transactions(self, txs: Sequence[bytes], place: str) -> None:
         for index, tx in enumerate(txs):

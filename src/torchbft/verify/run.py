@@ -175,6 +175,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         accounts=summarize_accounts(replay.application.state),
         settlements=tuple(replay.credit.settlements),
         unchecked=UNCHECKED if run.is_gossip else "",
+        rollouts=replay.rollouts.result(replay.application.state),
     )
 
 

@@ -34,6 +34,11 @@ CHEATS = {
     *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload", "stale_state"),
     *("interpolated", "no_answer", "false_accuser", "lazy_auditor"),
 }
+ROLLOUTS = {
+    *("wrong_model", "stale_policy", "forged_reward", "cherry_picked", "truncated"),
+    *("injected_tokens", "copied_rollouts", "empty_rollouts", "oversized_rollouts"),
+    *("malformed_rollouts", "withheld_rollouts", "byzantine_learner"),
+}
 
 
 def table(text: str) -> dict[str, list[str]]:
@@ -93,7 +98,7 @@ def test_the_example_on_the_page_runs() -> None:
 
 
 def test_the_registry_has_the_standard_and_the_adaptive_attacks() -> None:
-    assert set(attacks.known()) == STANDARD | ADAPTIVE | CHEATS
+    assert set(attacks.known()) == STANDARD | ADAPTIVE | CHEATS | ROLLOUTS
     assert set(attacks.adaptive()) == ADAPTIVE
     assert tuple(attacks.known()) == attacks.names()
     assert {n for n, a in attacks.known().items() if a.bites} >= {

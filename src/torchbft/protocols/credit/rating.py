@@ -32,6 +32,8 @@ from torchbft.protocols.round.changes import Admit
 from torchbft.protocols.round.kinds import Step
 from torchbft.protocols.round.messages import ScoreTimeout
 from torchbft.protocols.round.outcomes import delivered
+from torchbft.protocols.round.rollouts.events import TicketClosed, TicketOutcome
+from torchbft.protocols.round.rollouts.queries import ticket_credit, worker_credits
 from torchbft.protocols.round.state import (
     LedgerState,
     RoundPhase,
@@ -59,6 +61,9 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
                 old = sheets.standings(state)[event.case.member]
                 new = scores.observe(old, _AUDIT_OBSERVATIONS[event.outcome])
                 state, more = _put_standings(state, [new])
+                emitted += more
+            case TicketClosed() if event.outcome != TicketOutcome.UNUSED:
+                state, more = _rate_ticket(state, event)
                 emitted += more
     for sheet in sheets.open_sheets(state):
         state, more = _try_rate(state, sheet) if sheet.sealed else _try_seal(state, sheet)
@@ -88,6 +93,15 @@ def _put_standings(state: LedgerState, changed: Sequence[CreditStanding]) -> Ste
         for new in changed
         if new.on_probation != before[new.name].on_probation
     ]
+
+
+def _rate_ticket(state: LedgerState, closed: TicketClosed) -> Step:
+    """Rate a passed batch of rollouts as a useful update, and any other as a useless one."""
+    settings, old = feature(state, CreditSettings), sheets.standings(state)[closed.ticket.worker]
+    assert settings is not None
+    worth = scores.UNIT if closed.outcome == TicketOutcome.PASSED else 0
+    new = scores.after_rating(old, scores.Rating(0, worth, 0), True, settings.probation_rounds)
+    return _put_standings(state, [replace(new, credit=old.credit + ticket_credit(state, worth))])
 
 
 def _start_at_bottom(state: LedgerState, names: Iterable[str]) -> LedgerState:
@@ -166,6 +180,8 @@ def _try_rate(state: LedgerState, sheet: ScoreSheet) -> Step:
         for name, rating in rated.items()
     ]
     state, changes = _put_standings(_put_sheet(state, sheet.round, None), after)
-    credits = tuple((name, rating.credit) for name, rating in rated.items())
-    payable = tuple(name for name in sheet.authors if not before[name].on_probation)
+    earned = worker_credits(state, sheet.round, scores.UNIT)
+    earned.update({name: rating.credit for name, rating in rated.items()})
+    credits = tuple(sorted(earned.items()))
+    payable = tuple(name for name, _ in credits if not before[name].on_probation)
     return state, [RoundRated(sheet.round, credits, payable, tuple(rows)), *changes]

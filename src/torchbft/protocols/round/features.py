@@ -17,6 +17,8 @@ from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.draws import follow_secrets
 from torchbft.protocols.round.events import Event
 from torchbft.protocols.round.kinds import Step
+from torchbft.protocols.round.rollouts import ledger as rollouts
+from torchbft.protocols.round.rollouts.records import RolloutSettings
 from torchbft.protocols.round.state import Feature, LedgerState, PayloadRef, feature
 
 
@@ -43,6 +45,7 @@ RULES: Mapping[type[Feature], FeatureRules] = {
     AuditSettings: FeatureRules(
         on_events=audit_selection.on_events, left_out=audits.suspended, is_busy=audits.is_busy
     ),
+    RolloutSettings: FeatureRules(on_events=rollouts.on_events),
     CreditSettings: FeatureRules(
         on_events=rating.on_events, left_out=sheets.left_out, is_busy=rating.is_busy
     ),

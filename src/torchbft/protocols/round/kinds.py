@@ -27,6 +27,8 @@ from torchbft.protocols.round.events import Event, RootSigned
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.pacing import apply_pace, pace_error
 from torchbft.protocols.round.progress import stop_voters
+from torchbft.protocols.round.rollouts import ledger as rollouts
+from torchbft.protocols.round.rollouts.records import RolloutSettings
 from torchbft.protocols.round.state import (
     Feature,
     LedgerState,
@@ -347,6 +349,16 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=requires(StakeSettings, staking.deposit_vote_error), verify=None, apply=None),
+    m.RolloutsMade: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(RolloutSettings, rollouts.made_error), verify=None,
+        apply=rollouts.apply_made),
+    m.RolloutVerdict: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(RolloutSettings, rollouts.verdict_error), verify=None,
+        apply=rollouts.apply_verdict),
 }
 # fmt: on
 

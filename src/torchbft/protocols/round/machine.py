@@ -11,6 +11,7 @@ committed state and on what the peer has seen itself. Its roles are:
 - ``StateFollower``: upon a decided round, aggregate it, or copy the state if this peer is behind.
 - ``RootCertifier``: upon the new state, vote for its root; upon a quorum, submit the certificate.
 - ``AuditRole``: in a run with audits, answer them, judge them, and vote on their timeouts.
+- ``RolloutRole``: in a run with rollouts, generate them, and check them before training.
 - ``StallDetector``: report whom a phase waits for, and halt if the run cannot continue.
 
 Every input updates the local facts and then runs all roles in a fixed order, so a restart needs no
@@ -47,6 +48,8 @@ from torchbft.protocols.round.kinds import kind_of
 from torchbft.protocols.round.pacer import Pacer
 from torchbft.protocols.round.proposals import MembershipProposals
 from torchbft.protocols.round.results import RoundResults
+from torchbft.protocols.round.rollouts.interface import RolloutInput
+from torchbft.protocols.round.rollouts.role import RolloutRole
 from torchbft.protocols.round.root_certifier import RootCertifier
 from torchbft.protocols.round.signed_log import SignedLog
 from torchbft.protocols.round.stall_detector import StallDetector, convictions_error
@@ -100,6 +103,7 @@ class RoundMachine:
         self._evidence = EvidenceReporter(ctx)
         self._proposals = MembershipProposals(ctx)
         self._audits = AuditRole(ctx)
+        self._rollouts = RolloutRole(ctx)
         self._scorer, self._clerk = Scorer(ctx, secret), StakeClerk(ctx)
         self._phase: tuple[int, str] | None = None
         self._checked: LedgerState | None = None
@@ -112,7 +116,7 @@ class RoundMachine:
         self._observe_ledger((), now)
         return [*self._contributor.resume(self._ctx.application.state, now), *self._run_roles(now)]
 
-    def handle(self, event: io.Input | CreditInput, now: float) -> list[Effect]:
+    def handle(self, event: io.Input | CreditInput | RolloutInput, now: float) -> list[Effect]:
         """Process one input, and return the effects that the host must carry out in order."""
         if self._halted or (isinstance(event, io.TxReceived) and not self._on_tx(event.tx, now)):
             return []
@@ -128,7 +132,7 @@ class RoundMachine:
 
     # --- Inputs -----------------------------------------------------------------------------------
 
-    def _on_input(self, event: io.Input | CreditInput, now: float) -> list[Effect]:
+    def _on_input(self, event: io.Input | CreditInput | RolloutInput, now: float) -> list[Effect]:
         ctx, state = self._ctx, self._ctx.application.state
         match event:
             case io.LedgerAdvanced():
@@ -161,6 +165,8 @@ class RoundMachine:
                 return self._scorer.on_scored(event, state)
             case ChainEventsSeen() | SetStakeOrders():
                 self._clerk.on_input(event)
+            case _ if isinstance(event, RolloutInput):
+                self._rollouts.on_input(event)
         return []
 
     def _on_tx(self, tx: bytes, now: float) -> bool:
@@ -238,7 +244,8 @@ class RoundMachine:
         root = follower.training_root(state)
         if follower.is_catching_up(state):
             yield self._contributor.sit_out(state, root, now)
-        yield self._pacer.train(state, root)
+        yield self._rollouts.step(state, follower.applied, now)
+        yield self._pacer.train(state, root if self._rollouts.is_supplied(state) else None)
         yield self._pacer.run(state, now)
         yield self._voter.vote_timeout(state, now)
         yield self._contributor.offer_payload(state)

@@ -23,6 +23,7 @@ from torchbft.protocols.credit.bridge import address_error
 from torchbft.protocols.round.changes import Admit, Change, Remove, describe_change, is_certified
 from torchbft.protocols.round.messages import MembershipVote
 from torchbft.protocols.round.progress import stop_count
+from torchbft.protocols.round.rollouts.records import RolloutSettings
 from torchbft.protocols.round.state import (
     GenesisConfig,
     LedgerMember,
@@ -31,6 +32,7 @@ from torchbft.protocols.round.state import (
     RoundMember,
     RoundPhase,
     RoundState,
+    feature,
     next_round_members,
 )
 
@@ -130,6 +132,9 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
     """Return the roster after a change, or the reason why the change is invalid."""
     if error := _precondition_error(roster, change, state.genesis.run_id):
         return error
+    is_idle = isinstance(change, Admit) and not (change.contributor or change.validator)
+    if is_idle and feature(state, RolloutSettings) is None:  # otherwise it generates rollouts
+        return f"{change.name} would neither contribute nor validate"
     if error := address_error(state, change):
         return error
     new = _apply_change(roster, change, state.current.number)
@@ -183,8 +188,6 @@ def _admission_error(roster: Roster, change: Admit, known: LedgerMember | None) 
         return "the identity key and the voting key must differ"
     if any(change.ledger_id == m.ledger_id != "" for m in roster.members if m.name != change.name):
         return "the ledger_id belongs to another member"
-    if not (change.contributor or change.validator):
-        return f"{change.name} would neither contribute nor validate"
     return None
 
 

@@ -37,6 +37,7 @@ from torchbft.primitives.wire import (
 )
 from torchbft.protocols.credit.records import ChainEvent, Claim
 from torchbft.protocols.round.changes import Change
+from torchbft.protocols.round.rollouts.records import Finding as RolloutFinding
 
 SIGN_DOMAIN = "round/statement"
 
@@ -326,6 +327,33 @@ class Pace(_Header, frozen=True, tag="pace"):
     steps: Count
 
 
+class RolloutsMade(_Header, frozen=True, tag="rollouts"):
+    """A worker names the policy that it sampled from for a ticket, and the payload that it made."""
+
+    ticket: Count
+    policy: Count
+    policy_root: Bytes32
+    root: Bytes32
+    length: Count
+
+    @property
+    def slot(self) -> str:
+        """One slot per ticket and policy: a batch can become too stale before it is final."""
+        return f"rollouts-{self.ticket}-{self.policy}"
+
+
+class RolloutVerdict(_Header, frozen=True, tag="rollout-verdict"):
+    """A learner reports its check of the batch for a ticket."""
+
+    ticket: Count
+    finding: RolloutFinding
+
+    @property
+    def slot(self) -> str:
+        """Two slots per batch: one that was unavailable may still arrive."""
+        return f"rollout-verdict-{self.ticket}-{self.finding == 'unavailable':d}"
+
+
 Statement = (
     Ready
     | Pace
@@ -345,6 +373,8 @@ Statement = (
     | AuditOpening
     | AuditTimeout
     | CreditStatement
+    | RolloutsMade
+    | RolloutVerdict
 )
 
 

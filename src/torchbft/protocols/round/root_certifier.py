@@ -12,9 +12,10 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import interface as io
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.context import RoundContext
+from torchbft.protocols.round.rollouts.records import RolloutSettings
 from torchbft.protocols.round.roots import RootVotes
 from torchbft.protocols.round.signed_log import RESEND_SECONDS
-from torchbft.protocols.round.state import LedgerState, RoundPhase, SignedRoot
+from torchbft.protocols.round.state import LedgerState, RoundPhase, SignedRoot, feature
 
 CERTIFICATE_HOLD = 5.0
 """The longest that a certificate is held back to share a block with the next commitments."""
@@ -156,7 +157,9 @@ class RootCertifier:
             return []
         assert self.quorum_at is not None, "set by _on_quorum"
         commit_times = ctx.arrivals.delays(number + 1, "commit", 0.0)
-        hold = 0.0 if state.phase == RoundPhase.ROOT else CERTIFICATE_HOLD
+        # With rollouts, no commitment can come before the certificate.
+        is_urgent = state.phase == RoundPhase.ROOT or feature(state, RolloutSettings) is not None
+        hold = 0.0 if is_urgent else CERTIFICATE_HOLD
         first_turn = max(self.quorum_at, min([*commit_times, self.quorum_at + hold]))
         signers = sorted({*votes.by_root()[root], ctx.me})
         turn = (signers.index(ctx.me) - number) % len(signers)

@@ -36,6 +36,11 @@ from torchbft.protocols.round.audit.records import AuditSettings, AuditState
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 from torchbft.protocols.round.pace_records import Paces, PaceSettings
+from torchbft.protocols.round.rollouts.records import (
+    RolloutSettings,
+    RolloutState,
+    rollout_features,
+)
 
 MAX_STATE_BYTES = 64 * 1024 * 1024
 """Enough for 320 members × 3 rounds × 7 slots × 2 statements of the largest size."""
@@ -378,7 +383,7 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-Feature = AuditSettings | CreditSettings | StakeSettings | PaceSettings
+Feature = AuditSettings | CreditSettings | StakeSettings | PaceSettings | RolloutSettings
 """The settings of an optional feature. To add one, see ``features``."""
 
 _F = TypeVar("_F", bound=Feature)
@@ -398,7 +403,7 @@ def features_of(run: RunSpec) -> tuple[Feature, ...]:
     if (training := run.training).is_adaptive or training.is_overlapped:
         samples = training.accumulate * training.batch_size
         found.append(PaceSettings(samples, training.is_adaptive, training.is_overlapped))
-    return (*found, *credit_features(run))
+    return (*found, *credit_features(run), *rollout_features(run))
 
 
 class SignedRoot(Wire, frozen=True):
@@ -520,7 +525,14 @@ class SecretHashes(Wire, frozen=True, tag="secrets"):
 
 
 Extension = (
-    CountedRounds | StopVoters | SecretHashes | AuditState | CreditState | StakeState | Paces
+    CountedRounds
+    | StopVoters
+    | SecretHashes
+    | AuditState
+    | CreditState
+    | StakeState
+    | RolloutState
+    | Paces
 )
 """To keep more state, add a tagged struct here: states without it keep their encoding."""
 

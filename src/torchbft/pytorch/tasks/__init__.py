@@ -16,6 +16,7 @@ _TASKS = {
     "fashion_mnist": "FashionMNIST",
     "kjv": "KingJamesBible",
     "lora": "LoraFineTuning",
+    "rl": "Arithmetic",
 }
 DEFAULT_LANGUAGE_MODEL = "distilbert/distilgpt2"
 """Default model of the ``lora`` task: Apache-2.0, ungated, and small enough for a laptop CPU."""

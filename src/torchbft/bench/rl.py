@@ -1,0 +1,133 @@
+"""Reinforcement learning by learners and workers that take turns in one process.
+
+There is no ledger and no network, but the sampler, the checks, the codec and the aggregation are
+those of a run. Every batch is as stale as allowed, which a real run reaches only at times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+
+import msgspec
+
+from torchbft.attacks.rollouts import RolloutAttack
+from torchbft.primitives import wire
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.rollouts.records import Order, Policy, RolloutBatch, Ticket
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.local_round import LocalRound, initial_state
+from torchbft.pytorch.rl.batches import Rollouts, copy_policy
+from torchbft.pytorch.rl.grpo import Group
+from torchbft.pytorch.rl.member import training_batches
+from torchbft.pytorch.rl.sampling import complete
+from torchbft.pytorch.rl.task import Task
+from torchbft.pytorch.task import TaskStep, build_model, evaluate
+from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.aggregation import get
+from torchbft.tensors.pipeline import outer_optimizer_for
+from torchbft.tensors.state import AgreedState
+
+
+@dataclass(frozen=True)
+class RlResult:
+    """The final state and its held-out reward, and the workers that were caught."""
+
+    state: AgreedState
+    reward: float
+    suspended: tuple[str, ...]
+
+
+class _Workers:
+    """Workers that take the tickets in turn, until they are caught."""
+
+    def __init__(
+        self, task: Task, run: RunSpec, hooks: Mapping[str, RolloutAttack | None], checks: bool
+    ) -> None:
+        assert run.rl is not msgspec.UNSET
+        self._task, self._run, self._rl, self._hooks = task, run, run.rl, hooks
+        self._turns, self._numbers, self._checks = deque(hooks), count(), checks
+        self.model, self.suspended = copy_policy(build_model(task, run)), list[str]()
+
+    def share(self, policy: Policy) -> list[Group]:
+        """Return one learner's groups for a round. ``model`` must hold the policy."""
+        batches: list[Sequence[Group]] = []
+        while len(batches) < self._rl.batches_per_round:
+            name, number = self._turns[0], next(self._numbers)
+            self._turns.rotate(-1)
+            seed = sha256("bench/ticket", bytes.fromhex(self._run.seed), wire.encode(number))
+            order = Order(Ticket(number, name, seed, policy.version), policy)
+            if groups := self._groups(Rollouts(self._task, self._run, order, self.model)):
+                batches.append(groups)
+        return [group for groups in batches for group in groups]
+
+    def _groups(self, work: Rollouts) -> Sequence[Group]:
+        name = work.order.ticket.worker
+        hook = self._hooks[name]
+        data = hook.forge_rollouts(work) if hook else wire.encode(complete(work.generate()))
+        if data is None:
+            return ()
+        if not self._checks:
+            return work.trust(wire.decode(data, RolloutBatch, limit=len(data)))
+        checked = complete(work.verify(data, self._rl.tolerance))
+        if not checked.groups:
+            self._turns.remove(name)
+            self.suspended.append(name)
+        return checked.groups
+
+
+def simulate_rl(
+    task: Task,
+    run: RunSpec,
+    *,
+    staleness: int = 0,
+    rule: str = "mean",
+    f: int = 0,
+    workers: Mapping[str, RolloutAttack | None] | None = None,
+    checks: bool = True,
+) -> RlResult:
+    """Train the run's learners. The defaults give the synchronous reference without attackers.
+
+    Args:
+        task: The task.
+        run: A run with an ``[rl]`` table.
+        staleness: How many rounds old the policy of each batch is.
+        rule: The aggregation rule.
+        f: The f that the rule is called with.
+        workers: Each worker's attack, or None if it is honest. At least one must be.
+        checks: False trains on the workers' tokens and rewards without verifying them.
+    """
+    pool = _Workers(task, run, workers or {"worker": None}, checks)
+    model = build_model(task, run)
+    state, learners = initial_state(model, run), {}
+    for member in run.contributors:
+        own = copy_policy(model)
+        optimizer = task.build_optimizer(own)
+        work = LocalRound(own, [optimizer], (), run, start=state, traced=False)
+        learners[PeerId(member.name)] = work, TaskStep(task, own, optimizer, run, member.name)
+    history: deque[AgreedState] = deque(maxlen=staleness + 1)
+    for number in range(run.training.rounds):
+        history.append(state)
+        history[0].load_into(pool.model)
+        policy, updates = Policy(history[0].round, history[0].root()), []
+        for name, (work, step) in learners.items():
+            work.begin(RoundStart(number, None, state))
+            for index, batch in enumerate(training_batches(pool.share(policy), run)):
+                step(batch, round=number, index=index, base=state.inner_step)
+                work.batch_done()
+            with suppress(DecodeError):  # an update with NaN
+                updates.append((name, work.codec.read(work.finish().payload, state.layout)))
+        steps = state.inner_step + run.training.inner_steps
+        fields = LedgerFields(number + 1, steps, 0, 0, state.membership_digest, state.credit_digest)
+        outer = outer_optimizer_for(run)
+        state, _ = advance(state, updates, rule=get(rule), f=f, outer=outer, ledger=fields)
+        for name, (work, _) in learners.items():
+            work.settle(RoundOutcome(number, name in dict(updates), False, "", state))
+    state.load_into(model)
+    return RlResult(state, -evaluate(task, model)[0], tuple(pool.suspended))

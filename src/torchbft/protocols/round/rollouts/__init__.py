@@ -1,0 +1,1 @@
+"""Rollouts for reinforcement learning. The specification is ``docs/protocol/rollouts.md``."""

@@ -1,0 +1,223 @@
+"""A member's trainer in a run with rollouts: it generates, verifies, and trains on what passed.
+
+Generation and verification are side jobs, each with its own copy of the trainable parameters. The
+node opens a round only once this trainer has passed enough batches, and names them by their ticket
+numbers in place of sample indices.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from torchbft.node.rollout_service import CHECK_JOB, GENERATE_JOB, RolloutJob
+from torchbft.primitives import wire
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.rollouts.ledger import REVIEW_ROUNDS
+from torchbft.protocols.round.rollouts.records import Order, Policy, Ticket
+from torchbft.pytorch import task as supervised
+from torchbft.pytorch.data import check_dataset
+from torchbft.pytorch.jobs import JobLink, JobSteps
+from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.member_data import MemberData, RoundReader
+from torchbft.pytorch.model_checks import check_model
+from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.model_sync import ModelSync
+from torchbft.pytorch.rl.batches import Rollouts, copy_policy, max_batch_bytes
+from torchbft.pytorch.rl.grpo import Group
+from torchbft.pytorch.rl.sampling import complete
+from torchbft.pytorch.rl.task import Task, sampler_of
+from torchbft.pytorch.rounds import RoundCycle
+from torchbft.storage.keystore import member_entry
+from torchbft.tensors.state import AgreedState
+
+_log = logging.getLogger(__name__)
+
+
+def check_rl_task(task: supervised.Task, run: RunSpec) -> None:
+    """Raise ConfigError unless both or neither of a task and a run are for rollouts, and fit."""
+    if isinstance(task, Task) == (run.rl is msgspec.UNSET):
+        has_table = run.rl is not msgspec.UNSET
+        raise ConfigError(
+            f"{type(task).__name__} is {'not ' * has_table}a torchbft.rl.Task, but the run file"
+            f" has {'an' if has_table else 'no'} [rl] table",
+            code="rl-task-mismatch",
+            where="task",
+            hint="use the run's task, or create a run for this one with torchbft init --task",
+        )
+    if isinstance(task, Task) and run.rl is not msgspec.UNSET:
+        sampler_of(task)
+        if (size := max_batch_bytes(task, run)) > run.rl.max_batch_bytes:
+            raise ConfigError(
+                f"must be at least {size:,} for this task, got {run.rl.max_batch_bytes:,}",
+                code="rollouts-too-large",
+                where="rl.max_batch_bytes",
+                hint="raise it or rl.batches_per_round, or lower training.batch_size",
+            )
+
+
+def try_rl_task(task: Task, run: RunSpec) -> None:
+    """Generate, check and score two prompts, to find a broken task before a run starts.
+
+    Raises:
+        ConfigError: The task is invalid, or a learner would reject an honest worker's rollouts.
+    """
+    assert run.rl is not msgspec.UNSET
+    training = replace(run.training, inner_steps=1, accumulate=1, batch_size=2)
+    small = replace(run, training=training, rl=replace(run.rl, batches_per_round=1))
+    order = Order(Ticket(0, "trial", bytes(32), 0), Policy(0, bytes(32)))
+    with torch.random.fork_rng():
+        model = supervised.build_model(task, run).eval()
+        task.build_optimizer(model)
+        work = Rollouts(task, small, order, model)
+        checked = complete(work.verify(wire.encode(complete(work.generate())), run.rl.tolerance))
+        if not checked.groups:
+            raise ConfigError(
+                f"learners would reject an honest worker: {checked.detail}",
+                code="rollouts-not-reproducible",
+                where=type(task).__name__,
+                hint="the reward must be deterministic, and the model causal; for a model in"
+                " reduced precision, set rl.tolerance as torchbft calibrate rollouts prints it",
+            )
+        task.loss(model, checked.groups, torch.Generator())
+
+
+def training_batches(groups: Sequence[Group], run: RunSpec) -> Iterator[list[Group]]:
+    """Yield a round's batches. If there are too few groups, they are used again."""
+    training, stream = run.training, itertools.cycle(groups)
+    for _ in range(training.inner_steps * training.accumulate if groups else 0):
+        yield list(itertools.islice(stream, training.batch_size))
+
+
+class _PolicyCopy:
+    """The model of one kind of side job."""
+
+    def __init__(self, source: nn.Module) -> None:
+        self._model, self._root = copy_policy(source), b""
+        self._sync = ModelSync(self._model)
+
+    def load(self, job: RolloutJob) -> nn.Module:
+        if self._root != job.order.policy.root:
+            self._root = b""
+            self._sync.load(AgreedState.load(job.policy, trusted=True))
+            self._root = job.order.policy.root
+        return self._model
+
+
+class RolloutMember:
+    """Answers the node's rollout jobs, and holds the groups that passed.
+
+    Args:
+        task: The task.
+        run: The run.
+        model: The trainer's model, before a session has put hooks on it.
+        is_learner: Whether the member contributes updates.
+        hook: Simulates an attacker through its methods ``forge_rollouts`` and ``judge_rollouts``.
+    """
+
+    def __init__(
+        self, task: Task, run: RunSpec, model: nn.Module, is_learner: bool, hook: TrainerHook | None
+    ) -> None:
+        assert run.rl is not msgspec.UNSET
+        self._task, self._run, self._model, self._hook = task, run, model, hook
+        self.is_learner, self._tolerance = is_learner, run.rl.tolerance
+        self._generating = _PolicyCopy(model)
+        self._checking = _PolicyCopy(model) if is_learner else self._generating
+        self._passed: dict[int, tuple[int, Sequence[Group]]] = {}
+        """By ticket number: the round in which a batch was checked, and its groups."""
+        self._trained: list[Group] = []
+
+    def generate(self, request: bytes) -> JobSteps:
+        """Handle a generation job."""
+        job = wire.decode(request, RolloutJob, limit=len(request))
+        work = Rollouts(self._task, self._run, job.order, self._generating.load(job))
+        if (forge := getattr(self._hook, "forge_rollouts", None)) is not None:
+            return wire.encode(forge(work))
+        return wire.encode(wire.encode((yield from work.generate())))
+
+    def check(self, request: bytes) -> JobSteps:
+        """Handle a verification job."""
+        job = wire.decode(request, RolloutJob, limit=len(request))
+        ticket = job.order.ticket
+        if not Path(job.policy).exists():  # this member copied a later state
+            return b""
+        work = Rollouts(self._task, self._run, job.order, self._checking.load(job))
+        checked = yield from work.verify(Path(job.batch).read_bytes(), self._tolerance)
+        self._passed = {k: v for k, v in self._passed.items() if v[0] + REVIEW_ROUNDS >= job.round}
+        if checked.groups:
+            self._passed[ticket.number] = job.round, checked.groups
+        else:
+            what = f"{checked.finding}: {checked.detail}"
+            _log.warning("rejected batch %d from %s: %s", ticket.number, ticket.worker, what)
+        judge = getattr(self._hook, "judge_rollouts", lambda finding: finding)
+        return wire.encode(judge(checked.finding))
+
+    def member_data(self, run: RunSpec, cycle: RoundCycle, *args: Any, **kwargs: Any) -> MemberData:
+        """Return a ``MemberData`` whose batches are the groups that each round names."""
+
+        def read() -> Iterator[list[Group]]:
+            numbers = (cycle.start.positions if cycle.start else None) or ()
+            self._trained = [x for n in numbers for x in self._passed.get(n, (0, ()))[1]]
+            return training_batches(self._trained, run)
+
+        class RolloutData(MemberData):
+            def reader(self, *source: object) -> RoundReader:  # type: ignore[override]
+                return read
+
+        return RolloutData(run, cycle, *args, **kwargs)
+
+    def scoring_loss(self, model: nn.Module, draws_B: Tensor) -> Tensor | float:
+        """Return the loss on some of the groups that this member last trained on, for credit."""
+        groups = [self._trained[x % len(self._trained)] for x in draws_B.tolist() if self._trained]
+        return self._task.loss(model, groups, torch.default_generator) if groups else 0.0
+
+    def serve(self, link: NodeLink, folder: Path | None) -> RunOver:
+        """Take part only as a worker: run jobs until the run is over. The caller then leaves."""
+        if folder is not None:
+            save_model_config(self._model, folder)
+        link.start(initial_state(self._model, self._run, folder))
+        over = link.next_round()
+        assert isinstance(over, RunOver), "a member that does not contribute gets no round"
+        return over
+
+
+def join_rollouts(
+    task: supervised.Task,
+    run: RunSpec,
+    link: NodeLink,
+    model: nn.Module,
+    peer: str,
+    folder: Path | None,
+    hook: TrainerHook | None,
+) -> RolloutMember | None:
+    """Register the rollout jobs on a link, or return None if the run has no rollouts.
+
+    Raises:
+        ConfigError: The task does not fit the run, or the link cannot carry side jobs.
+    """
+    check_rl_task(task, run)
+    if not isinstance(task, Task):
+        return None
+    if not isinstance(link, JobLink):
+        raise ConfigError(
+            f"rollouts need a node process, but the link is a {type(link).__name__}",
+            code="rl-needs-node",
+            hint="to try the task on one machine: torchbft up --task file.py:Class --peers 1",
+        )
+    check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
+    check_model(model, (), ())
+    entry = run.member(peer) if folder is None else member_entry(run, folder, peer)
+    member = RolloutMember(task, run, model, entry.contributor, hook)
+    link.jobs.register(GENERATE_JOB, member.generate)
+    link.jobs.register(CHECK_JOB, member.check)
+    return member

@@ -1,0 +1,180 @@
+"""Sample completions from a seed, and check them with one teacher-forced forward pass.
+
+A token is the argmax of its logits over the temperature plus Gumbel noise, which is an exact sample
+of the softmax (the Gumbel-max trick). The noise depends only on the seed and on the token's place,
+so a checker can compute by how much a claimed token falls short of the best score: its *margin*.
+Rounding causes margins no larger than twice the error of a logit.
+
+Shape suffixes: B sequences, T tokens, L completion tokens, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from torchbft.primitives.errors import ConfigError
+
+Tokens = tuple[int, ...]
+_T = TypeVar("_T")
+Steps = Generator[None, None, _T]
+"""Work that yields after each forward pass, so that it can run as a side job."""
+
+
+def complete(steps: Steps[_T]) -> _T:
+    """Take all steps, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: _T = finished.value
+            return result
+
+
+def _is_hugging_face(model: nn.Module) -> bool:
+    has_cache = "past_key_values" in inspect.signature(model.forward).parameters
+    return has_cache or hasattr(model, "prepare_inputs_for_generation")
+
+
+def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor, Any]:
+    """Return a causal model's logits, and its key-value cache if ``options`` ask for one.
+
+    The model is called as in ``transformers`` if it takes ``past_key_values``, and otherwise with
+    only the tokens.
+    """
+    tokens_BT = tokens_BT.to(next(model.parameters()).device)
+    if _is_hugging_face(model):
+        output = model(input_ids=tokens_BT, **{"use_cache": False, **options})
+    else:
+        output = model(tokens_BT)
+    logits_BTV = getattr(output, "logits", output)
+    if not isinstance(logits_BTV, Tensor) or logits_BTV.shape[:-1] != tokens_BT.shape:
+        shape = tuple(logits_BTV.shape) if isinstance(logits_BTV, Tensor) else type(output).__name__
+        raise ConfigError(
+            f"returned {shape} for tokens of shape {tuple(tokens_BT.shape)}",
+            where="the policy",
+            hint="return logits of shape (batch, tokens, vocabulary), or an object with .logits",
+            code="bad-policy-output",
+        )
+    return logits_BTV, getattr(output, "past_key_values", None)
+
+
+def padded(rows: Sequence[Tokens]) -> Tensor:
+    """Pad on the right with token 0. A causal model needs no mask for that."""
+    width = max(map(len, rows))
+    return torch.from_numpy(np.array([row + (0,) * (width - len(row)) for row in rows], np.int64))
+
+
+@dataclass(frozen=True)
+class Sampler:
+    """How completions are drawn. The fields are attributes of ``torchbft.rl.Task``.
+
+    Completions are listed prompt by prompt, ``group_size`` for each.
+    """
+
+    group_size: int
+    max_new_tokens: int
+    temperature: float
+    end_token: int | None
+    prompts_per_pass: int
+
+    def generate(
+        self, model: nn.Module, prompts: Sequence[Tokens], seed: bytes
+    ) -> Steps[list[Tokens]]:
+        """Sample the completions. Each has its end token, or else ``max_new_tokens`` tokens."""
+        completions: dict[int, Tokens] = {}
+        for chunk in self._chunks(prompts):
+            rows, cache = self._rows(chunk), None
+            tokens_BT = padded([prompts[row // self.group_size] for row in rows])
+            start, is_over_B = tokens_BT.shape[1], torch.zeros(len(rows), dtype=torch.bool)
+            for position in range(self.max_new_tokens):
+                with torch.no_grad():
+                    new_BT = tokens_BT if cache is None else tokens_BT[:, -1:]
+                    cached = {} if cache is None else {"past_key_values": cache}
+                    logits_BTV, cache = forward(model, new_BT, use_cache=True, **cached)
+                chosen_B = self._scores(logits_BTV[:, -1], seed, chunk, position).argmax(-1)
+                tokens_BT = torch.cat([tokens_BT, chosen_B[:, None]], dim=1)
+                is_over_B |= chosen_B == (-1 if self.end_token is None else self.end_token)
+                yield
+                if is_over_B.all():
+                    break
+            for row, tokens in zip(rows, tokens_BT[:, start:].tolist(), strict=True):
+                end = tokens.index(self.end_token) + 1 if self.end_token in tokens else None
+                completions[row] = tuple(tokens[:end])
+        return [completions[row] for row in range(len(completions))]
+
+    def check(
+        self, model: nn.Module, prompts: Sequence[Tokens], seed: bytes, claimed: Sequence[Tokens]
+    ) -> Steps[tuple[Tensor, Tensor]]:
+        """Return the margin and the log-probability of each claimed token, padded with zeros."""
+        margins_BL = torch.zeros(len(claimed), max(map(len, claimed)))
+        log_probs_BL = torch.zeros_like(margins_BL)
+        for chunk in self._chunks(prompts):
+            rows, start = self._rows(chunk), len(prompts[chunk[0]])
+            tokens_BT = padded([prompts[row // self.group_size] + claimed[row] for row in rows])
+            with torch.no_grad():
+                logits_BLV = forward(model, tokens_BT[:, :-1])[0][:, start - 1 :]
+            targets_BL, margins = tokens_BT[:, start:], []
+            for position, targets_B in enumerate(targets_BL.unbind(1)):
+                scores_BV = self._scores(logits_BLV[:, position], seed, chunk, position)
+                margins.append(scores_BV.amax(-1) - scores_BV.gather(1, targets_B[:, None])[:, 0])
+            place = rows, slice(len(margins))
+            margins_BL[place] = torch.stack(margins, dim=1).float()
+            log_probs_BL[place] = log_probs(logits_BLV, targets_BL, self.temperature).cpu()
+            yield
+        lengths_B = torch.tensor([len(tokens) for tokens in claimed])
+        is_padding_BL = torch.arange(margins_BL.shape[1]) >= lengths_B[:, None]
+        return margins_BL.masked_fill(is_padding_BL, 0), log_probs_BL.masked_fill(is_padding_BL, 0)
+
+    def _chunks(self, prompts: Sequence[Tokens]) -> Iterator[list[int]]:
+        """Yield the indices of prompts of equal length, which any model takes without a mask."""
+        by_length: dict[int, list[int]] = {}
+        for index, prompt in enumerate(prompts):
+            by_length.setdefault(len(prompt), []).append(index)
+        for indices in by_length.values():
+            for first in range(0, len(indices), self.prompts_per_pass):
+                yield indices[first : first + self.prompts_per_pass]
+
+    def _rows(self, chunk: Sequence[int]) -> list[int]:
+        size = self.group_size
+        return [index * size + sample for index in chunk for sample in range(size)]
+
+    def _scores(self, logits_BV: Tensor, seed: bytes, chunk: Sequence[int], at: int) -> Tensor:
+        if logits_BV.isnan().any():
+            what, hint = "its logits contain NaN", "lower the learning rate"
+            raise ConfigError(what, where="the policy", hint=hint, code="bad-policy-output")
+        blocks = [index * self.max_new_tokens + at for index in chunk]
+        noise_BV = gumbel_noise(seed, blocks, self.group_size * logits_BV.shape[1])
+        return logits_BV.cpu().double() / self.temperature + noise_BV.view(logits_BV.shape)
+
+
+def gumbel_noise(seed: bytes, blocks: Sequence[int], size: int) -> Tensor:
+    """Return some blocks of ``size`` values from the seed's stream of standard Gumbel noise.
+
+    The stream uses PCG64's raw output, which NumPy keeps the same across versions and platforms.
+
+    Args:
+        seed: Selects the stream.
+        blocks: The blocks' numbers, ascending.
+        size: The values per block.
+    """
+    bits, words, after = np.random.PCG64(int.from_bytes(seed, "big")), [], 0
+    for block in blocks:
+        bits.advance((block - after) * size)
+        words.append(bits.random_raw(size))
+        after = block + 1
+    integers = torch.from_numpy((np.stack(words) >> np.uint64(12)).view(np.int64))
+    return integers.double().add_(0.5).mul_(2.0**-52).log_().neg_().log_().neg_()
+
+
+def log_probs(logits_BTV: Tensor, targets_BT: Tensor, temperature: float) -> Tensor:
+    """Return the log-probability of each target under the sampling distribution."""
+    scaled_BTV = logits_BTV.float() / temperature
+    chosen_BT = scaled_BTV.gather(2, targets_BT.to(scaled_BTV.device)[..., None])[..., 0]
+    return chosen_BT - scaled_BTV.logsumexp(-1)

@@ -1,0 +1,9 @@
+"""Reinforcement learning with untrusted rollout workers. Start with ``Task``.
+
+See ``docs/guides/reinforcement-learning.md``.
+"""
+
+from torchbft.pytorch.rl.grpo import Group, grpo_loss
+from torchbft.pytorch.rl.task import Task
+
+__all__ = ["Group", "Task", "grpo_loss"]
