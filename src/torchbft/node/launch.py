@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -42,6 +43,9 @@ if TYPE_CHECKING:
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
 """The key files of a peer directory, in the order of the fields of ``PeerKeys``."""
+OPEN_FILES = 10_240
+"""A validator of 320 members needs up to nine sockets for each, and more for tunnels. The usual
+default limit is 1,024, and this is the most that macOS allows."""
 
 GC_THRESHOLD = 50_000
 """Allocations between two collections of the youngest generation, a few megabytes. With Python's
@@ -219,6 +223,7 @@ def run_node(
         run.check_signed()
         peer_keys = keys or PeerKeys.load(folder)
         peer_keys.check(run, me, folder)
+        raise_open_file_limit()
         gc.collect()
         gc.freeze()  # torch's objects live as long as the node, so never scan them
         before = gc.get_threshold()
@@ -228,6 +233,15 @@ def run_node(
         finally:
             gc.unfreeze()  # or libraries warn at exit about objects that were never collected
             gc.set_threshold(*before)
+
+
+def raise_open_file_limit() -> None:
+    """Raise this process's soft limit to ``OPEN_FILES``, or as far as the hard limit allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import pytest
 
 from torchbft.cli.doctor import CheckResult, run_checks
 from torchbft.net.ports import free_ports
+from torchbft.node import launch
 from torchbft.primitives.runspec import Aggregation, load_run
 from torchbft.pytorch import runnable
 from torchbft.pytorch.solo import local_run
@@ -74,3 +75,18 @@ def test_a_roster_beyond_the_default_rules_bound_gets_a_warning() -> None:
         return any("bound" in text for text in runnable.run_warnings(local_run(peers)))
 
     assert (warns(15), warns(16)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"),
+    [((1024, 2**20), 10_240), ((256, -1), 10_240), ((1024, 4096), 4096), ((65_536, 2**20), None)],
+)
+def test_a_node_raises_its_open_file_limit_but_never_lowers_it(
+    monkeypatch: pytest.MonkeyPatch, limits: tuple[int, int], expected: int | None
+) -> None:
+    requested: list[tuple[int, int]] = []
+    monkeypatch.setattr(launch.resource, "RLIM_INFINITY", -1)
+    monkeypatch.setattr(launch.resource, "getrlimit", lambda kind: limits)
+    monkeypatch.setattr(launch.resource, "setrlimit", lambda kind, new: requested.append(new))
+    launch.raise_open_file_limit()
+    assert requested == ([] if expected is None else [(expected, limits[1])])
