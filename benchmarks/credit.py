@@ -1,6 +1,6 @@
 """How well credit tracks useful work, what attackers earn, and what scoring costs.
 
-    python benchmarks/credit.py [--seeds 0-2] [--only ranking,attacks,...] [--json]
+    python benchmarks/credit.py [--seeds 0-1] [--only ranking,attacks,...] [--json]
 
 Seven members train the digits MLP. Training, aggregation and scoring are real; the peers and their
 ledger run in the simulator, so pay and places are those that a run would compute.
@@ -227,9 +227,11 @@ def train(
     length: int = ROUNDS,
     inner_steps: int = 20,
 ) -> TrainedRun:
-    """Run seven members with stake to the end."""
+    """Run seven members with stake to the end. One validator orders the blocks, to save time."""
+    run = simulated_run(NAMES, rounds=length, version=2)
     run = replace(
-        simulated_run(NAMES, rounds=length, version=2),
+        run,
+        members=tuple(replace(x, validator=x.name == NAMES[0]) for x in run.members),
         seed=seed.to_bytes(32, "big").hex(),
         data=Data(mode="private") if shards else Data(samples=len(task.train_set)),
         training=Training(rounds=length, inner_steps=inner_steps),
@@ -394,7 +396,7 @@ def text_lines(value: Mapping[str, Any], indent: str = "") -> Iterable[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seeds", default="0-2")
+    parser.add_argument("--seeds", default="0-1")
     parser.add_argument("--only", default=",".join(SECTIONS), help="sections to run")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
@@ -406,6 +408,7 @@ def main() -> None:
     for name in args.only.split(","):
         print(f"measuring {name}", file=sys.stderr)
         report[name] = SECTIONS[name](task, seeds)
+        print(json.dumps(report[name]), file=sys.stderr)
     print(json.dumps(report, indent=2) if args.json else "\n".join(text_lines(report)))
 
 

@@ -139,9 +139,7 @@ class UpdateScorer:
         gains: list[float] = []
         with self._borrowed(base, live):
             before = self._evaluate(base, live, None, batches, number)
-            for _ in updates:
-                with standard_tensor_defaults():
-                    part = next(parts)
+            for part in parts:
                 if part.values_D is None:
                     gains.append(0.0)
                     continue
@@ -164,7 +162,7 @@ class UpdateScorer:
             {author: partial(_read, reader, base.layout) for author, reader in readers.items()}
             for readers in (updates, previous)
         )
-        return novel_parts(now, before, public, torch.Generator().manual_seed(seed))
+        return novel_parts(now, before, public, torch.Generator("cpu").manual_seed(seed))
 
     @contextmanager
     def _borrowed(self, base: AgreedState, live: Mapping[str, Tensor]) -> Iterator[None]:
@@ -205,6 +203,7 @@ class UpdateScorer:
         return sum(float(self._loss(self._model, batch)) for batch in batches)
 
 
+@standard_tensor_defaults()
 def _read(reader: PayloadReader, layout: StateLayout) -> Tensor:
     values_D = reader.read("parameter", slice(0, reader.layout.parameter_count))
     return layout.realign(values_D, reader.layout)

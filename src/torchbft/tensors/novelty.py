@@ -69,9 +69,9 @@ def novel_parts(
         (tensor([0., 4.]), None)
     """
     size = len(next(iter(updates.values()))())
-    chosen_K = torch.arange(size)
+    chosen_K = torch.arange(size, device="cpu")
     if size > SKETCH_VALUES:
-        chosen_K = torch.randint(size, (SKETCH_VALUES,), generator=generator)
+        chosen_K = torch.randint(size, (SKETCH_VALUES,), generator=generator, device="cpu")
     norms, sketches_NK = _summarize(updates, chosen_K)
     copies_N = (sketches_NK @ sketches_NK.T > COPY_COSINE).sum(dim=1).clamp(min=1)
     nearest = list(updates)
