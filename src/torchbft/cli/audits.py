@@ -23,17 +23,38 @@ Exact = Annotated[
         "--exact", help="With --audit-rate: train in exact arithmetic, so that audits can convict."
     ),
 ]
+AuditTolerances = Annotated[
+    str,
+    typer.Option(
+        metavar="STEP,ROUND", help="With --audit-rate: the result of torchbft calibrate audit."
+    ),
+]
 
 
-def audit_table(rate: float | None, exact: bool) -> Audit | msgspec.UnsetType:
+def audit_table(rate: float | None, exact: bool, tolerances: str) -> Audit | msgspec.UnsetType:
     """Return the run file's ``[audit]`` table. Raises ConfigError for invalid options."""
     if rate is not None and not 0 <= rate <= 1:
         what, hint = f"must be between 0 and 1, got {rate}", "0.05 audits 5 % of the updates"
         raise ConfigError(what, code="invalid-audit-rate", where="--audit-rate", hint=hint)
-    if exact and not rate:
+    if (exact or tolerances) and not rate:
         what, hint = "has no effect without audits", "add --audit-rate 0.05"
-        raise ConfigError(what, code="conflicting-options", where="--exact", hint=hint)
-    return Audit(rate=rate, exact=exact) if rate else msgspec.UNSET
+        where = "--exact" if exact else "--audit-tolerances"
+        raise ConfigError(what, code="conflicting-options", where=where, hint=hint)
+    if not rate:
+        return msgspec.UNSET
+    try:
+        values = map(float, tolerances.split(","))
+        keys = (
+            dict(zip(("tolerance", "round_tolerance"), values, strict=True)) if tolerances else {}
+        )
+        return msgspec.convert({"rate": rate, "exact": exact, **keys}, Audit)
+    except (ValueError, msgspec.ValidationError):
+        raise ConfigError(
+            f"must be two numbers between 0 and 1, got {tolerances[:40]!r}",
+            code="invalid-audit-tolerances",
+            where="--audit-tolerances",
+            hint="for example 2e-4,1e-4; torchbft calibrate audit measures them",
+        ) from None
 
 
 def audit_results(verdict: Verdict, directories: list[Path]) -> dict[str, Any]:

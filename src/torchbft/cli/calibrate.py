@@ -95,8 +95,9 @@ def _calibrate_audit(
     lines = [
         f"{'relative error':40}{'update':>10}{'worst step':>12}",
         *(f"{name:40}{errors.update:10.1e}{errors.step:12.1e}" for name, errors in rows.items()),
-        f"{result.escalated:.0%} of the honest replays would be checked step by step",
-        f"\nput this under [audit] in the run file, before the members sign it:\n{keys}",
+        *_escalation_advice(result.escalated),
+        f"\npass --audit-tolerances {result.tolerance:g},{result.round_tolerance:g} to init, up or"
+        f" demo, or put this under [audit] before the members sign:\n{keys}",
     ]
     print_result(result, as_json=as_json, text="\n".join(lines))
     if out is not None:
@@ -108,6 +109,20 @@ def _calibrate_audit(
             " exact = true needs no tolerance"
         )
         raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _escalation_advice(share: float) -> list[str]:
+    """An escalated audit repeats the round twice more: at the member, and step by step."""
+    lines = [
+        f"{share:.0%} of the honest replays would be checked step by step, so on such a mix of CPUs"
+        f" audits repeat {1 + 2 * share:.1f} times as many steps as their rate"
+    ]
+    advice = (
+        "that only costs time: verdicts depend on the worst step, not on the update. To avoid it,"
+        " use equal CPUs and thread counts, and with Adam remove biases that cannot affect the"
+        " loss, such as one in front of BatchNorm"
+    )
+    return [*lines, advice] if share else lines
 
 
 def _row_data(result: Calibration) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import typer
 
 from torchbft import attacks
 from torchbft.cli import finetuning, gossip, rl
-from torchbft.cli.audits import AuditRate, Exact, audit_table
+from torchbft.cli.audits import AuditRate, AuditTolerances, Exact, audit_table
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
     DEFAULT_CODEC,
@@ -117,6 +117,7 @@ def demo(
     ] = None,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    audit_tolerances: AuditTolerances = "",
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: gossip.TopologyOption = "",
@@ -127,9 +128,9 @@ def demo(
 
     Each peer runs in its own processes. The seed selects the Byzantine peers; the protocol does
     not know which or how many they are. The result is compared with three baselines that use a
-    plain mean: under the same attack, without an attack, and with the honest peers only. The
-    ledger is then verified offline and an HTML report is written. Exits with 3 if the run halted
-    or no round counted, and with 1 if a check failed.
+    plain mean: under the same gradient attack, without an attack, and with the honest peers only.
+    The ledger is then verified offline and an HTML report is written. Exits with 3 if the run
+    halted or no round counted, and with 1 if a check failed.
 
     Example: torchbft demo --attack alie --byzantine 2 --json
 
@@ -167,7 +168,7 @@ def demo(
         replace=force,
         model=model,
         text=text,
-        audit=audit_table(audit_rate, exact),
+        audit=audit_table(audit_rate, exact, audit_tolerances),
         credit=credit,
         stake=stake,
         gossip=gossip.parse_topology(topology),
@@ -394,8 +395,7 @@ def train_undefended(
     """Call ``train`` with the ``simulate`` options for an unchecked plain mean under attack.
 
     Returns:
-        The result of ``train``. None without attackers, or for a protocol attack, because a
-        plain mean has no protocol to attack.
+        The result of ``train``. None without attackers, or unless the attack is a gradient attack.
     """
     from torchbft.attacks.gradient.view import VectorAttack
 

@@ -11,7 +11,7 @@ import typer
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from torchbft.cli.audits import AuditRate, Exact, audit_table
+from torchbft.cli.audits import AuditRate, AuditTolerances, Exact, audit_table
 from torchbft.cli.gossip import TopologyOption, parse_topology, with_gossip
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
@@ -67,7 +67,8 @@ from torchbft.pytorch.runnable import (
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
-    *("codec", "ledger", "disk_budget", "archive", "members", "audit_rate", "exact"),
+    *("codec", "ledger", "disk_budget", "archive", "members"),
+    *("audit_rate", "exact", "audit_tolerances"),
     *("credit", "stake", "max_staleness", "topology", "overlap", "adaptive_steps"),
 )
 """Options that configure a new run, as opposed to this member."""
@@ -138,6 +139,7 @@ def init(
     ] = 1,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    audit_tolerances: AuditTolerances = "",
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: TopologyOption = "",
@@ -188,7 +190,7 @@ def init(
             ledger=Ledger(kind=engine),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
             storage=storage,
-            audit=audit_table(audit_rate, exact),
+            audit=audit_table(audit_rate, exact, audit_tolerances),
             rl=rl_table(max_staleness),
             **default_tables(credit=credit, stake=stake),
         )

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.audits import AuditRate, Exact, audit_table
+from torchbft.cli.audits import AuditRate, AuditTolerances, Exact, audit_table
 from torchbft.cli.gossip import TopologyOption, parse_topology
 from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
@@ -55,6 +55,7 @@ def up(
     as_json: Json = False,
     audit_rate: AuditRate = None,
     exact: Exact = False,
+    audit_tolerances: AuditTolerances = "",
     credit: WithCredit = False,
     stake: WithStake = False,
     topology: TopologyOption = "",
@@ -87,7 +88,7 @@ def up(
         codec=codec,
         kind=engine,
         voters=voters,
-        audit=audit_table(audit_rate, exact),
+        audit=audit_table(audit_rate, exact, audit_tolerances),
         credit=credit,
         stake=stake,
         gossip=parse_topology(topology),
@@ -121,5 +122,6 @@ def _print_trainer_log_tail(run_dir: Path) -> None:
     """Print the last line of the first non-empty trainer log, which is usually the task's error."""
     for log in sorted(run_dir.glob("peers/*/trainer.log")):
         if lines := log.read_text(errors="replace").strip().splitlines():
-            print_status(f"{log} ends with: {lines[-1]}")
+            tail = lines[-2:] if lines[-1].startswith("hint:") else lines[-1:]
+            print_status(f"{log} ends with: " + "\n".join(tail))
             return

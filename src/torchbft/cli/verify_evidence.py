@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from torchbft.cli.options import Json
-from torchbft.cli.output import ExitCode, print_error, print_result, report_if_slow
+from torchbft.cli.output import ExitCode, print_error, print_result, print_status, report_if_slow
 from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -46,11 +46,12 @@ def verify_evidence(
 
     try:
         evidence = read_evidence(file)
-        _check_origin(evidence, _run_file(file, run))
+        _check_origin(evidence, run_file := _run_file(file, run))
         with report_if_slow("loading the task and replaying the step"):
             fault = _replay(evidence, task)
     except DecodeError as error:
         print_error(error)
+        print_result({"proven": False, "error": error.code}, as_json=as_json)
         raise typer.Exit(ExitCode.CHECK_FAILED) from None
     claim, run_id = evidence.claim, evidence.run.run_id.hex()
     data = {
@@ -65,6 +66,10 @@ def verify_evidence(
     if fault is None:
         text = f"NOT proven: the replay agrees with {claim.member} in round {claim.round}"
     print_result(data, as_json=as_json, text=f"{text}\nrun {run_id}")
+    if run_file is None:
+        print_status(
+            "note: anyone can fabricate a run; compare this run id, or pass --run run.toml"
+        )
     if fault is None:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 

@@ -85,8 +85,8 @@ def _check_layer(module: nn.Module, name: str) -> None:
     if layer.__name__ not in LAYERS:
         raise ConfigError(
             f"exact arithmetic does not support the layer {layer.__name__}",
-            where=name,
-            hint="replace it with one of the layers in docs/reference/exact.md",
+            where=f"model.{name}" if name[:1].isdigit() else name,
+            hint="replace it with a layer in torchbft.exact.conversion.LAYERS, such as LayerNorm",
             code="inexact-layer",
         )
 

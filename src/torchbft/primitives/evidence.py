@@ -27,6 +27,8 @@ class ContributionOutcome(StrEnum):
     """The member signed that it has no update. This is not a fault."""
     SUSPENDED = "suspended"
     """Delivered, but left out of the aggregate because the member is suspended."""
+    CONVICTED = "convicted"
+    """Delivered, but left out because an audit convicted the member during the round."""
 
 
 class Fault(StrEnum):

@@ -29,6 +29,7 @@ _REASONS = {
     **dict.fromkeys(("no-opening", "late-opening", "payload-not-held"), _UNDELIVERED),
     **dict.fromkeys(("two-commitments", "two-openings", "two-attestations"), _TWICE),
     **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),
+    "convicted": "this member was convicted, and has no role in later rounds",
     "suspended": "this member is suspended from the aggregate. torchbft report shows why",
 }
 """Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""

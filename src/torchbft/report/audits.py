@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from torchbft.primitives.telemetry import AuditSummary
+from torchbft.report.formatting import format_percent
 from torchbft.report.run_view import LEDGER, UNSIGNED, RunView
 from torchbft.verify.findings import Verdict, VerifiedAudit
 
@@ -55,7 +56,9 @@ def _why_none(view: RunView) -> str:
 
 def describe_audits(summary: AuditSummary) -> str:
     """Return the number, the cost and the consequences of a run's audits as one line."""
-    parts = [f"{summary.audits} at a cost of {summary.overhead:.1%} more steps"]
+    if not summary.audits:
+        return "none has been drawn"
+    parts = [f"{summary.audits} at a cost of {format_percent(summary.overhead)} more steps"]
     names = {
         "convicted": summary.with_status("convicted"),
         "suspended": summary.with_status("suspended"),

@@ -17,7 +17,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
@@ -334,7 +334,7 @@ def _fault_lines(view: RunView, matrix: Matrix, verdict: Verdict | None) -> Iter
     for name, row in matrix.items():
         for number, cell in row.items():
             if not cell.accepted and cell.outcome != VOID:
-                why = ", ".join(filter(None, (cell_style(cell).label, cell.reason)))
+                why = ", ".join(dict.fromkeys(filter(None, (cell_style(cell).label, cell.reason))))
                 excluded.setdefault(f"{name}: {why}", []).append(number)
     for what, rounds in excluded.items():
         detail = printable(f"{what} (round {format_rounds(rounds)})")
@@ -391,6 +391,7 @@ class _LineLog:
         counts |= Counter(
             f"{accusation_label(item)}: {item.peer}, {_describe_fault(item)}"
             for item in unverified_reports(view)
+            if item.fault != Fault.FAILED_AUDIT  # the conviction has a notice of its own
         )
         new, self._printed = counts - self._printed, counts
         waits = {n.text for peer in view.peers.values() for n in peer.notices if n.waiting_for}

@@ -122,6 +122,8 @@ def test_evidence_runs_no_code_that_the_user_did_not_name(torchbft, evidence, tm
         (("--audit-rate", "5", "--task", TASK), "invalid-audit-rate"),
         (("--audit-rate", "nan", "--task", TASK), "invalid-audit-rate"),
         (("--exact", "--task", TASK), "conflicting-options"),
+        (("--audit-rate", "1", "--audit-tolerances", "0.1"), "invalid-audit-tolerances"),
+        (("--audit-rate", "1", "--audit-tolerances", "0.1,nan"), "invalid-audit-tolerances"),
         (
             ("--audit-rate", "1", "--exact", "--task", TASK.replace("Plain", "Normed")),
             "inexact-layer",
@@ -136,10 +138,21 @@ def test_init_rejects_what_cannot_be_audited(torchbft, tmp_path, options, code):
 def test_init_writes_the_audit_table(torchbft, tmp_path):
     path = tmp_path / "run.toml"
     ran = torchbft(
-        "init", str(path), "--name", "a", "--task", TASK, "--audit-rate", "0.05", "--exact"
+        "init",
+        str(path),
+        "--name",
+        "a",
+        "--task",
+        TASK,
+        "--audit-rate",
+        "0.05",
+        "--exact",
+        "--audit-tolerances",
+        "1e-3,0",
     )
     assert ran.code == 0, ran.err
     run = load_run(path)
+    assert (run.audit.tolerance, run.audit.round_tolerance) == (1e-3, 0)
     assert (run.audit.rate, run.is_exact, bool(run.audit.exact_version)) == (0.05, True, True)
     with raises(ConfigError, "needs-version-2"):
         parse_run(dump_run(replace(run, version=1)))

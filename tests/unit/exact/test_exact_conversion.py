@@ -202,7 +202,7 @@ def test_other_layers_are_rejected_by_name(layer, name):
     model = nn.Sequential(nn.Linear(4, 4), nn.Sequential(layer))
     with raises(ConfigError, "inexact-layer") as caught:
         exact.convert(model)
-    assert (caught.value.where, name in caught.value.what) == ("1.0", True)
+    assert (caught.value.where, name in caught.value.what) == ("model.1.0", True)
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,8 @@ def _payload_failure(current: RoundState, peer: PeerId) -> MemberOutcome | None:
 def _suspension(current: RoundState, peer: PeerId) -> MemberOutcome | None:
     if not current.accepted or any(item.author == peer for item in current.accepted):
         return None
-    return MemberOutcome(peer, ContributionOutcome.SUSPENDED, "suspended")
+    outcome = ContributionOutcome("convicted" if peer in current.banned else "suspended")
+    return MemberOutcome(peer, outcome, outcome.value)
 
 
 def delivered(decided: RoundState) -> tuple[PayloadRef, ...]:

@@ -82,9 +82,10 @@ def audit_notice(event: object) -> str:
         return f"other replays contradict {event.name} in round {event.round}: {event.reason}"
     if not isinstance(event, AuditClosed):
         return ""
-    case, subject = event.case, f"{event.case.member} in round {event.case.round}"
+    case, subject = event.case, f"the audit of round {event.case.round}"
     if event.outcome in (AuditOutcome.FAILED, AuditOutcome.CONVICTED):
         result = "suspended" if event.outcome == AuditOutcome.FAILED else "convicted"
         wrong = describe_step(case.step, case.claim.steps)
-        return f"{subject} failed an audit at {wrong}, and is {result}"
-    return f"the audit of {subject} expired" if event.outcome == AuditOutcome.EXPIRED else ""
+        return f"{case.member} failed {subject} at {wrong}, and is {result}"
+    is_expired = event.outcome == AuditOutcome.EXPIRED
+    return f"no auditor of {case.member} finished {subject}" if is_expired else ""
