@@ -193,9 +193,13 @@ def model_cost(model: str, steps: int, rounds: int) -> dict[str, Any]:
             )
             claim = member.train()
             replay = auditor.run_task(AuditTask(0, Duty.REPLAY, claim), folder)
-            times["plain"].append(cpu_seconds(lambda: plain(start)))
-            times["committed"].append(cpu_seconds(lambda: committed(start)))
-            times["replay"].append(cpu_seconds(lambda: run_to_end(replay)))
+            works = [
+                ("plain", lambda: plain(start)),
+                ("committed", lambda: committed(start)),
+                ("replay", lambda: run_to_end(replay)),
+            ]
+            for name, work in works[number % 3 :] + works[: number % 3]:  # the order has an effect
+                times[name].append(cpu_seconds(work))
             if number < TIMED_DISPUTES:
                 times["dispute"].append(cpu_seconds(lambda: dispute(claim)))
 

@@ -60,6 +60,7 @@ def test_an_exact_run_on_cometbft_convicts_with_evidence(tmp_path):
     result = run_demo(plan, "label_flip", 1, references=False, quiet=True)
     assert (result["honest_roots_equal"], result["ledger_verified"]) == (True, True)
     assert result["convicted"] == result["named"] == result["byzantine_peers"]
+    assert "torchbft verify-evidence" in (plan.out / "report.html").read_text()
     (evidence,) = result["evidence_files"]
     assert main(["verify-evidence", evidence]) == 0
     assert len({path.read_bytes() for path in plan.out.glob("peers/*/evidence/*")}) == 1
