@@ -29,6 +29,7 @@ nav:
       - guides/scaling.md
       - guides/gossip.md
       - guides/audits.md
+      - guides/reinforcement-learning.md
       - guides/ddp-backend.md
       - guides/inference.md
       - guides/serving.md
@@ -59,6 +60,7 @@ nav:
       - protocol/credit.md
       - protocol/compression.md
       - protocol/audits.md
+      - protocol/rollouts.md
       - protocol/invitations.md
       - protocol/gossip.md
       - protocol/pbft.md

@@ -37,8 +37,9 @@ from torchbft.tensors.state import AgreedState
 
 @dataclass(frozen=True)
 class RlResult:
-    """The final state and its held-out reward, and the workers that were caught."""
+    """The last two states, the final held-out reward, and the workers that were caught."""
 
+    previous: AgreedState
     state: AgreedState
     reward: float
     suspended: tuple[str, ...]
@@ -130,4 +131,4 @@ def simulate_rl(
         for name, (work, _) in learners.items():
             work.settle(RoundOutcome(number, name in dict(updates), False, "", state))
     state.load_into(model)
-    return RlResult(state, -evaluate(task, model)[0], tuple(pool.suspended))
+    return RlResult(history[-1], state, -evaluate(task, model)[0], tuple(pool.suspended))

@@ -1,4 +1,4 @@
-"""``torchbft calibrate``: measure the tolerances for inference outputs and for audits."""
+"""``torchbft calibrate``: measure the tolerances for inference, audits and rollouts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DISTANCES = ("text_and_logits", "relative_l2", "max_abs", "cosine", "kl", "top_k
 
 
 def calibrate(
-    kind: Annotated[str, typer.Argument(help="What to calibrate: distance or audit.")],
+    kind: Annotated[str, typer.Argument(help="What to calibrate: distance, audit or rollouts.")],
     task: Annotated[str, typer.Option(help=f"Task with the model: {TASK_CHOICES}.")] = "digits",
     state: Annotated[
         Path | None, typer.Option(help="Checkpoint to load. Default: train the model first.")
@@ -41,7 +41,7 @@ def calibrate(
     inner_steps: Annotated[int, typer.Option(help="For audit: steps per round.", min=1)] = 20,
     batch_size: Annotated[int, typer.Option(help="For audit: samples per batch.", min=1)] = 32,
 ) -> None:
-    """Measure the tolerance for inference outputs or for audits.
+    """Measure the tolerance for inference outputs, audits or rollouts.
 
     distance runs a model with the thread counts, SIMD widths, batch sizes and dtypes that honest
     workers may use, and as a cheating worker that rounds its weights. The tolerance ε is placed
@@ -51,11 +51,17 @@ def calibrate(
     the two subtlest cheats. It prints the tolerances for the run file's [audit] table, and exits
     with 1 if they cannot tell those cheats from honest replays.
 
+    rollouts samples for --samples prompts of a torchbft.rl.Task with each thread count and SIMD
+    width, checks the tokens as a learner does, and prints the tolerance for the [rl] table.
+
     Example: torchbft calibrate distance --task digits --out run/distance.json
 
     For audits: torchbft calibrate audit --task task.py:Mine
     """
-    check_choice("KIND", kind, ("distance", "audit"))
+    check_choice("KIND", kind, ("distance", "audit", "rollouts"))
+    if kind == "rollouts":
+        _calibrate_rollouts(task, state, samples, out, as_json)
+        return
     if kind == "audit":
         _calibrate_audit(task, (rounds, inner_steps, batch_size), state, out, as_json)
         return
@@ -123,6 +129,26 @@ def _escalation_advice(share: float) -> list[str]:
         " loss, such as one in front of BatchNorm"
     )
     return [*lines, advice] if share else lines
+
+
+def _calibrate_rollouts(
+    task: str, state: Path | None, prompts: int, out: Path | None, as_json: bool
+) -> None:
+    with report_if_slow("loading PyTorch"):
+        from torchbft.bench.rl_calibration import calibrate_rollouts
+
+    with user_code_errors(task):
+        result = calibrate_rollouts(task, state, prompts, lambda line: print_status(f"{line}…"))
+    key = f"tolerance = {result.tolerance:g}\n"
+    lines = [
+        f"{'honest worker':24}{'tokens':>8}{'log-prob. error':>18}{'margin':>10}",
+        *(f"{k:24}{v.tokens:8}{v.error:18.1e}{v.margin:10.1e}" for k, v in result.honest.items()),
+        f"\nput this under [rl] in the run file, before the members sign it:\n{key}",
+    ]
+    print_result(result, as_json=as_json, text="\n".join(lines))
+    if out is not None:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        out.write_text(key)
 
 
 def _row_data(result: Calibration) -> dict[str, Any]:
