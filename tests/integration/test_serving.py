@@ -139,6 +139,8 @@ def test_errors_become_the_clients_exceptions(client: Any, group: Servers) -> No
         other.models.list()
     with pytest.raises(openai.NotFoundError):
         client.chat.completions.create(model="gpt-4", messages=MESSAGES)
+    with pytest.raises(openai.NotFoundError):
+        client.completions.create(model="gpt-4", prompt="Once")
     for options, code in [
         ({"logprobs": 2}, "unsupported_parameter"),
         ({"max_tokens": tiny_models.CONTEXT}, "context_length_exceeded"),
@@ -272,7 +274,7 @@ def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) ->
         try:
             printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
             with connect(printed) as client:
-                answer = client.completions.create(model="kjv", prompt="In the", max_tokens=3)
+                answer = client.completions.create(model="any", prompt="In the", max_tokens=3)
                 descendants = psutil.Process(server.pid).children(recursive=True)
                 next(rank for rank in descendants if rank.ppid() != server.pid).kill()
                 ask = partial(client.completions.create, model="kjv", prompt="a", max_tokens=1)

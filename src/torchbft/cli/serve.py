@@ -131,6 +131,7 @@ def serve(
             stack.enter_context(_children(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}
+        modes["is_local"] = Path(model).expanduser().exists()
         _lead(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
 
 

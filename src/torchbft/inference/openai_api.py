@@ -66,6 +66,7 @@ class Offering:
         peers: The number of ranks.
         redundancy: The default committee size, or 0 for tensor parallelism.
         shards_only: Reject requests for redundancy, for which ranks must hold the whole model.
+        is_local: The model was given as a path, not as a hub name.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Offering:
     peers: int
     redundancy: int = 0
     shards_only: bool = False
+    is_local: bool = False
 
     @property
     def f(self) -> int:
@@ -110,7 +112,8 @@ class Offering:
             "workers": sorted(done.workers),
             "outliers": outliers,
         }
-        return {"excluded": outliers, "risk": done.risk, "assurance": assurance}
+        fields = {"excluded": outliers, "risk": done.risk, "assurance": assurance}
+        return fields | ({"warning": job.warning} if job.warning else {})
 
 
 class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -123,14 +126,23 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     def job(self, offering: Offering) -> Job:
         """Tokenize the request. Raises RequestError if it is invalid."""
-        offering.check_name(self.model)
         name = f"{self.id_prefix}-{secrets.token_hex(12)}"
         job = Job(name, offering.choose_redundancy(self.redundancy))
+        try:
+            offering.check_name(self.model)
+        except RequestError as error:
+            if not (offering.is_local and self._accepts_any_model(offering.served)):
+                raise
+            job.warning = f"{error}, which gave this answer"
         try:
             self._fill(job, offering.served)
         except UserCodeError as error:
             raise _invalid("invalid_input", f"cannot tokenize the input: {error}") from None
         return job
+
+    def _accepts_any_model(self, served: Served) -> bool:
+        """Return whether release 0.1.0 served this request, whatever ``model`` it named."""
+        return False
 
     def _fill(self, job: Job, served: Served) -> None:
         raise NotImplementedError
@@ -164,6 +176,9 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: Annotated[int, Meta(ge=1)] | None = None
     id_prefix: ClassVar[str] = "embd"
+
+    def _accepts_any_model(self, served: Served) -> bool:
+        return True
 
     def _fill(self, job: Job, served: Served) -> None:
         assert served.encoder is not None
@@ -305,6 +320,9 @@ class CompletionRequest(TextRequest, kw_only=True):
     prompt: _Text | Annotated[list[_Text], Meta(min_length=1, max_length=MAX_ROWS)]
     id_prefix: ClassVar[str] = "cmpl"
     objects: ClassVar[tuple[str, str]] = ("text_completion", "text_completion")
+
+    def _accepts_any_model(self, served: Served) -> bool:
+        return not isinstance(served.generator, LanguageModel)
 
     def _fill(self, job: Job, served: Served) -> None:
         assert served.generator is not None
