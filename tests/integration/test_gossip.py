@@ -75,6 +75,8 @@ def test_a_compressed_run_survives_an_attacker_and_a_crash(tmp_path, capsys):
         return json.loads(capsys.readouterr().out)
 
     assert command("verify", out)["unchecked"]
+    assert main(["status", str(out)]) == 0
+    assert "closing round" in capsys.readouterr().out
     exported = command("export", out)
     assert (exported["final"], exported["root"]) == (True, result["root"])
     shown = command("status", out)

@@ -220,9 +220,11 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
     warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
     results = [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
     if run.is_gossip:
-        from torchbft.protocols.gossip.topology import describe_mixing
+        from torchbft.protocols.gossip.topology import byzantine_bound, describe_mixing
 
-        results.append(CheckResult("gossip", OK, describe_mixing(run)))
+        is_robust = byzantine_bound(run) > 0 or not run.contributor_faults.f
+        hint = "one Byzantine member can steer the model; if that matters, choose a denser topology"
+        results.append(_result("gossip", is_robust, describe_mixing(run), WARN, hint))
     return results
 
 

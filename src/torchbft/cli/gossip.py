@@ -96,7 +96,7 @@ def gossip_results(
         "consensus_distance": next((far for _, far in reversed(gossip.consensus_distance)), None),
         "rounds_counted": result["rounds_counted"] and gossip.rounds,
         "down_weighted": sorted(low),
-        "gossip": asdict(gossip),
+        "gossip": {k: v for k, v in asdict(gossip).items() if not isinstance(v, list | dict)},
     }
 
 
@@ -110,4 +110,5 @@ def gossip_summary(result: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("gossip:", gossip["description"]),
         ("", f"{format_bytes(gossip['sent_bytes'] or 0)} sent per peer and round"),
         ("", f"consensus distance before the closing round: {spread}"),
+        ("", f"mixing rule: {gossip['rule']}; a baseline's plain mean is over all peers at once"),
     ]

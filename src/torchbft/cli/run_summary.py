@@ -81,6 +81,12 @@ def format_settings(run: RunSpec) -> str:
     lines += [f"  [{key}] {_format(table)}" for key, table in tables.items()]
     lines += [f"  member {name}: {_format(member)}" for name, member in members.items()]
     lines += [f"  tolerates {faults.f} of {faults.n} contributors; a round needs {run.m_min}"]
+    if run.is_gossip:
+        from torchbft.protocols.gossip.topology import describe_mixing
+
+        lines[-1] += " (in the closing round only)"
+        with suppress(TorchbftError):  # the graph of a draft may lack members
+            lines += [f"  before it: {describe_mixing(run)}"]
     return "\n".join(lines)
 
 

@@ -494,20 +494,27 @@ class RunSpec(_Table, frozen=True):
             raise _invalid("[gossip] needs version = 2, got 1", code="needs-version-2")
         closed = ", ".join(m.name for m in self.members if not (m.host and m.port))
         idle = ", ".join(m.name for m in self.members if not m.contributor)
-        tables = {"[audit]": self.audit, "[stake]": self.stake, "[credit]": self.credit}
-        conflicts = {
-            **{name: table is not msgspec.UNSET for name, table in tables.items()},
-            f"members without an open port ({closed})": closed,
-            f"members that do not contribute ({idle})": idle,
-            "overlap; staleness is its counterpart": self.training.is_overlapped,
-            "adaptive_steps": self.training.is_adaptive,
-            "both staleness and more than one consensus step": gossip.staleness
-            and gossip.steps > 1,
-            f'edges and topology = "{gossip.topology}"': gossip.edges
-            and gossip.topology != "edges",
-        }
-        if conflict := next((what for what, is_set in conflicts.items() if is_set), None):
-            raise _invalid(f"[gossip] does not work with {conflict}", code="gossip-unsupported")
+        unset, training = msgspec.UNSET, self.training
+        needs_ledger = "it needs a ledger in every round; drop it, or [gossip] (--topology)"
+        conflicts = (
+            (self.audit is not unset, "[audit] (--audit-rate)", needs_ledger),
+            (self.stake is not unset, "[stake] (--stake)", needs_ledger),
+            (self.credit is not unset, "[credit] (--credit)", needs_ledger),
+            (training.is_overlapped, "overlap", "set staleness under [gossip] instead"),
+            (training.is_adaptive, "adaptive_steps", "set staleness under [gossip] instead"),
+            (closed, f"members without an open port ({closed})", "give them a host and a port"),
+            (idle, f"members that do not contribute ({idle})", "set contributor = true"),
+            (gossip.staleness and gossip.steps > 1, "staleness and steps > 1", "set steps = 1"),
+            (
+                gossip.edges and gossip.topology != "edges",
+                f'edges and topology = "{gossip.topology}"',
+                'set topology = "edges", or edges = []',
+            ),
+        )
+        for is_set, setting, hint in conflicts:
+            if is_set:
+                what = f"[gossip] does not work with {setting}"
+                raise ConfigError(what, where="run file", hint=hint, code="gossip-unsupported")
 
     def _check_connections(self) -> None:
         """Check that each member has a unique CometBFT node id and port."""

@@ -126,6 +126,8 @@ class Gossiped(Record, frozen=True, tag="gossip"):
     """Each mixed neighbour's weight in the round's last consensus step, after the mixing rule."""
     distances: dict[str, float] = {}
     """The distances of their models from this peer's before that step."""
+    factors: dict[str, Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]] = {}
+    """The mixing rule's factor in each weight: 1 unless the neighbour was clipped or dropped."""
     received: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**62)]] = {}
     """Model bytes fetched from each neighbour since the previous record."""
     sketch: tuple[float, ...] = ()

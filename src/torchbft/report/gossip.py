@@ -6,6 +6,7 @@ import math
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from torchbft.primitives.errors import TorchbftError
@@ -32,6 +33,7 @@ class GossipView:
     """A gossip run. The field names are the keys of ``gossip`` in ``--json`` output.
 
     Attributes:
+        rule: The mixing rule.
         description: One line on the graph and how fast it mixes.
         byzantine: How many of a member's neighbours may be Byzantine.
         predicted_rate: The factor on the consensus distance per round of exact averaging.
@@ -49,6 +51,7 @@ class GossipView:
     """
 
     topology: str
+    rule: str
     description: str
     byzantine: int
     spectral_gap: float
@@ -70,7 +73,7 @@ def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | No
 
     Args:
         view: The run's traces.
-        without: Members whose traces are left out, such as a demo's attackers.
+        without: Members whose traces count only for traffic, such as a demo's attackers.
     """
     if (run := view.spec) is None or not run.is_gossip:
         return None
@@ -83,20 +86,20 @@ def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | No
     peers = [peer for name, peer in view.peers.items() if name not in without]
     by_round: dict[int, list[Gossiped]] = defaultdict(list)
     traffic: Counter[frozenset[str]] = Counter()
-    nominal = {frozenset[str](edge): topology.weight(*edge) for edge in topology.edges}
     shares: dict[str, list[float]] = defaultdict(list)
-    for peer in peers:
+    for peer in view.peers.values():
         for record in peer.gossip.values():
-            by_round[record.round].append(record)
             traffic.update({frozenset((peer.name, n)): size for n, size in record.received.items()})
-            for name, weight in record.weights.items():
-                if full := nominal.get(frozenset((peer.name, name))):
-                    shares[name].append(min(max(weight / full, 0.0), 1.0))
+    for record in (record for peer in peers for record in peer.gossip.values()):
+        by_round[record.round].append(record)
+        for name, factor in record.factors.items():
+            shares[name].append(factor)
     rounds = sorted(by_round.items())
     costs = [ended for peer in peers for n, ended in peer.rounds.items() if not ended.members]
     angle = 2 * math.pi / len(topology.index)
     return GossipView(
         topology=settings.topology,
+        rule=settings.rule,
         description=graphs.describe_mixing(run),
         byzantine=graphs.byzantine_bound(run),
         spectral_gap=topology.spectral_gap,
@@ -125,6 +128,21 @@ def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | No
         train_seconds=median(ended.train_seconds for ended in costs),
         sent_bytes=median(ended.sent_control + ended.sent_payload for ended in costs),
     )
+
+
+def gossip_line(view: RunView) -> str:
+    """Return one line on a gossip run's graph, bound and latest consensus distance, or its halt."""
+    from torchbft.protocols.gossip import topology as graphs
+
+    assert view.spec is not None
+    line = f"gossip on a graph: {graphs.gossip_settings(view.spec).topology}"
+    with suppress(TorchbftError):
+        line += f", tolerates {graphs.byzantine_bound(view.spec)} Byzantine per neighbourhood"
+    traces = [peer.gossip for peer in view.peers.values() if peer.gossip]
+    latest = statistics.median_low(map(max, traces)) if traces else 0
+    if (far := _spread([trace[latest] for trace in traces if latest in trace])) is not None:
+        line += f"; consensus distance {far:.3g} after round {latest}"
+    return line + (f"; {view.end.reason}" if view.end and view.end.status == "halted" else "")
 
 
 def _spread(records: Sequence[Gossiped]) -> float | None:

@@ -157,11 +157,12 @@ def _gossip_charts(gossip: GossipView) -> dict[str, Markup]:
         Series("between neighbours, before mixing", gossip.neighbour_distance),
     ]
     sizes = [(number, size / 1024) for number, size in gossip.edge_bytes]
-    charts = {
-        "Consensus distance": (distances, "Euclidean distance"),
-        "Bytes per edge": ([Series("models, mean per direction", sizes)], "KiB"),
+    far, traffic = "Consensus distance", "Bytes per edge"
+    layers = [Series("models, mean per direction", sizes)]
+    return {
+        far: Markup(line_chart(distances, title=far, y_label="Euclidean distance")),
+        traffic: Markup(stacked_bars(layers, title=traffic, y_label="KiB")),
     }
-    return {t: Markup(line_chart(each, title=t, y_label=y)) for t, (each, y) in charts.items()}
 
 
 def _cost_charts(costs: list[RoundCost]) -> dict[str, Markup]:

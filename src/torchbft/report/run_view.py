@@ -398,9 +398,7 @@ class RunView:
         if not records:
             return None
         if self.spec and number < self.spec.rounds_per_ledger_round - 1:  # each saw its neighbours
-            return RoundEnded(
-                at=records[0].at, round=number, void=False, accepted=self._mixed(number)
-            )
+            return self._gossip_round(number, records[0].at)
         key = tuple(map(id, records))  # cached, since the live view asks again on every refresh
         if self._agreed.get(number, ((), None))[0] != key:
             # A peer that learns the signed root before it has aggregated records no weights.
@@ -408,16 +406,17 @@ class RunView:
             self._agreed[number] = key, _plurality(records, _consensus_fields)
         return self._agreed[number][1]
 
-    def _mixed(self, number: int) -> tuple[str, ...]:
-        """Return whose models others mixed in a gossip round. A lone trace counts itself too."""
-        names = {
-            name
-            for peer in self.peers.values()
-            if number in peer.rounds
-            for name in peer.rounds[number].accepted
-            if name != peer.name or len(self.peers) == 1
-        }
-        return tuple(sorted(names))
+    def _gossip_round(self, number: int, at: float) -> RoundEnded:
+        """Return whose models others mixed, with what weight. A lone trace counts itself too."""
+        factors: dict[str, list[float]] = {n: [1.0] for n in self.peers if len(self.peers) == 1}
+        for peer in self.peers.values():
+            for name, factor in (
+                peer.gossip[number].factors.items() if number in peer.gossip else ()
+            ):
+                factors.setdefault(name, []).append(factor)
+        weights = {name: statistics.fmean(each) / len(factors) for name, each in factors.items()}
+        accepted = tuple(sorted(weights))
+        return RoundEnded(at=at, round=number, void=False, accepted=accepted, weights=weights)
 
     def rounds(self) -> list[RoundEnded]:
         """Return the ``agreed`` record of every round, in order."""

@@ -36,6 +36,7 @@ from torchbft.report.formatting import (
     legend,
     without_countdown,
 )
+from torchbft.report.gossip import gossip_line
 from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
 
@@ -207,9 +208,10 @@ def _minutes(seconds: float) -> str:
 def _quorum_line(view: RunView, now: float) -> Text:
     line, ended = Text(), view.agreed(view.last_round)
     faults = view.faults_of(ended)
-    if view.spec and view.spec.is_gossip and not (ended and ended.members):
-        faults = None
-        line.append("gossip: an update is accepted if a member whose trace is here mixed it")
+    if view.spec and view.spec.is_gossip:
+        line.append(printable(gossip_line(view)))
+        faults = faults if ended and ended.members else None
+        line.append("\nclosing round: " if faults else "")
     if faults:
         line.append(f"quorum {faults.quorum} of {faults.n}, f = {faults.f}")
     if ended and faults:

@@ -15,10 +15,10 @@ from torchbft.verify.findings import Findings, LedgerFault
 from torchbft.verify.logs import log_records
 
 UNCHECKED = (
-    "this is a gossip run, so only its closing round is on a ledger and can be repeated. Of the"
-    " gossip rounds, the signatures in the logs here are checked and compared. Their models are not"
-    " kept, so nothing shows that a member trained, mixed as agreed, or closed with the model that"
-    " gossip gave it; and two models for one step are found only if the logs here hold both"
+    "this is a gossip run.\n"
+    "  Checked: the closing round in full, and the signatures in the gossip logs here.\n"
+    "  Not checked: that a member trained, mixed as agreed, or closed with its gossiped model.\n"
+    "  Two models for one step are found only if the logs here hold both"
 )
 
 

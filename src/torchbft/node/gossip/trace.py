@@ -17,7 +17,6 @@ from torch import Tensor
 from torchbft.net.metering import Meter, Plane, Traffic
 from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives import telemetry
-from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.gossip import interface as io
 
@@ -50,7 +49,7 @@ class GossipTrace:
         self.payload_bytes = 0
         self._train_seconds = self._trained_at = 0.0
         self._traffic = (Traffic(), Traffic())
-        self._warned: set[tuple[PeerId, Fault]] = set()
+        self._warned: set[tuple[PeerId, str]] = set()
 
     def phase(self, phase: str, round_: int) -> None:
         """Record the start of a phase."""
@@ -85,6 +84,7 @@ class GossipTrace:
                 round=effect.round,
                 weights={str(name): weight for name, weight in mixed.weights.items()},
                 distances={str(n): far for n, far in mixed.distances.items() if far < math.inf},
+                factors={str(name): factor for name, factor in mixed.factors.items()},
                 received=dict(received),
                 sketch=self.sketch,
             )

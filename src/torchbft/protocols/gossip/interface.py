@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Gossip, RunSpec, Timing
 from torchbft.protocols.gossip.messages import Announcement, Delta
@@ -22,6 +21,8 @@ from torchbft.protocols.gossip.topology import (
 
 if TYPE_CHECKING:
     from torchbft.tensors.update import Update
+
+ORIGIN = ("architecture", "set of trainable tensors", "set of initial weights", "graph")
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,7 @@ class ModelInfo:
     """What the machine knows of the model.
 
     Attributes:
-        origin: A digest of what neighbours must have in common to average.
+        origin: What neighbours must have in common: 8 bytes of a digest for each of ``ORIGIN``.
         initial: The model before round 0, to which a neighbour's first delta applies.
         model_bytes: The size of a whole model's payload.
         max_delta_bytes: The size of the largest valid delta.
@@ -126,10 +127,11 @@ class FetchFailed:
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """The result of ``MixModels``: each neighbour's distance, and its weight after the rule."""
+    """The result of ``MixModels``: each neighbour's distance, weight and trust factor."""
 
     distances: Mapping[PeerId, float]
     weights: Mapping[PeerId, float]
+    factors: Mapping[PeerId, float]
 
 
 # Effects
@@ -209,7 +211,7 @@ class NeighbourFault:
     """Report a member's fault. ``named`` means that the log holds evidence."""
 
     peer: PeerId
-    fault: Fault
+    fault: str
     round: int
     named: bool
     reason: str

@@ -45,7 +45,7 @@ SLOWEST_LINK = 1_000_000.0
 """The lowest supported bandwidth in bytes per second, shared by all of a member's edges."""
 WITNESSES = 2
 """How many common neighbours are shown each announcement."""
-OTHER_MODEL = "its architecture, trainable tensors, initial weights or graph differ"
+OTHER_MODEL = "other-model"
 
 
 class GossipPhase(StrEnum):
@@ -245,17 +245,21 @@ class GossipMachine:
             neighbour.excluded, neighbour.is_done = "", neighbour.is_done or beat.done
             neighbour.is_waiting, self._owed[sender] = beat.waiting, beat
             return []
-        neighbour.excluded = OTHER_MODEL
+        neighbour.excluded, ours = OTHER_MODEL, self._info.origin
+        same = (beat.origin[at : at + 8] == ours[at : at + 8] for at in range(0, len(ours), 8))
+        what = next(part for part, is_equal in zip(io.ORIGIN, same, strict=True) if not is_equal)
         differing = [name for name, each in self.neighbours.items() if each.excluded == OTHER_MODEL]
         if 2 * len(differing) > len(self.neighbours):
             raise HaltError(
-                f"this member cannot average with {', '.join(differing)}: {OTHER_MODEL}",
+                f"cannot average with {', '.join(differing)}: {sender} has another {what}",
                 where="gossip",
                 code="model-mismatch",
-                hint="build the model as the others do, after the same torch.manual_seed, and"
-                " freeze the same tensors; a random graph needs the same networkx version",
+                hint="a random graph needs the same version of networkx at all members"
+                if what == "graph"
+                else "at every member, build the same model after the same torch.manual_seed, and"
+                " freeze the same tensors",
             )
-        return [self._fault(sender, Fault.MALFORMED_PAYLOAD, f"has another model: {OTHER_MODEL}")]
+        return [self._fault(sender, OTHER_MODEL, f"has another {what}")]
 
     def _on_announcement(self, found: m.Announcement, signed: m.SignedStatement) -> list[Effect]:
         author = PeerId(found.author)
@@ -282,7 +286,7 @@ class GossipMachine:
         fault = io.NeighbourFault(accused, Fault.EQUIVOCATION, number, True, m.TWO_MODELS)
         return [Persist(m.LOG, encode(proof)), *self._send(proof, self.neighbours), fault]
 
-    def _fault(self, peer: PeerId, fault: Fault, reason: str) -> io.NeighbourFault:
+    def _fault(self, peer: PeerId, fault: str, reason: str) -> io.NeighbourFault:
         return io.NeighbourFault(peer, fault, self.round, False, reason)
 
     # Fetching

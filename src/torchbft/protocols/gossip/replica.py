@@ -73,8 +73,9 @@ class Replica:
         self._layout = layout = self.state.layout
         self._public = io.PublicModel(publish_whole(self._values()).model, self._values())
         self._sends_whole = codec.lossless or saved is not None
-        identity = (layout.architecture if is_pinned else layout).digest()
-        origin = sha256("gossip/origin", identity, encode(sorted(names)), config.topology.digest)
+        weights = b"" if is_pinned else layout.digest()
+        parts = layout.architecture.digest(), encode(sorted(names)), weights, config.topology.digest
+        origin = b"".join(sha256("gossip/origin", part)[:8] for part in parts)
         sizes = FLOAT32.payload_bytes(layout), codec.max_bytes(layout)
         self.info = io.ModelInfo(origin, self._public, *sizes)
         if saved is not None:
@@ -156,8 +157,8 @@ class Replica:
         mixed_B = mixing.mix_buffers(state.float_buffers_B, buffers, weights, byzantine)
         if all_finite(mixed_D) and all_finite(mixed_B):
             self.state = replace(state, parameters_D=mixed_D, float_buffers_B=mixed_B)
-        names = effect.models
-        return io.Mixed(*(dict(zip(names, each, strict=True)) for each in (distances, weights)))
+        columns = distances, weights, factors
+        return io.Mixed(*(dict(zip(effect.models, each, strict=True)) for each in columns))
 
     def closing_update(self, start: AgreedState) -> bytes:
         """Return the payload for the closing round: the agreed ``start`` minus this model."""

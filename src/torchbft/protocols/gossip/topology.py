@@ -217,6 +217,6 @@ def describe_mixing(run: RunSpec) -> str:
         f"{settings.topology} graph with {low if low == high else f'{low} to {high}'} neighbours"
         f" per member, of which {byzantine_bound(run)} may be Byzantine; mixing weight"
         f" {topology.scale:g}, spectral gap {topology.spectral_gap:.3g}, so exact averaging"
-        f" multiplies the consensus distance by {round(rate, 6):.3g} per round (a tenth in {rounds}"
-        f" round{'s' if rounds > 1 else ''})"
+        f" multiplies the consensus distance by {round(rate, 6):.3g} per round (10 times smaller"
+        f" after {rounds} round{'s' if rounds > 1 else ''})"
     )

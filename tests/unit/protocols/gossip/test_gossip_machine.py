@@ -161,11 +161,12 @@ def test_a_neighbour_with_another_model_is_left_out_and_halts():
     world = world_of(4, descend, rounds=20)
     odd, *others = world.names
     world.starts[odd] = AgreedState.initial(torch.nn.ParameterList([torch.ones(64)]), version=2)
-    with raises(HaltError, "model-mismatch"):
+    with raises(HaltError, "model-mismatch") as caught:
         world.run()
+    assert caught.value.what.endswith("initial weights")
     world.cluster.crash(odd)
     assert world.run(names=others)
-    assert faults(world, others) == {(odd, Fault.MALFORMED_PAYLOAD, False)}
+    assert faults(world, others) == {(odd, "other-model", False)}
 
 
 @pytest.mark.parametrize("rule", ["clip", "nearest"])
