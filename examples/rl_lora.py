@@ -37,7 +37,7 @@ class Sums(torchbft.rl.Task):
         """Return the pretrained model with a new adapter."""
         base = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
         lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
-        return get_peft_model(base, lora).to("cuda" if torch.cuda.is_available() else "cpu")
+        return get_peft_model(base, lora)
 
     def reward(self, prompt: dict, completion: str) -> float:
         """Return 1 for the right number, 0.1 for another one, and otherwise 0."""

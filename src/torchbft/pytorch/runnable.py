@@ -271,6 +271,11 @@ def run_warnings(run: RunSpec) -> list[str]:
             f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the"
             " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"
         )
+    if run.rl is not msgspec.UNSET and all(m.rollouts is False for m in run.members):
+        warnings.append(
+            "no member generates rollouts, so the run would wait forever; before it starts, add a"
+            " member with --role worker, or remove rollouts = false from one"
+        )
     if count > DEFAULT_RULE_MEMBERS and run.aggregation.rule == Aggregation().rule:
         warnings.append(
             f"the rule {run.aggregation.rule} has no proven bound above {DEFAULT_RULE_MEMBERS}"

@@ -71,7 +71,7 @@ class Rollouts:
     def __init__(self, task: Task, run: RunSpec, order: Order, model: nn.Module) -> None:
         self.order, self.model, self.sampler = order, model, sampler_of(task)
         self._task, self._limit = task, max_batch_bytes(task, run)
-        indices = prompt_indices(order.ticket.seed, prompts_per_batch(run), len(task.prompts))
+        indices = prompt_indices(order.ticket.seed, prompts_per_batch(run), len(task.train_set))
         self._items = [task.prompts[index] for index in indices]
         self._prompts = tokens_of(task, self._items)
 
@@ -92,8 +92,9 @@ class Rollouts:
     def verify(self, data: bytes, tolerance: float) -> Steps[Checked]:
         """Check untrusted bytes, cheapest checks first. Only the task's own errors are raised."""
         if not data or len(data) > self._limit:
-            size = f"it has {len(data)} bytes, and the limit is {self._limit}"
-            return Checked("oversized" if data else "empty", size)
+            return Checked(
+                "oversized" if data else "empty", f"it must have 1 to {self._limit} bytes"
+            )
         try:
             batch = wire.decode(data, RolloutBatch, limit=self._limit)
         except DecodeError as error:

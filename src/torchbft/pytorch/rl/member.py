@@ -152,7 +152,9 @@ class RolloutMember:
         if not Path(job.policy).exists():  # this member copied a later state
             return b""
         work = Rollouts(self._task, self._run, job.order, self._checking.load(job))
-        checked = yield from work.verify(Path(job.batch).read_bytes(), self._tolerance)
+        with Path(job.batch).open("rb") as file:  # a worker can name any payload, such as a model
+            data = file.read(max_batch_bytes(self._task, self._run) + 1)
+        checked = yield from work.verify(data, self._tolerance)
         self._passed = {k: v for k, v in self._passed.items() if v[0] + REVIEW_ROUNDS >= job.round}
         if checked.groups:
             self._passed[ticket.number] = job.round, checked.groups

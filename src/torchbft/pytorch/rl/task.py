@@ -103,7 +103,7 @@ class Task(supervised.Task):
 
     def evaluate(self, model: nn.Module) -> tuple[float, float | None]:
         """Return minus the mean reward of one sample per held-out prompt, and None."""
-        source = self.prompts if self.eval_prompts is None else self.eval_prompts
+        source = self.train_set if self.eval_prompts is None else self.eval_prompts
         count = min(len(source), EVALUATED_PROMPTS) if self.eval_prompts is None else len(source)
         items = [source[index] for index in range(count)]
         rows = self.prompts_per_pass * self.group_size

@@ -9,13 +9,15 @@ Shape suffixes: B batch, T tokens, C channels, H heads.
 
 from __future__ import annotations
 
-import copy
 import itertools
 import random
+import subprocess
+import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
+import safetensors.torch
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -111,7 +113,10 @@ class Arithmetic(Task):
 
     def build_model(self) -> nn.Module:
         """Return the warm-started model."""
-        return copy.deepcopy(_warm_start(int(torch.randint(2**31, ()))))
+        weights = _start_weights(int(torch.randint(2**31, ())))
+        model = SmallTransformer(self.tokenizer.eos_token_id + 1)
+        model.load_state_dict(safetensors.torch.load(weights))
+        return model
 
     def build_optimizer(self, model: Any) -> torch.optim.Optimizer:
         """Return Adam. The output layer, which holds most of the noise, learns fastest."""
@@ -125,7 +130,15 @@ class Arithmetic(Task):
 
 
 @cache
-def _warm_start(seed: int) -> nn.Module:
+def _start_weights(seed: int) -> bytes:
+    """With an accelerator, a process that has run a backward pass cannot fork trainers."""
+    if not (torch.cuda.device_count() or torch.backends.mps.is_available()):
+        return _warm_start(seed)
+    command = [sys.executable, "-m", __name__, str(seed)]
+    return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
+
+
+def _warm_start(seed: int) -> bytes:
     """Train in float64, so that different CPUs end with the same weights up to rounding."""
     tokenizer, generator = Arithmetic.tokenizer, torch.Generator().manual_seed(seed)
     texts = (problem["prompt"] + problem["answer"] for problem in _problems()[HELD_OUT:])
@@ -147,5 +160,9 @@ def _warm_start(seed: int) -> nn.Module:
             loss = functional.cross_entropy(logits.flatten(0, 1), targets, label_smoothing=NOISE)
             loss.backward()  # type: ignore[no-untyped-call]
             optimizer.step()
-    model.zero_grad()
-    return model.float()
+    return safetensors.torch.save(model.float().state_dict())
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    sys.stdout.buffer.write(_warm_start(int(sys.argv[1])))
