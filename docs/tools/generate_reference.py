@@ -46,6 +46,8 @@ API = {
         "torchbft.distributed.process_group": "GroupOptions Result UnprotectedSumWarning"
         " DroppedGradientWarning",
     },
+    "Exact arithmetic": {"torchbft.exact": "convert arithmetic is_converted"},
+    "Reinforcement learning": {"torchbft.rl": "Task"},
     "Inference": {"torchbft": "parallelize vote vote_among_ranks"},
     "Stored runs": {
         "torchbft.primitives.runspec": "load_run",
