@@ -47,7 +47,7 @@ API = {
         " DroppedGradientWarning",
     },
     "Exact arithmetic": {"torchbft.exact": "convert arithmetic is_converted"},
-    "Reinforcement learning": {"torchbft.rl": "Task"},
+    "Reinforcement learning": {"torchbft.rl": "Task Group grpo_loss"},
     "Inference": {"torchbft": "parallelize vote vote_among_ranks"},
     "Stored runs": {
         "torchbft.primitives.runspec": "load_run",
