@@ -32,7 +32,7 @@ from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Role, Supervisor
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import Data, Task, dump_run
+from torchbft.primitives.runspec import Data, Task, Timing, dump_run
 from torchbft.primitives.telemetry import RoundEnded, read_trace
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.runnable import LARGE_RUN_RULE
@@ -41,6 +41,8 @@ from torchbft.verify.run import verify
 
 MEMBERS, VALIDATORS, STEPS, PORT = 4, 3, 100, 7700
 TIMEOUT_SECONDS = 900.0
+PATIENT = Timing(300.0, 300.0, 300.0, 300.0, first_round=300.0)
+"""Dozens of processes share a few cores, which must not make a round void."""
 TRAFFIC = ("sent_control", "received_control", "sent_payload", "received_payload", "payload_bytes")
 
 
@@ -58,14 +60,19 @@ class Workload:
 
 
 def place_members(local: LocalRun, behind_nat: Collection[int], **changes: Any) -> None:
-    """Give the members their addresses in the emulated network, and sign the run again."""
+    """Give the members their addresses in the emulated network, and make other ``changes``."""
     members = tuple(
         replace(member, host="", port=0, ledger_port=0)
         if number in behind_nat
         else replace(member, host=wan_network.address(number), port=PORT, ledger_port=0)
         for number, member in enumerate(local.run.members)
     )
-    local.run = replace(local.run, members=members, signatures=(), **changes)
+    change_run(local, members=members, **changes)
+
+
+def change_run(local: LocalRun, **changes: Any) -> None:
+    """Replace fields of the run file, and sign it again."""
+    local.run = replace(local.run, signatures=(), **changes)
     for name, keys in local.keys.items():
         local.run = local.run.signed(name, keys.identity)
     (local.plan.out / "run.toml").write_text(dump_run(local.run))
@@ -182,6 +189,7 @@ def run_many(members: int, rounds: int) -> dict[str, Any]:
         options: dict[str, Any] = {"rule": LARGE_RUN_RULE} if members > MEMBERS else {}
         plan = SwarmPlan(directory / "run", peers=members, voters=4, rounds=rounds, **options)
         local = create_local_run(plan)
+        change_run(local, timing=PATIENT)
         status, seconds = run_swarm(local, local.names, seconds=TIMEOUT_SECONDS, quiet=True)
         ended = ended_rounds(local, local.names[0])
         traffic = {
