@@ -27,6 +27,10 @@ class ContributionOutcome(StrEnum):
     """The member signed that it has no update. This is not a fault."""
     SUSPENDED = "suspended"
     """Delivered, but left out of the aggregate because the member is suspended."""
+    PROBATION = "probation"
+    """The same for a member on probation, because it is new or its reputation is low."""
+    LEAVING = "leaving"
+    """The same for a member that is giving up its seat."""
     CONVICTED = "convicted"
     """Delivered, but left out because an audit convicted the member during the round."""
 

@@ -30,7 +30,9 @@ _REASONS = {
     **dict.fromkeys(("two-commitments", "two-openings", "two-attestations"), _TWICE),
     **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),
     "convicted": "this member was convicted, and has no role in later rounds",
-    "suspended": "this member is suspended from the aggregate. torchbft report shows why",
+    "suspended": "this member is left out of the aggregate. torchbft report shows why",
+    "probation": "this member is on probation, because it is new or its reputation is low",
+    "leaving": "this member is giving up its seat",
 }
 """Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""
 

@@ -57,15 +57,20 @@ def describe_sybil_cost(summary: AccountsSummary) -> list[str]:
             f" {_describe_cost(beyond)}."
         )
     if not summary.is_open:
-        lines.append("Each seat also needs the votes of a quorum, which may waive its stake.")
+        lines.append(
+            "In this run a quorum must vote for each seat. It can seat a member without stake,"
+            " which is then unpaid."
+        )
     return lines
 
 
 def _describe_cost(cost: SybilCost) -> str:
-    audited = f"{cost.audited_updates:,} of them" if cost.audited_updates else "none of them"
+    audited = (
+        f"{cost.audited_updates:,} of them audited" if cost.audited_updates else "audits are off"
+    )
     return (
         f"{cost.stake:,} units of stake and at least {cost.rounds:,} rounds, with"
-        f" {cost.updates:,} unpaid updates ({audited} audited)"
+        f" {cost.updates:,} unpaid updates ({audited})"
     )
 
 

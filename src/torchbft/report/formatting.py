@@ -48,6 +48,8 @@ _STYLES: dict[str, CellStyle] = {
     Outcome.MALFORMED: CellStyle("M", "M", "bad", "malformed", "f+1 validators cannot decode it"),
     Outcome.EQUIVOCATED: CellStyle("E", "E", "bad", "equivocated", "signed conflicting messages"),
     Outcome.SUSPENDED: CellStyle("S", "S", "warn", "suspended", "left out of the aggregate"),
+    Outcome.PROBATION: CellStyle("P", "P", "low", "probation", "left out: new, or low reputation"),
+    Outcome.LEAVING: CellStyle("G", "G", "idle", "leaving", "left out: giving up its seat"),
     Outcome.CONVICTED: CellStyle("C", "C", "bad", "convicted", "failed an exact audit"),
     Outcome.REJECTED_BY_RULE: CellStyle("R", "R", "low", "rejected by rule", "given weight 0"),
     VOID: CellStyle("∅", "v", "idle", "void round", "too few updates; the model was not changed"),

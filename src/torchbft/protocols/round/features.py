@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
+from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.protocols.credit import rating, rewards, sheets, staking
 from torchbft.protocols.credit.records import CreditSettings, StakeSettings
 from torchbft.protocols.round.audit import queries as audits
 from torchbft.protocols.round.audit import selection as audit_selection
 from torchbft.protocols.round.audit.records import AuditSettings
 from torchbft.protocols.round.draws import follow_secrets
-from torchbft.protocols.round.events import Event
+from torchbft.protocols.round.events import Event, MemberOutcome
 from torchbft.protocols.round.kinds import Step
 from torchbft.protocols.round.rollouts import ledger as rollouts
 from torchbft.protocols.round.rollouts.records import RolloutSettings
@@ -30,6 +31,7 @@ class FeatureRules:
         on_events: Runs after a block's statements and after each phase rule, with the events since
             its last call, including those of the features before it.
         left_out: Returns the members whose updates should not be aggregated, worst first.
+        outcome: The outcome of those updates.
         is_busy: Returns whether the run must not finish yet.
         uncounted: Returns the contributors that do not count towards n, and so raise neither f nor
             ``m_min``. Their updates are never aggregated.
@@ -37,6 +39,7 @@ class FeatureRules:
 
     on_events: Callable[[LedgerState, Sequence[Event]], Step]
     left_out: Callable[[LedgerState], Sequence[str]] = lambda state: ()
+    outcome: ContributionOutcome = ContributionOutcome.SUSPENDED
     is_busy: Callable[[LedgerState], bool] = lambda state: False
     uncounted: Callable[[LedgerState], Set[str]] = lambda state: frozenset()
 
@@ -47,10 +50,16 @@ RULES: Mapping[type[Feature], FeatureRules] = {
     ),
     RolloutSettings: FeatureRules(on_events=rollouts.on_events),
     CreditSettings: FeatureRules(
-        on_events=rating.on_events, left_out=sheets.left_out, is_busy=rating.is_busy
+        on_events=rating.on_events,
+        left_out=sheets.left_out,
+        outcome=ContributionOutcome.PROBATION,
+        is_busy=rating.is_busy,
     ),
     StakeSettings: FeatureRules(
-        on_events=rewards.on_events, left_out=staking.leaver_names, uncounted=staking.newcomer_names
+        on_events=rewards.on_events,
+        left_out=staking.leaver_names,
+        outcome=ContributionOutcome.LEAVING,
+        uncounted=staking.newcomer_names,
     ),
 }
 """The rules of each feature by the type of its settings, in the order in which they run."""
@@ -78,6 +87,15 @@ def without_left_out(state: LedgerState, held: tuple[PayloadRef, ...]) -> tuple[
     wanted = [name for name in dict.fromkeys(names) if name in authors]
     dropped = wanted[: len(held) - state.current.m_min]
     return tuple(item for item in held if item.author not in dropped)
+
+
+def with_cause(state: LedgerState, result: MemberOutcome) -> MemberOutcome:
+    """Give an update that was left out the outcome of the first feature that names its author."""
+    if result.outcome != ContributionOutcome.SUSPENDED:
+        return result
+    causes = (rules.outcome for rules in _enabled(state) if result.peer in rules.left_out(state))
+    cause = next(causes, ContributionOutcome.PROBATION)  # otherwise it was not counted yet
+    return MemberOutcome(result.peer, cause, cause.value)
 
 
 def is_busy(state: LedgerState) -> bool:

@@ -297,6 +297,7 @@ def _decide(
     )
     state, changes = _apply_changes(progress.count_round(state, 1))
     results = outcomes(current, attested=True, fixed=True, records=members_before)
+    results = tuple(features.with_cause(state, result) for result in results)
     current = replace(
         current,
         verdict=RoundVerdict.DECIDED,

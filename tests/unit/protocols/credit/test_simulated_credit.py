@@ -29,6 +29,7 @@ from torchbft.protocols.credit.staking import (
 )
 from torchbft.protocols.credit.summary import summarize_accounts
 from torchbft.protocols.peer import BlockCommitted, create_application
+from torchbft.protocols.round.events import RoundDecided
 from torchbft.protocols.round.interface import Abstained
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.state import decode_state
@@ -74,6 +75,8 @@ def test_a_useless_member_loses_its_place_keeps_its_stake_and_returns_through_pr
     assert without == list(range(without[0], without[-1] + 1))
     assert "d" in harness.sets.decided[12]
     assert harness.state.current.f == 1
+    decided = events_of(harness, RoundDecided)
+    assert {one.outcome for e in decided for one in e.outcomes} == {"accepted", "probation"}
     unpaid = [e for e in events_of(harness, events.RoundRated) if "d" not in e.payable]
     assert any(dict(event.credits)["d"] for event in unpaid), "probation is unpaid work"
     assert (accounts_of(harness)["d"].stake, accounts_of(harness)["d"].slashed) == (MINIMUM, 0)
