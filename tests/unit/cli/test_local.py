@@ -250,8 +250,8 @@ def test_the_supervisor_starts_each_peer_with_its_keys_hooks_and_shard(
     (bad, bad_options), (good, good_options) = nodes
     assert bad == (local.run, attacker, local.peer_directory(attacker), left)
     assert good == (local.run, honest, local.peer_directory(honest), left)
-    assert bad_options == {"keys": local.keys[attacker], "build": build}
-    assert good_options == {"keys": local.keys[honest], "build": None}
+    assert bad_options == {"keys": local.keys[attacker], "build": build, "build_gossip": None}
+    assert good_options == {"keys": local.keys[honest], "build": None, "build_gossip": None}
     assert [options["adversary"] for _, options in trainers] == [hook, None]
     assert local.shards is not None
     assert [options["train_set"] for _, options in trainers] == [
