@@ -185,6 +185,7 @@ def allowed_values(kind: schema.Type) -> str:
         "StrType": "string",
         "BoolType": "boolean",
         "DictType": "table",
+        "VarTupleType": "array",
     }
     return ", ".join([names[type(kind).__name__], *bounds])
 
@@ -195,7 +196,7 @@ def run_file_table(heading: str, struct: schema.StructType) -> Iterator[str]:
     for field in struct.fields:
         if isinstance(field.type, schema.StructType):
             nested += run_file_table(f"`[{field.name}]`", field.type)
-        elif isinstance(field.type, schema.VarTupleType):
+        elif isinstance(getattr(field.type, "item_type", None), schema.StructType):
             nested += run_file_table(f"`[[{field.name}]]`", field.type.item_type)
         else:
             if field.default is msgspec.NODEFAULT:
