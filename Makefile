@@ -14,6 +14,7 @@ ANVIL_VERSION := 1.7.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
+unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
 .PHONY: demo test test-slow test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
 

@@ -14,7 +14,8 @@ class FreeRider(VectorAttack):
 
     The strength s is 1 by default, which passes any check of the norm. With 0 it sends zeros.
 
-    Needs only its own update, for the norm. Costs O(D).
+    Needs only its own update, for the norm. Costs O(D). Source: the random weights attack of Lin
+    et al., "Free-riders in Federated Learning: Attacks and Defenses" (2019).
     """
 
     name = "free_rider"
@@ -33,7 +34,8 @@ class StaleCopy(VectorAttack):
 
     The strength s is 1 by default. In the first round it sends zeros.
 
-    Needs the last aggregate. Costs O(D).
+    Needs the last aggregate. Costs O(D). Source: the delta weights attack of the same paper as
+    ``FreeRider``.
     """
 
     name = "stale_copy"
