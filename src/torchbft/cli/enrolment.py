@@ -34,6 +34,7 @@ from torchbft.cli.run_summary import (
 from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
 from torchbft.net.ports import format_address, free_ports, is_loopback
 from torchbft.node.invitations.desk import (
+    MAX_LISTED,
     NEW_TOKEN_HINT,
     PROOF_DOMAIN,
     Offer,
@@ -400,6 +401,7 @@ class _Enrolment:
         """Show the run, and return only if the user agrees to it."""
         previous = last_signed(self.directory, self.member.name, run)
         print_status(format_run(run, previous) if previous else format_settings(run))
+        print_status(_summary(run, self.member))
         for warning in run_warnings(run):
             print_status(f"warning: {warning}")
         if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
@@ -414,6 +416,28 @@ class _Enrolment:
         self.inviter.try_to_ask()
         print_status("declined; to reconsider, run the same command again")
         raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _summary(run: RunSpec, me: Member) -> str:
+    """Return the settings that matter most, in words."""
+
+    def describe(member: Member) -> str:
+        place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
+        return f"{member.name} {place}{'' if member.validator else ', without a vote'}"
+
+    training, faults = run.training, run.contributor_faults
+    data = "private data" if run.data.mode == "private" else f"{run.data.samples:,} shared samples"
+    length = f"{training.rounds:,} rounds of {training.inner_steps:,} steps"
+    code = f"task {run.task.name!r}" if run.task.name else "your own script"
+    others = [describe(member) for member in run.members if member.name != me.name]
+    rows = {
+        "you": describe(me),
+        "others": "; ".join(others[:MAX_LISTED]) + ("; and more" if others[MAX_LISTED:] else ""),
+        "training": f"{code} on {data}, {length}",
+        "tolerates": f"{faults.f} Byzantine of {faults.n} contributors, and"
+        f" {run.validator_faults.f} of {run.validator_faults.n} votes",
+    }
+    return "\n".join(["", "in short:", *(f"  {key:10} {text}" for key, text in rows.items())])
 
 
 def _is_confirmed(question: str) -> bool:

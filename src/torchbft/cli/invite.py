@@ -48,7 +48,7 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
-from torchbft.pytorch.runnable import check_runnable, run_warnings
+from torchbft.pytorch.runnable import builtin_task, check_runnable, run_warnings
 from torchbft.report.run_view import read_status
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
@@ -287,6 +287,8 @@ def _print_tokens(inviter: _Inviter, invitations: Sequence[Invitation], *, as_js
     is_local = is_loopback(inviter.entry.host)
     options = "" if all(each.name for each in invitations) else " --name NAME"
     options += "" if is_local else " --host HOST"
+    if (task := inviter.run.task.name) and not builtin_task(inviter.run):
+        options += f" --task FILE.py:{task}"
     print_status(f"send each token privately; its holder runs: torchbft join TOKEN{options}")
     if is_local:
         print_status(
@@ -297,7 +299,10 @@ def _print_tokens(inviter: _Inviter, invitations: Sequence[Invitation], *, as_js
 
 def _explain_vote(inviter: _Inviter, guests: Sequence[str]) -> None:
     guest = (guests[0] if len(guests) == 1 else "") or "NAME"
-    print_status(f"then the other members vote: torchbft members run.toml admit {guest}")
+    print_status(
+        f"once it has done so, the other members vote: torchbft members run.toml admit {guest}\n"
+        f"hint: the form {guest}@DIGEST, which its join prints, also rules out a forged request"
+    )
     if lock_holder(inviter.directory) is None:
         print_status(f"note: tokens work only while the node of {inviter.entry.name} is running")
 

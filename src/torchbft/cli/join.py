@@ -111,7 +111,12 @@ def join(
     ] = None,
     port: Annotated[
         int | None,
-        typer.Option(help="With a token: the node's TCP port. Default: 7700.", min=1, max=65_535),
+        typer.Option(
+            help="With a token: the node's TCP port. Default: 7700, or any free one if the inviter"
+            " is on loopback and there is no --host.",
+            min=1,
+            max=65_535,
+        ),
     ] = None,
     ledger_port: Annotated[
         int | None,

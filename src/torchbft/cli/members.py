@@ -106,7 +106,13 @@ def members(
     # Earlier changes may have moved the quorum, so prefer the node's view over the run file.
     status = read_status(directory / "status.json")
     needed = (status.quorum if status else 0) or run.validator_faults.quorum
-    print_status(f"{needed} votes are needed; torchbft status shows which are missing")
+    counts = (
+        c.votes for c in (status.votes if status else ()) if c.change == describe_change(change)
+    )
+    before = f", and the ledger had {votes} before this" if (votes := next(counts, 0)) else ""
+    print_status(f"{needed} votes are needed{before}; torchbft status shows which are missing")
+    if status and status.phase == "finished":
+        print_status("warning: the run has finished, so this vote has no effect")
     data = {
         "name": me,
         "change": describe_change(change),

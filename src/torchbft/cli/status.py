@@ -12,6 +12,7 @@ from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure
 from torchbft.inference.serving_log import describe_summary, read_summary
+from torchbft.node.invitations.records import describe_open_invitations
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view, describe_audits
 from torchbft.report.consensus_stats import consensus_stats
@@ -66,6 +67,8 @@ def status(
         )
         if audits := audit_view(view, verdict).summary:
             print_result(None, as_json=False, text=f"audits: {describe_audits(audits)}")
+        for line in () if view.end else describe_open_invitations(run_dir, now):
+            print_result(None, as_json=False, text=f"invitation: {line}")
     if view.end and view.end.status == "halted":
         raise typer.Exit(ExitCode.HALTED)
 

@@ -161,6 +161,6 @@ class Notices:
             )  # fmt: skip
         else:
             _log.warning(
-                "%s is not in the run file, and is waiting to be voted in. If the run has not"
-                " started, stop this process and have it added with torchbft admit", self._peer,
+                "%s is not in the run file, and is waiting to be voted in; each member runs"
+                " torchbft members run.toml admit, with its name or request file", self._peer,
             )  # fmt: skip

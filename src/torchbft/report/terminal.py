@@ -219,8 +219,9 @@ def _quorum_line(view: RunView, now: float) -> Text:
         line.append("   last round: ")
         accepted = f"{len(ended.accepted)} accepted, margin {margin:+d} over the quorum"
         line.append("void" if ended.void else accepted, "bold red" if margin < 0 else "")
-    if now and not view.end:
-        line.append(f"   active {view.active_peers(now)}/{len(view.members_of(ended))}")
+    members = view.members_of(ended)
+    if now and not view.end and view.peers and view.peers.keys() >= {*members}:  # all are local
+        line.append(f"   active {view.active_peers(now)}/{len(members)}")
     if (cost := view.cost(view.last_round)) and cost.consensus is not None:
         line.append(f"   consensus {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line

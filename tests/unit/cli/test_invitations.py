@@ -126,6 +126,8 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
         for shown in (desk.roster.run_id.hex(), desk.roster.members[0].identity, "rounds = 40"):
             assert shown in declined.err
         assert "b (declined)" in desk.waiting_for()
+        assert re.search(r"you +b at 127.0.0.1:\d+\n +others +a at", declined.err)
+        assert "b has joined" in founder.torchbft("status", founder.file).out
         assert not (founder.root / "b" / "run.toml").exists()
         answer(monkeypatch, "y\n")
         assert founder.join(token, "b").code == 0
@@ -287,6 +289,7 @@ def test_invite_checks_the_run_before_it_prints_a_token(founder: Founder) -> Non
     founder.invite("b", "--expires", "soon").assert_error("invalid-quantity")
     founder.invite("b", "--expires", "999d").assert_error("invalid-quantity")
     assert len(founder.tokens()) == 3
+    assert founder.torchbft("status", founder.file).out.count("waiting for a guest") == 3
     founder.file.write_text(re.sub(r"(?m)^f = .*", "f = 0", founder.file.read_text()))
     founder.file.write_text(founder.file.read_text().replace("m_min = 0", "m_min = 4"))
     founder.invite("b").assert_error("m-min-too-large")

@@ -162,7 +162,11 @@ def test_features_have_panels_only_in_runs_that_use_them(make_run: Make) -> None
     members = tuple(replace(m, port=7000 + i) for i, m in enumerate(spec.members))
     gossip = replace(spec, version=2, members=members, gossip=Gossip(topology="ring"))
     (run_dir / "run.toml").write_text(dump_run(gossip))
-    write_peer(run_dir, "peer-a", [Gossiped(at=1.0, round=0, received={"peer-b": 2048})])
+    mixed = Gossiped(at=1.0, round=0, received={"peer-b": 2048}, factors={"peer-b": 0.2})
+    write_peer(run_dir, "peer-a", [mixed])
+    assert loaded(run_dir).history.details("peer-b", 0, 0) == [
+        "down-weighted; relative weight 0.20"
+    ]
     assert panels() == {"gossip"}
     assert "peer-a – peer-b: weight 0.333, 2 KiB" in loaded(run_dir).snapshot.panels
     (run_dir / "run.toml").unlink()

@@ -116,7 +116,7 @@ def test_each_round_uses_its_own_membership(make_run: Make) -> None:
     set_status(run_dir, "peer-b", phase="train", height=9, votes=[count])
     text = status_text(run_dir, width=160)
     assert "quorum 7 of 10, f = 3   last round: 10 accepted, margin +3" in text
-    assert re.search(r"active \d+/10$", text, re.MULTILINE), "and no unmeasured consensus time"
+    assert re.search(r"over the quorum$", text, re.MULTILINE), "nothing that was not measured"
     assert "vote   remove peer-k: 3 of 7 needed votes; missing: peer-e, peer-f" in text
     assert "stopped" not in text, "the run continues without the removed member"
     rows = [line.split()[0] for line in text.splitlines() if line.startswith("peer-")]

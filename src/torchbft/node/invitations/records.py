@@ -89,9 +89,26 @@ class InvitationStore:
         return _read(self._directory / f"{guest.hex()}.toml")
 
     def load_all(self) -> list[Invitation]:
-        """Return the readable invitations that are not revoked, in a stable order."""
-        found = (_read(path) for path in sorted(self._directory.glob("*.toml")))
-        return [each for each in found if each is not None and not each.revoked]
+        """See ``load_invitations``."""
+        return load_invitations(self._directory.parent)
+
+
+def load_invitations(folder: Path) -> list[Invitation]:
+    """Return a member's readable invitations that are not revoked, in a stable order."""
+    paths = filter(Path.is_file, sorted((folder / INVITATIONS_DIR).glob("*.toml")))
+    return [each for each in map(_read, paths) if each is not None and not each.revoked]
+
+
+def describe_open_invitations(run_dir: Path, now: float) -> list[str]:
+    """Return a line for each token that can still be used, or that is founding the run."""
+    lines = []
+    for each in (one for folder in run_dir.glob("peers/*/") for one in load_invitations(folder)):
+        if each.request is not None and not each.run_id:
+            lines.append(f"{each.holder} has joined; the run starts once all have signed")
+        elif each.request is None and not each.is_expired(now):
+            until = format_time(each.expires)
+            lines.append(f"waiting for {each.name or 'a guest'} to use its token, until {until}")
+    return sorted(lines)
 
 
 def _read(path: Path) -> Invitation | None:

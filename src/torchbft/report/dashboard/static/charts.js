@@ -9,6 +9,7 @@ export function seconds(value) {
   if (value >= 172800) return `${short(value / 86400)} days`;
   if (value >= 7200) return `${short(value / 3600)} h`;
   if (value >= 120) return `${short(value / 60)} min`;
+  if (value && value < 0.001) return `${Math.round(1e6 * value)} µs`;
   return value && value < 1 ? `${short(1000 * value)} ms` : `${short(value)} s`;
 }
 
@@ -19,7 +20,7 @@ function bytes(value) {
 
 // Per chart: its format, and each series' key in the server's reply, label and colour.
 const CHARTS = {
-  loss: [short, [["loss", "loss", "c0"], ["train_loss", "train", "c5"], ["accuracy", "accuracy", "c2"]]],
+  loss: [short, [["loss", "eval loss", "c0"], ["train_loss", "train loss", "c5"], ["accuracy", "accuracy", "c2"]]],
   latency: [seconds, [["train", "train", "c0"], ["wait", "wait", "c4"], ["consensus", "consensus", "c1"]]],
   traffic: [bytes, [["sent_payload", "updates sent", "c0"], ["sent_control", "control", "c1"]]],
 };

@@ -78,7 +78,11 @@ for (const button of document.querySelectorAll(".question > button")) {
     button.textContent = isOpen ? "Less" : "Details";
   });
 }
-addEventListener("resize", loadRounds);
+let resizing;
+addEventListener("resize", () => {
+  clearTimeout(resizing);
+  resizing = setTimeout(loadRounds, 200);
+});
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", loadRounds);
 setInterval(showClock, 500);
 

@@ -1,7 +1,7 @@
 // The member-by-round matrix, on a canvas. Names and reasons come from peers: they are only ever text.
 import { colour } from "./charts.js";
 
-const MIN_CELL = 4, MAX_CELL = 44, FEW_MEMBERS = 20;
+const MIN_CELL = 4, MAX_CELL = 44, MIN_COLUMNS = 50, FEW_MEMBERS = 20;
 const HINT = "Point at a cell for its reason. Click a cell of several rounds to zoom in.";
 const byId = (id) => document.getElementById(id);
 const canvas = document.querySelector("#cells canvas");
@@ -10,7 +10,7 @@ const decode = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0
 let matrix = { columns: [], rows: [], styles: [] }, rows = [], width = 0, height = 0;
 let selected = null, asked = 0;
 
-export const columnsThatFit = () => Math.max(1, Math.floor(byId("cells").clientWidth / MIN_CELL));
+export const columnsThatFit = () => Math.max(MIN_COLUMNS, Math.floor(byId("cells").clientWidth / MIN_CELL));
 
 function element(tag, text) {
   const created = document.createElement(tag);
@@ -55,7 +55,7 @@ function drawLegend() {
   const used = new Set(matrix.rows.flatMap((row) => [...new Set(row.styles)]));
   byId("legend").replaceChildren(...matrix.styles.flatMap((style, index) => {
     if (!used.has(index) || style.tone === "none") return [];
-    const item = element("li", `${style.label}: ${style.meaning.split(";")[0]}`);
+    const item = element("li", `${style.label}: ${style.meaning.split(", since")[0]}`);
     const mark = element("b", style.tone === "ok" ? "" : style.glyph);
     Object.assign(mark.style, { background: toneColour(style.tone), opacity: style.tone === "ok" ? 0.5 : 1 });
     item.title = style.meaning;
