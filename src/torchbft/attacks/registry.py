@@ -106,7 +106,8 @@ def known(kind: Kind | None = None) -> dict[str, type[Attack]]:
             gossip, ``"rollout"`` for those on reinforcement learning, or None for all.
     """
     prefixes = {"vector": "gradient.", "agent": "protocol.", "cheat": "cheats."}
-    prefix = {**prefixes, "gossip": "dissensus", "rollout": "rollouts", None: ""}[kind]
+    prefixes |= {"gossip": "dissensus", "rollout": "rollouts"}
+    prefix = "" if kind is None else prefixes[kind]
     locations = _STANDARD | _ADAPTIVE | _CHEATS | _ROLLOUTS
     return {name: get(name) for name, location in locations.items() if location.startswith(prefix)}
 

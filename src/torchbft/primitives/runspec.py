@@ -479,8 +479,8 @@ class RunSpec(_Table, frozen=True):
                     f"invalid voting_certificate of {member.name!r}", code="key-certificate"
                 )
         _ = self.contributor_faults
-        if (error := incentives_error(self) or rl_error(self)) is not None:
-            raise error
+        if (conflict := incentives_error(self) or rl_error(self)) is not None:
+            raise conflict
         if (what := chain_error(self.chain, self.stake)) is not None:
             raise _invalid(what, code="chain-settings")
         if self.ledger.kind == "cometbft":
