@@ -101,7 +101,8 @@ def serve(
 ) -> None:
     """Serve a model over HTTP, computed jointly by several peers.
 
-    Answers are correct as long as fewer than a third of the peers are Byzantine. The routes
+    Answers are correct as long as fewer than a third of the peers (ranks) are Byzantine, and
+    rank 0, which talks to the clients, is not. The routes
     /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
     Without --run or --rank, all peers run on this machine. torchbft status shows the peers that
     were excluded or outvoted. Press Ctrl-C to stop.
@@ -250,7 +251,8 @@ def _lead(
         result |= {"model": files.name, "weights": files.digest.hex()}
         where = f"{files.name} at {origin}/v1 with {offering.peers} peers"
         log.append("started", detail=where)
-        print_result(result, as_json=as_json, text=f"serving {where}")
+        text = f"serving {where}; requests wait until the peers have loaded the model"
+        print_result(result, as_json=as_json, text=text)
         try:
             Scheduler(offering, jobs, lobby, log).run()
         finally:

@@ -120,11 +120,15 @@ class InferenceApp:
         matches = secrets.compare_digest(token.encode("latin-1"), self._key.encode())
         if matches and scheme.lower() == "bearer":
             return None
-        return RequestError(401, "invalid_api_key", "send the key as 'Authorization: Bearer KEY'")
+        problem = "the API key is incorrect" if token else "the API key is missing"
+        message = f"{problem}; send the server's --api-key as 'Authorization: Bearer KEY'"
+        return RequestError(401, "invalid_api_key", message)
 
     async def _on_error(self, request: Request, error: Any) -> Response:
         if isinstance(error, HTTPException):
             message = f"this model has only POST {', POST '.join(self._paths)} and GET {MODELS}"
+            if not request.url.path.startswith("/v1/"):
+                message = f"the client's base_url must end in /v1: {message}"
             error = RequestError(error.status_code, "unknown_url", message)
         elif not isinstance(error, RequestError):
             error = RequestError(500, "internal_error", "see the server's log")

@@ -289,7 +289,9 @@ class FrontLobby(_Lobby):
     def next_group(self, while_waiting: Callable[[], None]) -> SessionGroup:
         """Wait for enough ranks, and form a session. Raises as ``Admissions.form`` does."""
         key, admissions = SigningKey.generate(), self._admissions
-        notify = _notifier(lambda: f"waiting for ranks {admissions.missing(time.monotonic())}")
+        notify = _notifier(
+            lambda: f"waiting for ranks {admissions.missing(time.monotonic())} to start and connect"
+        )
         ticket = Ticket(key.public, *self._address)
         with self._changed:
             while (session := admissions.form(ticket, time.monotonic())) is None:

@@ -89,6 +89,7 @@ class Scheduler:
                 self._log.append("returned", returned)
                 del self._excluded[returned]
             self._record(rank)
+            _log.info("the ranks have connected; checking them with a first forward pass")
             self._warm_up(rank)
             _log.info("ready with %d of %d ranks", group.size() - len(rank.excluded), group.size())
             self._serve(rank, min(HEARTBEAT_SECONDS, timeout / 3))

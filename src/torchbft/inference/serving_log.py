@@ -103,7 +103,7 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
 def describe_summary(summary: dict[str, Any]) -> str:
     """Format the result of ``read_summary`` for a terminal."""
     counts = [f"rank {rank}: {n}" for rank, n in sorted(summary["outliers_by_rank"].items())]
-    lines = [f"serving, from the unsigned log {summary['log']}"]
+    lines = [f"a server's events, from the unsigned log {summary['log']}"]
     lines.append(f"outliers: {', '.join(counts) or 'none'}")
     for event in summary["events"]:
         when = datetime.fromtimestamp(event.at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
