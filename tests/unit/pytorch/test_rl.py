@@ -8,6 +8,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+import tiny_models
 import torchbft
 from checks import raises
 from torchbft import attacks
@@ -237,3 +238,20 @@ def test_with_an_accelerator_the_warm_start_runs_in_another_process(monkeypatch)
 def test_a_run_without_a_worker_gets_a_warning():
     idle = replace(RUN, members=(replace(RUN.members[0], rollouts=False),))
     assert (len(run_warnings(RUN)), len(run_warnings(idle))) == (0, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error:.*past_key_values")
+@pytest.mark.parametrize("kind", ["GPT2", "Llama"])
+def test_a_hugging_face_model_generates_from_its_cache_and_passes_the_check(kind):
+    pytest.importorskip("transformers")
+    task, model, widths = Echo(), tiny_models.build(kind), []
+    task.tokenizer, task.prompts = tiny_models.tokenizer(), ["abc"]
+    work = Rollouts(task, RUN, ORDER, model)
+    with model.get_input_embeddings().register_forward_pre_hook(
+        lambda _, inputs: widths.append(inputs[0].shape[1])
+    ):
+        batch = complete(work.generate())
+    assert widths[:5] == [3, 1, 1, 1, 1]
+    assert finding(work, batch) == "pass"
+    assert finding(work, attacks.get("wrong_model")().forge(work)) == "wrong-tokens"

@@ -26,6 +26,9 @@ _T = TypeVar("_T")
 Steps = Generator[None, None, _T]
 """Work that yields after each forward pass, so that it can run as a side job."""
 
+CACHE_NAMES = ("cache", "past_key_values")
+"""What current and earlier versions of ``transformers`` call the key-value cache."""
+
 
 def complete(steps: Steps[_T]) -> _T:
     """Take all steps, and return their result."""
@@ -38,15 +41,15 @@ def complete(steps: Steps[_T]) -> _T:
 
 
 def _is_hugging_face(model: nn.Module) -> bool:
-    has_cache = "past_key_values" in inspect.signature(model.forward).parameters
+    has_cache = any(name in inspect.signature(model.forward).parameters for name in CACHE_NAMES)
     return has_cache or hasattr(model, "prepare_inputs_for_generation")
 
 
-def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor, Any]:
-    """Return a causal model's logits, and its key-value cache if ``options`` ask for one.
+def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor, dict[str, Any]]:
+    """Return a causal model's logits, and the keyword argument for its cache if it has one.
 
-    The model is called as in ``transformers`` if it takes ``past_key_values``, and otherwise with
-    only the tokens.
+    The model is called as in ``transformers`` if it takes a cache, and otherwise with only the
+    tokens.
     """
     tokens_BT = tokens_BT.to(next(model.parameters()).device)
     if _is_hugging_face(model):
@@ -62,7 +65,9 @@ def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor
             hint="return logits of shape (batch, tokens, vocabulary), or an object with .logits",
             code="bad-policy-output",
         )
-    return logits_BTV, getattr(output, "past_key_values", None)
+    name = next((name for name in CACHE_NAMES if hasattr(output, name)), "")
+    cache = getattr(output, name, None)
+    return logits_BTV, {} if cache is None else {name: cache}
 
 
 def padded(rows: Sequence[Tokens]) -> Tensor:
@@ -90,14 +95,13 @@ class Sampler:
         """Sample the completions. Each has its end token, or else ``max_new_tokens`` tokens."""
         completions: dict[int, Tokens] = {}
         for chunk in self._chunks(prompts):
-            rows, cache = self._rows(chunk), None
+            rows, cache = self._rows(chunk), dict[str, Any]()
             tokens_BT = padded([prompts[row // self.group_size] for row in rows])
             start, is_over_B = tokens_BT.shape[1], torch.zeros(len(rows), dtype=torch.bool)
             for position in range(self.max_new_tokens):
                 with torch.no_grad():
-                    new_BT = tokens_BT if cache is None else tokens_BT[:, -1:]
-                    cached = {} if cache is None else {"past_key_values": cache}
-                    logits_BTV, cache = forward(model, new_BT, use_cache=True, **cached)
+                    new_BT = tokens_BT[:, -1:] if cache else tokens_BT
+                    logits_BTV, cache = forward(model, new_BT, use_cache=True, **cache)
                 chosen_B = self._scores(logits_BTV[:, -1], seed, chunk, position).argmax(-1)
                 tokens_BT = torch.cat([tokens_BT, chosen_B[:, None]], dim=1)
                 is_over_B |= chosen_B == (-1 if self.end_token is None else self.end_token)
