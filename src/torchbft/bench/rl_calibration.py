@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -61,9 +62,11 @@ class RolloutCalibration:
 def sample_group(task: Task, model: nn.Module, index: int, seed: bytes) -> SampledGroup:
     """Sample for one prompt, and record the logits on the way."""
     (prompt,), seen = tokens_of(task, [task.prompts[index % len(task.prompts)]]), list[Tensor]()
-    with model.register_forward_hook(
-        lambda _, inputs, out: seen.append(getattr(out, "logits", out)[:, -1].clone())
-    ):
+
+    def record(module: nn.Module, inputs: object, output: Any) -> None:
+        seen.append(getattr(output, "logits", output)[:, -1].clone())
+
+    with model.register_forward_hook(record):
         completions = complete(sampler_of(task).generate(model, [prompt], seed))
     own = log_probs(torch.stack(seen, dim=1), padded(completions), task.temperature).tolist()
     rows = [row[: len(tokens)] for row, tokens in zip(own, completions, strict=True)]
@@ -106,7 +109,7 @@ def calibrate_rollouts(
     Raises:
         ConfigError: The task is not for reinforcement learning, or a process failed.
     """
-    (task, model), honest = _load(spec, state), {}
+    (task, model), honest = _load(spec, state), dict[str, Drift]()
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "groups.json"
         if state is None:  # another vector width would build a slightly different model

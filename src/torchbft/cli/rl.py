@@ -38,7 +38,8 @@ Workers = Annotated[
     int | None,
     typer.Option(
         help="In reinforcement learning: how many of the peers only generate rollouts, and open no"
-        " port. The others learn and generate.",
+        " port. The others learn and generate. Default: 0, or all but 4 in a demo of an attack by"
+        " workers.",
         min=0,
     ),
 ]

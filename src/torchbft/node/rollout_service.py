@@ -171,7 +171,8 @@ def _describe(event: TicketClosed) -> str:
     worker, batch = event.ticket.worker, event.batch
     if event.reason and batch is not None:
         judges = sorted([*dict(batch.rejected_by), *batch.missed_by])
-        return f"{worker} is suspended as a worker: {event.reason}, found by {', '.join(judges)}"
+        why = " (not what the agreed policy samples)" * (event.reason == "wrong-tokens")
+        return f"{worker} is suspended as a worker by {', '.join(judges)}: {event.reason}{why}"
     if event.outcome == TicketOutcome.WITHHELD:
         return f"{worker} did not deliver the rollouts of ticket {event.ticket.number} in time"
     return ""

@@ -431,7 +431,8 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     parts.append(f"void: {ended.reason}" if ended.void else f"accepted {len(ended.accepted)}/{n}")
     evaluations = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
     if (loss := median(each.loss for each in evaluations)) is not None:
-        parts.append(f"loss {loss:.4f}")
+        is_rl = view.spec is not None and bool(view.spec.rl)
+        parts.append(f"reward {0 - loss:.4f}" if is_rl else f"loss {loss:.4f}")
     if (accuracy := median(each.accuracy for each in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:

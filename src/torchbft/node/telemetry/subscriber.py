@@ -129,7 +129,10 @@ class TelemetrySubscriber:
     def _on_waiting(self, event: rounds.Waiting, now: float) -> None:
         current, connected = self._machine.application.state.current, self._control.connected()
         whom = ", ".join(event.for_whom) or "the ledger"
-        if away := sorted({*event.for_whom} - connected - {self._control.endpoint.me}):
+        away = sorted({*event.for_whom} - connected - {self._control.endpoint.me})
+        if event.phase == "rollouts":  # no quorum applies to workers
+            whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
+        elif away:
             quorum = current.voting.quorum
             needed = max(quorum - len(current.members) + len(event.for_whom), 1)
             whom = f"{needed} more of quorum {quorum}: {whom} (not connected: {', '.join(away)})"

@@ -173,7 +173,7 @@ class RolloutMember:
             return training_batches(self._trained, run)
 
         class RolloutData(MemberData):
-            def reader(self, *source: object) -> RoundReader:  # type: ignore[override]
+            def reader(self, *source: object) -> RoundReader:
                 return read
 
         return RolloutData(run, cycle, *args, **kwargs)

@@ -87,8 +87,8 @@ class Task(supervised.Task):
         """Return the tokens of an item of ``prompts``. Override it to apply a chat template."""
         text = prompt.get("prompt") if isinstance(prompt, Mapping) else prompt
         if not isinstance(text, str):
-            hint = 'use strings, or dicts with a string under "prompt", or override encode'
-            raise self._error("prompts", f"has the item {prompt!r:.60}", hint)
+            what = f'each item must be a string or have one under "prompt", got {prompt!r:.60}'
+            raise self._error("prompts", what, "rename that key, or override encode")
         tokens: Sequence[int] = self.tokenizer.encode(text)
         return tokens
 
@@ -156,7 +156,7 @@ def tokens_of(task: Task, items: Sequence[Any]) -> list[Tokens]:
 
 def rewards_of(task: Task, items: Sequence[Any], completions: Sequence[Tokens]) -> list[float]:
     """Return the rewards of equally many completions per item. Raises ConfigError for a NaN."""
-    size, rewards = len(completions) // len(items), []
+    size, rewards = len(completions) // len(items), list[float]()
     for row, tokens in enumerate(completions):
         text = task.tokenizer.decode(list(tokens), skip_special_tokens=True)
         reward = task.reward(items[row // size], text)

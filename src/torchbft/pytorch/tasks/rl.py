@@ -121,7 +121,7 @@ class Arithmetic(Task):
     def build_optimizer(self, model: Any) -> torch.optim.Optimizer:
         """Return Adam. The output layer, which holds most of the noise, learns fastest."""
         body = [weight for name, weight in model.named_parameters() if not name.startswith("head")]
-        head = {"params": list(model.head.parameters()), "lr": HEAD_RATE}
+        head: dict[str, Any] = {"params": list(model.head.parameters()), "lr": HEAD_RATE}
         return torch.optim.Adam([{"params": body}, head], lr=self.lr)
 
     def reward(self, prompt: Any, completion: str) -> float:
