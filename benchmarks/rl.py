@@ -71,7 +71,7 @@ def work_for(task: Any, model: Any, prompts: int, *parts: object) -> Rollouts:
 @cache
 def attacked(seed: int, staleness: int, checks: bool = True) -> RlResult:
     run, workers = run_of(seed), dict.fromkeys(("w0", "w1", "w2", "w3"))
-    workers = {name: attacks.get(name)() for name in ("forged_reward", "wrong_model")} | workers
+    workers = {"b0": attacks.get("forged_reward")(), "b1": attacks.get("wrong_model")(), **workers}
     rule, f = (run.aggregation.rule, 1) if checks else ("mean", 0)
     return simulate_rl(
         TASK, run, staleness=staleness, rule=rule, f=f, workers=workers, checks=checks
