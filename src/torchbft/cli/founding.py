@@ -157,7 +157,8 @@ class FoundingDesk(InvitationDesk):
     async def _collect_signatures(self) -> RunSpec:
         shown, announced = "", None
         while (waiting_for := self.waiting_for()) or self.roster is None:
-            if self.roster is not announced and (announced := self.roster) is not None:
+            if self.roster is not None and self.roster is not announced:
+                announced = self.roster
                 print_status(f"all have joined; the run id is {announced.run_id.hex()}")
             if waiting_for != shown:
                 print_status(f"waiting for {(shown := waiting_for)}")
@@ -176,4 +177,5 @@ class FoundingDesk(InvitationDesk):
 
 def _list_names(names: Sequence[str], unnamed: int) -> str:
     more = unnamed + len(names[MAX_LISTED:])
-    return " and ".join(filter(None, (", ".join(names[:MAX_LISTED]), more and f"{more} more")))
+    parts = (", ".join(names[:MAX_LISTED]), f"{more} more" if more else "")
+    return " and ".join(filter(None, parts))

@@ -128,8 +128,9 @@ class CollectiveHost:
         self._parts = TensorPlane(endpoint, encrypt)
         self._control = ControlChannel(endpoint, self._receive)
         self.mailbox = Mailbox(me, self._parts, self._control.send)
-        broadcast = partial(self._loop.call_soon_threadsafe, self._control.broadcast)
-        self.bulletins = Bulletins(me, broadcast)
+        self.bulletins = Bulletins(
+            me, lambda message: self._loop.call_soon_threadsafe(self._control.broadcast, message)
+        )
         self._control.connect_all()
         handlers: dict[type, Callable[[Any], None]] = {
             FetchPart: self._fetch,

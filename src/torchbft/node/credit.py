@@ -79,8 +79,9 @@ class CreditService:
         folder = self._node.folder.absolute()
         if not root:
             return folder / START
-        state = self._node.model.by_root(root)
-        return state and folder / "checkpoints" / checkpoint_name(Round(state.round))
+        if (state := self._node.model.by_root(root)) is None:
+            return None
+        return folder / "checkpoints" / checkpoint_name(Round(state.round))
 
     def _files(self, items: tuple[PayloadRef, ...]) -> tuple[tuple[str, str], ...]:
         store = self._node.payloads
