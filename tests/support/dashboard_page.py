@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-MILLISECONDS = 90_000
+MILLISECONDS = 300_000
 CHROMIUM = (
     os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
 )
