@@ -300,6 +300,7 @@ def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> Non
 
 def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
     """Validate a new run and pin its task. Also return whether it can be run, and so be signed."""
+    run.check_training()  # before the slow import of torch
     if task:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, is_draft=True)

@@ -454,7 +454,7 @@ class RunSpec(_Table, frozen=True):
             raise _invalid("two members share a key", code="duplicate-key")
         self._check_addresses()
         self._check_assignment_size()
-        self._check_training()
+        self.check_training()
         if not self.contributors or not self.validators:
             raise _invalid(
                 "a run needs at least one contributor and one validator", code="no-members"
@@ -536,7 +536,7 @@ class RunSpec(_Table, frozen=True):
                     f"{host}:{port} is used twice; set a ledger_port", code="ledger-port"
                 )
 
-    def _check_training(self) -> None:
+    def check_training(self) -> None:
         """Check that the other settings allow ``overlap`` and ``adaptive_steps``."""
         training = self.training
         for key in ("overlap", "adaptive_steps"):

@@ -90,3 +90,11 @@ def test_a_node_raises_its_open_file_limit_but_never_lowers_it(
     monkeypatch.setattr(launch.resource, "setrlimit", lambda kind, new: requested.append(new))
     launch.raise_open_file_limit()
     assert requested == ([] if expected is None else [(expected, limits[1])])
+
+
+def test_overlap_with_audits_is_rejected_before_the_task_is_loaded(
+    torchbft: Torchbft, tmp_path: Path
+) -> None:
+    options = ("--task", "missing.py:Task", "--overlap", "--audit-rate", 0.05)
+    result = torchbft("init", tmp_path / "run.toml", "--name", "a", *options)
+    result.assert_error("overlap-unsupported")
