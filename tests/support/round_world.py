@@ -37,7 +37,7 @@ class World:
         version: int = 1,
         **genesis: object,
     ):
-        self.names = tuple(f"peer-{i}" for i in range(n))
+        self.names = tuple(sorted(f"peer-{i}" for i in range(n)))
         self.keys = {name: SigningKey.derive(b"k" * 32, name) for name in self.names}
         self.secrets = {key.public: key for key in self.keys.values()}
         self.identities = {name: SigningKey.derive(b"i" * 32, name) for name in self.names}
