@@ -18,7 +18,7 @@ class Seat(Wire, frozen=True):
 
 
 StakeOrder = int | Seat
-"""What an operator can ask for: a new amount of own stake, or a seat for somebody else."""
+"""What an operator can ask for: a new amount of own stake, or a seat for an applicant."""
 
 
 def sign_claim(run_id: bytes, identity: SigningKey, address: bytes, admit: Admit | None) -> Claim:
