@@ -21,7 +21,7 @@ from torchbft.report.run_view import load_run_view
 from torchbft.storage.lock import lock_holder
 from torchbft.verify.run import verify
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("features")]
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "multi-machine.md"
 FOUNDER, GUESTS, NEWCOMER = "clinic-a", ("bank-b", "lab-c", "shop-d"), "farm-e"

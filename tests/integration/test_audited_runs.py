@@ -14,7 +14,7 @@ from torchbft.primitives.runspec import Audit, Timing
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.verify.run import verify_ledger
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
 @pytest.fixture(autouse=True)

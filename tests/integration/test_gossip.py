@@ -29,7 +29,7 @@ SECONDS = 300.0
 PATIENT = Timing(commit_floor=30.0, open_floor=30.0, attest_floor=30.0)
 """No member may miss a step because the machine is busy."""
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
 def create(plan, **changes):

@@ -17,7 +17,7 @@ from torchbft.cli.local import SwarmPlan
 from torchbft.primitives.runspec import Timing, load_run
 from torchbft.pytorch.links.ipc import ProcessLink
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "rl_lora.py"
 

@@ -18,7 +18,7 @@ SCRIPT = Path(__file__).with_name("staking_member.py")
 SECONDS = 300.0
 MINIMUM = 10_000
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
 def demo(out: Path, *options: str) -> dict:

@@ -29,7 +29,7 @@ PATIENT = Timing(commit_floor=200.0, open_floor=200.0, attest_floor=200.0, first
 pytestmark = [
     pytest.mark.integration,
     pytest.mark.slow,
-    pytest.mark.xdist_group("swarms"),
+    pytest.mark.xdist_group("features"),
     pytest.mark.skipif(bool(support_error()), reason=support_error()),
 ]
 

@@ -24,7 +24,7 @@ from torchbft.primitives.wire import decode
 from torchbft.protocols.credit.bridge import Claim, is_signed, next_chain_event, settlement
 from torchbft.protocols.round.changes import Remove
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("features")]
 
 
 @pytest.fixture
