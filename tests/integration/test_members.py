@@ -19,7 +19,7 @@ from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import load_run
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import MARKER_NAME, lock_holder
 from torchbft.verify.run import verify
 
 SECONDS = 180.0
@@ -146,6 +146,8 @@ def test_a_quorum_trains_and_a_member_rejoins_with_the_same_model(
     assert json.loads(capsys.readouterr().out) == {"name": "clinic-c", "stopped": True}
     code, left = wait_for_result(third)
     assert (code, left["status"]) == (0, "stopped"), members.stderr("clinic-c")
+    peer = members.peer("clinic-c")
+    wait_until(lambda: lock_holder(peer, MARKER_NAME) is None, "the stopped node does not exit")
     assert torchbft("leave", members.run_file("clinic-c")) == 2, "it has left already"
     assert "[node-not-running]" in capsys.readouterr().err
 
