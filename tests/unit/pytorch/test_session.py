@@ -86,7 +86,7 @@ def test_a_long_wait_and_a_halted_run_are_logged(
     swarm = Swarm(node.swarm.run, node, model, [optimizer], peer=name, folder=folder)
     assert loop(swarm, model, optimizer, points) == 0
     first, *_, last = caplog.messages
-    expected = f"torchbft status {tmp_path}" if member else "torchbft admit"
+    expected = f"torchbft status {tmp_path}" if member else "its name or request file"
     assert first.endswith(expected)
     assert all(part in last for part in ("halted", "no quorum", "0 of 3"))
 
