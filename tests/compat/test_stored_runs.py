@@ -14,12 +14,11 @@ Commit aace895 made every archive used here, with four members on loopback and t
 """
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from stored_runs import resume
 from torchbft.cli.main import main
 from torchbft.cometbft.binary import find_binary
 from torchbft.primitives.errors import ConfigError
@@ -38,7 +37,6 @@ FINAL_ROOTS = {
     "embedded-finished": "251018ea8461a9fcbe22e53a77ad435482550e63881c646e107ba01042857179",
     "cometbft-finished": "e2a3f96f790fdb42f8d4a70643476c33a50e7220bdfd6091282217880375a25d",
 }
-MEMBERS = ("m0", "m1", "m2", "m3")
 LOOP_RUNS = ("frozen-int8-stopped", "cometbft-stopped")
 
 
@@ -83,27 +81,6 @@ def test_interrupted_run_replays_as_far_as_it_got(stored_run, name):
     assert verdict.ok, verdict.problems
     assert verdict.checked["signed roots"] == 2
     assert verdict.checked["rounds aggregated again"] == 3
-
-
-def resume(directory, *arguments):
-    """Run ``python ARGUMENTS NAME`` for each member, check the run, and return their JSON."""
-    members = [
-        subprocess.Popen([sys.executable, *arguments, name], cwd=directory, stdout=subprocess.PIPE)
-        for name in MEMBERS
-    ]
-    try:
-        results = [json.loads(member.communicate(timeout=300)[0]) for member in members]
-    finally:
-        for member, name in zip(members, MEMBERS, strict=True):
-            member.kill()
-            main(["leave", str(directory / "run.toml"), "--name", name])
-    assert {result["status"] for result in results} == {"finished"}
-    verdict = verify(directory)
-    assert verdict.ok, verdict.problems
-    assert len(verdict.rounds) == 8
-    assert verdict.not_replayed == ()
-    assert {result["root"] for result in results} == {verdict.rounds[-1].root}
-    return results
 
 
 @pytest.mark.slow
