@@ -11,22 +11,16 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
-import torch
 from torch import Tensor
 
-from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, StorageError
-from torchbft.storage.fsync import replace_file
-from torchbft.tensors import tensor_file
+from torchbft.pytorch.state_files import FileHeader, decode_tensors, write_tensors
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.state import values_digest
 
 SETTLED_FILE = "residual.safetensors"
 SUBMITTED_FILE = "residual-submitted.safetensors"
@@ -52,8 +46,7 @@ class RoundResidual:
     update_D: Tensor | None = None
 
 
-class _Header(msgspec.Struct):
-    run_id: bytes
+class _Header(FileHeader):
     round: int
     names: list[str]
 
@@ -94,16 +87,13 @@ class ResidualStore:
         if not data.nbytes:
             return None
         try:
-            tensors, metadata = tensor_file.decode(data)
-            header = msgspec.json.decode(metadata.get("header", ""), type=_Header)
-            if header.run_id != self._run_id:
+            if (found := decode_tensors(data, "residual", _Header, self._run_id)) is None:
                 return None
-            if metadata.get("digest") != _digest(metadata["header"], tensors):
-                raise DecodeError("its checksum is wrong")
+            header, tensors = found
             own = layout.select(header.names)
             if any(values.shape != (own.parameter_count,) for values in tensors.values()):
                 raise DecodeError("it belongs to another model")
-        except (DecodeError, msgspec.MsgspecError, *INPUT_ERRORS) as error:
+        except (DecodeError, *INPUT_ERRORS) as error:
             _log.warning(
                 "a saved error-feedback residual in %s is damaged (%s), so this member loses the"
                 " progress that it had not sent yet",
@@ -147,15 +137,7 @@ class ResidualStore:
         vectors = {"residual": entry.residual_D, "update": entry.update_D}
         tensors = {key: values for key, values in vectors.items() if values is not None}
         fields = _Header(self._run_id, entry.round, [*entry.layout.slices])
-        header = msgspec.json.encode(fields).decode()
-        entries = {key: tensor_file.TensorEntry.of(values) for key, values in tensors.items()}
-        chunks = tensor_file.encode(entries, {"header": header, "digest": _digest(header, tensors)})
-
-        def fill(path: Path) -> None:
-            with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-                file.writelines(chunks)
-
-        replace_file(self._folder / name, fill)
+        write_tensors(self._folder / name, "residual", fields, tensors)
         self._has_files = True
 
     @contextmanager
@@ -172,8 +154,3 @@ class ResidualStore:
                     " would lose the progress that it has not sent yet",
                     error,
                 )
-
-
-def _digest(header: str, tensors: Mapping[str, Tensor]) -> str:
-    parts = (key.encode() + values_digest(tensors[key], torch.float32) for key in sorted(tensors))
-    return blake3_digest("residual/file", header.encode(), *parts).hex()

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from torchbft.pytorch import residual_store
+from torchbft.pytorch import state_files
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.residual_store import SETTLED_FILE, SUBMITTED_FILE
@@ -162,7 +162,7 @@ def test_a_full_disk_leaves_no_outdated_residual(points, tmp_path, monkeypatch, 
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch, caplog.at_level(logging.WARNING):
-        patch.setattr(residual_store, "replace_file", fail)
+        patch.setattr(state_files, "replace_file", fail)
         member.work.settle(member.decide(1, member.train(1).payload))
     assert not [*tmp_path.iterdir()]
     assert len(caplog.records) == 1
