@@ -30,7 +30,13 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch import plateau
 from torchbft.pytorch.model_checks import unwrap_scheduler
-from torchbft.pytorch.optimizer_state import OptimizerState, has_closure, hookable
+from torchbft.pytorch.optimizer_state import (
+    OPTIONS,
+    OptimizerState,
+    has_closure,
+    hookable,
+    hookables,
+)
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -69,7 +75,7 @@ class InnerState:
         self.optimizers = tuple(optimizers)
         self.schedulers = tuple(map(unwrap_scheduler, schedulers))
         self._steps, self._reset, self._cadence_path = steps, reset, cadence_path
-        self._states = [OptimizerState(optimizer) for optimizer in self.optimizers]
+        self._states = [OptimizerState(each, is_kept=not reset) for each in self.optimizers]
         self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
         self._plateau_file = (
             cadence_path.with_name(plateau.PLATEAU_FILE)
@@ -107,8 +113,9 @@ class InnerState:
             self._restore_plateaus(state.inner_step)
         self._catch_up(state.inner_step)
 
-    def begin(self, state: AgreedState) -> None:
-        """Prepare for a round that starts from ``state``."""
+    def begin(self, state: AgreedState, *, is_restored: bool = False) -> None:
+        """Prepare for a round from ``state``. ``is_restored``: a restart has lost no state."""
+        self._restarted &= not is_restored
         self._begin(state.inner_step)
 
     def run_ahead(self) -> None:
@@ -173,9 +180,8 @@ class InnerState:
         for state in self._states:
             if restarted and state.is_missing():
                 _log.warning(
-                    'inner_state = "keep" does not cover restarts: %s starts with empty state. To'
-                    " keep it, save optimizer.state_dict() in swarm.on_round and load it before"
-                    " join",
+                    'inner_state = "keep", but this member has no saved optimizer state, so %s'
+                    " starts with empty state",
                     state.name,
                 )
             if not state.is_finite():
@@ -233,7 +239,7 @@ class InnerState:
             if initial and self._missed:
                 for scheduler, position in zip(self.schedulers, initial, strict=True):
                     if scheduler not in self._plateaus:
-                        position.restore(scheduler)
+                        position.restore(scheduler, with_state=False)
                 self._fast_forward(self._missed + 1)
         self._cadences = taken
 
@@ -284,10 +290,11 @@ class _SchedulerSnapshot:
             _step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
         )
 
-    def restore(self, scheduler: LRScheduler) -> None:
+    def restore(self, scheduler: LRScheduler, *, with_state: bool = True) -> None:
         scheduler.load_state_dict(copy.deepcopy(self.state))
         for group, options in zip(scheduler.optimizer.param_groups, self.options, strict=False):
-            group.update(copy.deepcopy(options))
+            keys = options.keys() if with_state else options.keys() & OPTIONS
+            group.update({key: copy.deepcopy(options[key]) for key in keys})
 
 
 def _step_count(scheduler: LRScheduler) -> int:
@@ -334,15 +341,16 @@ class GradientWatch:
         self._optimizers = optimizers
         self._gradients: dict[str, Tensor] = {}
         for optimizer in optimizers:
-            if (target := hookable(optimizer)) is None:
+            if not (targets := hookables(optimizer)):
                 raise ConfigError(
                     f"{type(optimizer).__name__} has no step hooks to read gradients with",
                     where="join",
                     hint='use a torch.optim.Optimizer, or contribution = "pseudo_gradient"',
                     code="optimizer-without-hooks",
                 )
-            target.register_step_pre_hook(self._before_step)
-            target.register_step_post_hook(self._after_step)
+            for target in targets:
+                target.register_step_pre_hook(self._before_step)
+                target.register_step_post_hook(self._after_step)
 
     def trainable(self) -> set[str]:
         """Return the names of the parameters that an optimizer steps."""

@@ -35,6 +35,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.head_start import HeadStart
 from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
+from torchbft.pytorch.kept_state import KeptState
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.model_sync import ModelSync
 from torchbft.pytorch.residual_store import ResidualStore, RoundResidual
@@ -114,7 +115,8 @@ class LocalRound:
         hook: Alters each update, to simulate an attacker.
         traced: Commit to a transcript of each round.
         cadence_path: See ``InnerState``.
-        residual_folder: Where to keep the residual for ``restore``. None keeps it only in memory.
+        residual_folder: Where to keep the residual and the optimizers' state for a restart. None
+            keeps them only in memory.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -166,6 +168,7 @@ class LocalRound:
             reset=training.inner_state == "reset",
             cadence_path=cadence_path,
         )
+        self.kept = KeptState(model, optimizers, run, residual_folder)
         self._gradients = (
             None
             if training.contribution == "pseudo_gradient"
@@ -187,13 +190,13 @@ class LocalRound:
         self._buffer: memoryview | None = None
         self._is_unshifted = False
         self._warned: set[str] = set()
-        self._suspended: dict[str, Tensor] = {}
+        self._suspended: dict[str, Tensor] | None = None
 
     @standard_tensor_defaults()
     def resume(self, state: AgreedState) -> None:
         """Continue from an agreed state that this process did not help to compute."""
         self._state = self._origin = state
-        self._sync.load(state)
+        self._load_weights(state)
         self._inner.resume(state)
         if (
             self._training.contribution == "momentum"
@@ -211,6 +214,7 @@ class LocalRound:
         Args:
             share: Passes a file's contents from the rank of a DDP job that has them to all ranks.
         """
+        self.kept.share = share
         store, layout = self.residual_store, self._state.layout
         contents = map(share, store.read()) if share else store.read()
         settled, submitted = (store.decode(data, layout) for data in contents)
@@ -228,15 +232,21 @@ class LocalRound:
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
         self._load(self._state, self._origin)
+        self.kept.copies.release()
 
     def _load(self, state: AgreedState, origin: AgreedState) -> None:
         if self._hook is not None and state.round != self._state.round:
             self._hook.record(self._state, state)
         if state is not self._state:  # the start state stays mapped, for its frozen tensors
             evict_tensor(self._state.parameters_D)
-        self._state, self._origin, self._suspended = state, origin, {}
+        self._state, self._origin, self._suspended = state, origin, None
         self._is_unshifted = False
-        self._sync.load(origin)
+        self._load_weights(origin)
+
+    def _load_weights(self, state: AgreedState) -> None:
+        self.kept.copies.hold()
+        self._sync.load(state)
+        self.kept.copies.follow()
 
     def _shifted(self, state: AgreedState) -> AgreedState:
         """Return the state to train from: the agreed one, with some of the unsent progress."""
@@ -253,28 +263,32 @@ class LocalRound:
     @standard_tensor_defaults()
     def suspend(self) -> None:
         """Load the agreed weights into the model, and set the round's progress aside."""
+        self.kept.copies.hold()
         live, changed = self._state.layout.tensors_of(self.model), self._sync.changed(self._state)
-        self._suspended |= {name: live[name].detach().to("cpu", copy=True) for name in changed}
-        self._sync.load(self._state)
+        progress = {name: live[name].detach().to("cpu", copy=True) for name in changed}
+        self._suspended = (self._suspended or {}) | progress
+        self._load_weights(self._state)
 
     @standard_tensor_defaults()
     def unshift(self) -> None:
         """Like ``suspend``, but only before the first batch, where it is usually free."""
         if self._ahead is not None and not self.batches:
             self.suspend()
-        elif self._origin is not self._state and not self.batches:
-            self._sync.load(self._state)
+        elif (self._origin is not self._state or self.kept.copies.modal) and not self.batches:
+            self._load_weights(self._state)
             self._is_unshifted = True
 
     def unsuspend(self) -> None:
         """Undo ``suspend`` or ``unshift``; does nothing without them."""
         if self._is_unshifted:
             self.restart()
-        if self._suspended:
+        if self._suspended is not None:
+            self.kept.copies.hold()
             live = self._state.layout.tensors_of(self.model)
             for name, values in self._suspended.items():
                 live[name].detach().copy_(values)
-            self._suspended = {}
+            self._suspended = None
+            self.kept.copies.release()
 
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
@@ -286,9 +300,12 @@ class LocalRound:
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
             ahead.restore()
+            self.kept.copies.release()
             return
         self.batches = 0
-        self._inner.begin(start.state)
+        is_restored = self.kept.begin(start.state.inner_step) or self._gradients is not None
+        self._inner.begin(start.state, is_restored=is_restored)
+        self.kept.copies.release()
         if self._gradients is not None:
             self._gradients.clear()
         self._transcript = (
@@ -303,12 +320,15 @@ class LocalRound:
     @standard_tensor_defaults()
     def run_ahead(self) -> None:
         """After ``finish``, begin the next round from the model's own weights."""
+        self.kept.copies.hold()
         self._ahead, self.batches = HeadStart(self.model, self._sent), 0
         self._inner.run_ahead()
+        self.kept.run_ahead()
 
     def fall_back(self) -> None:
         """Before ``settle``, discard the batches since ``run_ahead``."""
         self._ahead = None
+        self.kept.copies.hold()
         self._inner.fall_back()
 
     def batch_done(self) -> None:
@@ -322,6 +342,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def finish(self) -> Contribution:
         """Return the contribution of the batches since ``begin``."""
+        self.kept.finish(self._state.inner_step)
         layout = self._select()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
@@ -342,6 +363,7 @@ class LocalRound:
             payload, pending = codec.encode(update, self._residual, turn=turn)
         if self._hook is None and (fault := _sent_error(pending, update, layout)):
             self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
+            self.kept.discard()
             if self._origin is not self._state:  # so would a residual that made training diverge
                 self._residual = None
             return Contribution(b"", fault=fault)
@@ -357,6 +379,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
+        self.kept.copies.hold()
         self._settle_residual(outcome.round, accepted=outcome.accepted)
         if self._ahead is None:
             self._inner.end(void=outcome.void)
@@ -369,6 +392,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:
         """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
+        self.kept.finish(self._state.inner_step)
         self._select()
         return self._update(None)
 

@@ -7,7 +7,7 @@ an error. State that trains, but stays different at each member, is logged as a 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.optimizer_state import hookable, max_abs, optimizer_chain
+from torchbft.pytorch.weight_copies import find_mirrors, has_modes, is_in_train_mode
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
 MAX_WATCHED_VALUES = 1 << 16
@@ -30,7 +31,11 @@ _log = logging.getLogger(__name__)
 
 
 def check_model(
-    model: nn.Module, optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler]
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    schedulers: Sequence[LRScheduler],
+    *,
+    is_followed: bool = False,
 ) -> None:
     """Check the state of a model, its optimizers and its schedulers, without copying the model.
 
@@ -41,6 +46,7 @@ def check_model(
         model: The model that the members agree on.
         optimizers: Its inner optimizers.
         schedulers: Their learning-rate schedulers.
+        is_followed: The optimizers' copies of the weights will follow the agreed model.
 
     Raises:
         MisuseError: A tensor is lazy, on the meta device, or of an unsupported dtype.
@@ -50,7 +56,8 @@ def check_model(
     for name, tensor in tensors.items():
         _check_kind(name, tensor)
     _check_interfaces(optimizers, schedulers)
-    if foreign := _foreign_parameters(model, optimizers):
+    mirrors = find_mirrors(model, optimizers) if is_followed else {}
+    if foreign := _foreign_parameters(model, optimizers, mirrors):
         raise ConfigError(
             f"the optimizer steps {foreign} parameters that are not in the model",
             where="join",
@@ -59,9 +66,10 @@ def check_model(
             code="foreign-parameters",
         )
     _check_values(tensors)
-    for warning in (*_model_warnings(model), *_optimizer_warnings(optimizers, schedulers)):
+    of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
+    for warning in (*_model_warnings(model), *of_optimizers):
         _log.warning("%s", warning)
-    watch = _TrainingWatch(model, optimizers)
+    watch = _TrainingWatch(model, optimizers, mirrors)
     for optimizer in optimizers:
         if (target := hookable(optimizer)) is not None:
             target.register_step_post_hook(watch.after_step)
@@ -169,8 +177,10 @@ def _require(value: object, role: str, attributes: Sequence[str]) -> None:
         )
 
 
-def _foreign_parameters(model: nn.Module, optimizers: Sequence[Optimizer]) -> int:
-    owned = {id(parameter) for parameter in model.parameters()}
+def _foreign_parameters(
+    model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+) -> int:
+    owned = {id(parameter) for parameter in (*model.parameters(), *mirrors)}
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return sum(id(parameter) not in owned for group in groups for parameter in group["params"])
 
@@ -207,11 +217,11 @@ def _extra_state(model: nn.Module) -> Iterator[str]:
 
 
 def _optimizer_warnings(
-    optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler]
+    optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler], *, is_followed: bool
 ) -> Iterator[str]:
     for optimizer in optimizers:
         inner = optimizer_chain(optimizer)[-1]
-        if callable(getattr(inner, "train", None)) and callable(getattr(inner, "eval", None)):
+        if has_modes(inner) and not (is_followed and is_in_train_mode(inner) is not None):
             yield (
                 f"{type(inner).__name__} keeps its own average of the weights, which is not agreed:"
                 " optimizer.eval() replaces the agreed model with a local one. Use an optimizer"
@@ -245,8 +255,10 @@ def _listed(names: Iterable[str]) -> str:
 class _TrainingWatch:
     """Reports local state that only shows once the optimizer steps."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        self._model, self._optimizers = model, optimizers
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+    ) -> None:
+        self._model, self._optimizers, self._mirrors = model, optimizers, mirrors
         self._groups = self._count_groups()
         self._buffers = {
             name: buffer.detach().clone()
@@ -268,7 +280,7 @@ class _TrainingWatch:
                 _log.warning("%s", _local_buffers_warning(changed))
         if (groups := self._count_groups()) != self._groups:
             self._groups = groups
-            if foreign := _foreign_parameters(self._model, self._optimizers):
+            if foreign := _foreign_parameters(self._model, self._optimizers, self._mirrors):
                 _log.warning(
                     "a new param group has %d parameters that are not in the model, so members do"
                     " not agree on them. Add them to the model before join, frozen until needed",

@@ -5,12 +5,18 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import is_dataclass
+from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
+
+OPTIONS = frozenset({"lr", "initial_lr", "momentum", "betas", "weight_decay", "eps"})
+"""Entries of a param group that the script or a scheduler sets, and that are never state."""
 
 _ABSENT = object()
 
@@ -18,21 +24,63 @@ _log = logging.getLogger(__name__)
 
 
 def optimizer_chain(optimizer: Optimizer) -> list[Optimizer]:
-    """Return ``optimizer`` and the optimizers that it wraps, outermost first."""
-    chain = [optimizer]
-    for outer in chain:
-        inner = [value for value in vars(outer).values() if isinstance(value, Optimizer)]
-        chain += [each for each in dict.fromkeys(inner) if each not in chain]
+    """Return ``optimizer`` and the optimizers that it wraps, outermost first.
+
+    An optimizer is anything with ``param_groups`` and ``state``. The search enters attributes,
+    containers, records and objects with a ``step`` method. It enters no other object, since a
+    reference to a trainer or a model would lead to unrelated optimizers.
+    """
+    chain, seen = [optimizer], {id(optimizer): optimizer}
+    queue = deque[Any](attributes(optimizer).values())
+    while queue:
+        value = queue.popleft()
+        if id(value) in seen or isinstance(value, Tensor | nn.Module | type):
+            continue
+        seen[id(value)] = value
+        if isinstance(value, Mapping):
+            queue.extend(value.values())
+        elif isinstance(value, list | tuple | deque):
+            queue.extend(value)
+        elif hasattr(value, "param_groups") and hasattr(value, "state"):
+            chain.append(value)
+            queue.extend(attributes(value).values())
+        elif hasattr(value, "step") or is_dataclass(value) or isinstance(value, SimpleNamespace):
+            queue.extend(attributes(value).values())
     return chain
 
 
-def hookable(optimizer: Optimizer) -> Optimizer | None:
-    """Return the outermost optimizer in the chain that supports step hooks, if there is one.
+def attributes(value: object) -> dict[str, Any]:
+    """Return an object's own attributes, including those in ``__slots__``."""
+    state = object.__getstate__(value)
+    parts: Iterable[Any] = state if isinstance(state, tuple) else (state,)
+    return {name: each for part in parts for name, each in (part or {}).items()}
+
+
+def param_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Return the param groups of an optimizer and of those that it wraps, each once."""
+    return _groups_of(optimizer_chain(optimizer))
+
+
+def _groups_of(chain: Iterable[Optimizer]) -> list[dict[str, Any]]:
+    return [*{id(group): group for each in chain for group in each.param_groups}.values()]
+
+
+def hookables(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the outermost optimizers in the chain that support step hooks.
 
     Wrappers such as Accelerate's subclass ``Optimizer`` without initialising it.
     """
-    chain = optimizer_chain(optimizer)
-    return next((each for each in chain if "_optimizer_step_pre_hooks" in vars(each)), None)
+    found, covered = [], set[int]()
+    for each in optimizer_chain(optimizer):
+        if id(each) not in covered and "_optimizer_step_pre_hooks" in attributes(each):
+            found.append(each)
+            covered.update(map(id, optimizer_chain(each)))
+    return found
+
+
+def hookable(optimizer: Optimizer) -> Optimizer | None:
+    """Return the first of ``hookables``, if there is one."""
+    return next(iter(hookables(optimizer)), None)
 
 
 def has_closure(args: Any, kwargs: Any) -> bool:
@@ -53,19 +101,23 @@ class OptimizerState:
 
     That is ``optimizer.state``, the state of the optimizers that it wraps, and the entries of
     ``param_groups`` that ``step()`` itself changes, such as the step count of Apex's FusedAdam.
+
+    Args:
+        optimizer: The outermost optimizer.
+        is_kept: The run keeps the state, so a reset is an exception and needs no advice.
     """
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self.name = type(optimizer_chain(optimizer)[-1]).__name__
+    def __init__(self, optimizer: Optimizer, *, is_kept: bool = False) -> None:
+        self._chain = optimizer_chain(optimizer)
+        self.name = type(self._chain[-1]).__name__
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
-        owners = {id(each.state): each for each in optimizer_chain(optimizer)}
+        owners = {id(each.state): each for each in self._chain}
         self._initial = [(owner, _initial_state(owner)) for owner in owners.values()]
-        self._optimizer = optimizer
         self._before_step: list[dict[str, tuple[Any, int, Any]]] = []
         self._group_state: dict[tuple[int, str], Any] = {}
         """Initial values of the entries that ``step()`` changes, by group index and key."""
-        self._warned = False
-        if (target := hookable(optimizer)) is not None:
+        self._warned = is_kept
+        for target in hookables(optimizer):
             target.register_step_pre_hook(self._on_step)
             target.register_step_post_hook(self._compare_groups)
 
@@ -76,7 +128,7 @@ class OptimizerState:
             owner.state.clear()
             owner.state.update(_restored(initial, current))
         for (index, key), value in self._group_state.items():
-            for group in self._optimizer.param_groups[index : index + 1]:
+            for group in _groups_of(self._chain)[index : index + 1]:
                 if value is _ABSENT:
                     group.pop(key, None)
                 else:
@@ -132,11 +184,11 @@ class OptimizerState:
                 key: (value, _version(value), value.clone() if isinstance(value, Tensor) else value)
                 for key, value in _options(group)
             }
-            for group in self._optimizer.param_groups
+            for group in _groups_of(self._chain)
         ]
 
     def _compare_groups(self, *_: Any) -> None:
-        groups = zip(self._optimizer.param_groups, self._before_step, strict=False)
+        groups = zip(_groups_of(self._chain), self._before_step, strict=False)
         for index, (group, before) in enumerate(groups):
             for key, value in _options(group):
                 old, version, saved = before.get(key, (_ABSENT, 0, _ABSENT))

@@ -383,6 +383,7 @@ class RoundCycle:
         self._trained = False
         if over.status == "finished":
             self._work.residual_store.clear()
+            self._work.kept.files.clear()
         if over.status == "finished" and over.state.inner_step:
             if self._run.version > 1:
                 self.ledger_round = over.state.round - 1

@@ -36,6 +36,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
+from torchbft.pytorch.kept_state import follows_optimizers
 from torchbft.pytorch.links import connect, ddp
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.local_round import LocalRound, initial_state
@@ -85,7 +86,8 @@ class Swarm:
         metrics: As for ``join``.
         replayable: The loop runs a ``Task``. Commit to a transcript of each round, and leave
             seeding to the task.
-        residual_folder: Where the error-feedback residual is saved. Defaults to ``folder``.
+        residual_folder: Where the error-feedback residual and the optimizers' state are saved.
+            Defaults to ``folder``.
         local_round: Creates the object that turns a round's steps into an update.
         member_data: Creates the object that reads a round's batches.
 
@@ -160,7 +162,7 @@ class Swarm:
                 check_not_audited(run)
                 check_no_rollouts(run)
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
-            check_model(self.model, optimizers, schedulers)
+            check_model(self.model, optimizers, schedulers, is_followed=follows_optimizers(run))
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
             # Before RoundWork: the round must open before its optimizer hooks read gradients.
             self._opener = _RoundOpener(self._open, self.model, self._notices.once)

@@ -122,8 +122,8 @@ def train_with(
         train_set: As for ``train``.
         threads: As for ``train``.
         evaluate_every: As for ``train``.
-        folder: The member's directory, which keeps the error-feedback residual, and the model's
-            config for ``torchbft export``.
+        folder: The member's directory, which keeps the error-feedback residual, the optimizer's
+            state, and the model's config for ``torchbft export``.
 
     Returns:
         How the run ended.

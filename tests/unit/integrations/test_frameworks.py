@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import importlib
 import sys
 from collections.abc import Callable
@@ -35,6 +36,7 @@ from framework_members import (
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import Aggregation
+from torchbft.pytorch import session
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.compression.presets import with_codec_preset
 
@@ -238,3 +240,31 @@ def test_a_callback_passes_its_loss_function_to_the_session_once_training_starts
     callback.score_with(torch.nn.MSELoss(), [])
     with raises(MisuseError, "bad-loss-function"):
         trainer.train()
+
+
+@frameworks
+def test_kept_optimizer_state_survives_a_restart(
+    train: Train, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Lasting(SoloNode):
+        def leave(self) -> None:
+            pass
+
+    def crash(member: Member) -> None:
+        if len(member.rates) == STEPS + 1:
+            raise InterruptedError
+
+    def restarted(folder: object) -> torch.Tensor:
+        monkeypatch.setattr(session, "Swarm", functools.partial(swarm, residual_folder=folder))
+        options = {"link": Lasting(run)}
+        crashing = Member(run, options=options, after_step=crash)
+        with pytest.raises(InterruptedError):
+            train(crashing)
+        (crashing.swarm or crashing.callback.swarm).leave()
+        return train(Member(run, options=options)).weights()
+
+    run, swarm = make_run(), session.Swarm
+    run = replace(run, training=replace(run.training, inner_state="keep"))
+    expected = plain(Member(run)).weights()
+    torch.testing.assert_close(restarted(tmp_path_factory.mktemp("member")), expected)
+    assert not torch.allclose(restarted(None), expected)

@@ -1,8 +1,10 @@
 """Real rounds through every stage of an audit: honest ones, cheats, and malformed openings."""
 
+import dataclasses
 import io
 import math
 import random
+from functools import partial
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from torch import nn
 import torchbft
 from audit_tasks import Normed, Plain, tiny_run
 from checks import raises
+from optimizer_zoo import EagerMasterSGD, MasterSGD, MixedPrecision
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
 from torchbft.bench.audit_trials import SoloMember, audit
@@ -25,6 +28,7 @@ from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.opening import OpeningHeader, read_opening
 from torchbft.pytorch.audit.replica import Replica, run_to_end
 from torchbft.pytorch.audit.trial import check_replayable, train_trial, trial_subject
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.solo import SoloNode
 
 CHEATS = (
@@ -286,3 +290,92 @@ def test_a_plain_loop_cannot_join_an_audited_run():
     run, model = tiny_run(), nn.Linear(2, 2)
     with raises(ConfigError, "audit-needs-task"):
         torchbft.join(run, model, torch.optim.SGD(model.parameters()), link=SoloNode(run))
+
+
+class HalfPrecision(Plain):
+    optimizer = MasterSGD
+
+    def build_model(self):
+        return super().build_model().bfloat16()
+
+    def build_optimizer(self, model):
+        return self.optimizer(model.parameters())
+
+    def loss(self, model, batch, rng):
+        return super().loss(model, (batch[0].bfloat16(), batch[1]), rng)
+
+
+class EagerHalfPrecision(HalfPrecision):
+    optimizer = EagerMasterSGD
+
+
+@pytest.mark.parametrize("task", [Plain, HalfPrecision, EagerHalfPrecision])
+@pytest.mark.parametrize("codec", ["float32", "mask"])
+def test_kept_state_passes_after_restarts_void_rounds_and_rejections(task, codec, tmp_path):
+    run = tiny_run(codec, inner_state="keep")
+    member = SoloMember(task(), run, tmp_path)
+    auditor = MemberAudits(task(), run, "auditor", tmp_path)
+    check_replayable(auditor.replica, run)
+    member.train()
+    for event in ("void", "rejected", "restart"):
+        state, links, number = member.state, member.links, member.state.round
+        if event == "restart":
+            member = SoloMember(task(), run, tmp_path)
+        else:
+            member.train()
+            after = state if event == "void" else member.state
+            state = dataclasses.replace(after, round=number + 1)
+            member.work.settle(RoundOutcome(number, False, event == "void", "", state))
+        member.state, member.links, begin = state, links, member.work.begin
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(member.work, "begin", partial(begin_after, begin, number - 1))
+            presented = member.present(member.train())
+        assert member.work.own.load(presented.claim.trace_root)[0].previous == links[0]
+        assert not audit(auditor, tmp_path, presented).is_disputed
+        assert not do(auditor, Duty.LOCATE, presented).is_failure
+
+
+def begin_after(begin, last_accepted, start):
+    begin(dataclasses.replace(start, last_accepted=last_accepted))
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_carried_master_weights_follow_the_agreed_model_from_version_3(version, tmp_path):
+    run = replace(tiny_run(inner_state="keep"), version=version)
+    member = SoloMember(HalfPrecision(), run, tmp_path)
+    member.train()
+    moved = dataclasses.replace(member.state, parameters_D=member.state.parameters_D + 4)
+    member.work.begin(RoundStart(1, [], moved, last_accepted=0))
+    weight = member.work.model[0].weight
+    wide = member.work.optimizer.state[weight]["wide"]
+    assert torch.equal(wide.bfloat16(), weight) == (version == 3)
+    assert not torch.equal(wide, weight.float())
+
+
+def test_master_weights_that_an_audit_cannot_open_are_rejected():
+    task = HalfPrecision()
+    task.optimizer = MixedPrecision
+    with raises(ConfigError, "not-replayable"):
+        Replica(task, tiny_run(inner_state="keep"))
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_drift_is_disputed_only_if_state_is_carried(momentum, tmp_path):
+    def with_sgd(task):
+        task.build_optimizer = lambda model: torch.optim.SGD(model.parameters(), 0.1, momentum)
+        return task
+
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(with_sgd(Drifting()), run, tmp_path)
+    auditor = MemberAudits(with_sgd(Normed()), run, "auditor", tmp_path)
+    member.train()
+    verdict = audit(auditor, tmp_path, member.present(member.train()))
+    assert (verdict.is_disputed, verdict.wrong_step) == (momentum > 0, None)
+
+
+def test_a_cheat_fails_with_an_empty_carry(tmp_path):
+    task, run = Plain(), tiny_run(inner_state="keep")
+    task.build_optimizer = lambda model: torch.optim.SGD(model.parameters(), 0.1)
+    member = SoloMember(task, run, tmp_path, hook_of("wrong_data"))
+    auditor = MemberAudits(task, run, "auditor", tmp_path)
+    assert audit(auditor, tmp_path, member.present(member.train())).wrong_step

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging.handlers
 import multiprocessing
 from collections.abc import Callable
 from pathlib import Path
@@ -10,12 +11,14 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch import state_files
 from torchbft.pytorch.links.ddp import DdpLink
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -153,13 +156,13 @@ def test_two_ranks_step_and_stop_as_one_peer(
 
 
 def restarting_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -> None:
-    """Trains four rounds at once, then two and two with only rank 0 keeping the residual."""
+    """Trains four rounds at once, then two and two with only rank 0 keeping the files."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
 
     def session(until: int, resume: AgreedState | None = None) -> AgreedState:
         model = DistributedDataParallel(build(seed=5))
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
         node = SoloNode(run, resume=resume) if rank == 0 else None
         link = DdpLink(node, dist.group.WORLD, StateLayout.from_module(model.module))
         options = {"share": (rank, 2), "residual_folder": folder if rank == 0 else None}
@@ -172,15 +175,44 @@ def restarting_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec
                 swarm.step()
         return swarm.state
 
+    state_files.SHARED_BYTES = 256
     assert session(4).root() == session(4, session(2)).root()
     dist.destroy_process_group()
 
 
-def test_every_rank_resumes_from_the_saved_residual(points: TensorDataset, tmp_path: Path) -> None:
-    tables = {"training": {**TRAINING, "rounds": 4}, "data": {"mode": "private"}}
+def sharded_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -> None:
+    """Sharded state is not saved: rank 0's shard must not replace another in a void round."""
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
+    logging.getLogger(state_files.__name__).addHandler(log := logging.handlers.BufferingHandler(9))
+    model = DistributedDataParallel(build(seed=5))
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.1)
+    node = SoloNode(run, void={1}) if rank == 0 else None
+    link = DdpLink(node, dist.group.WORLD, StateLayout.from_module(model.module))
+    options = {"share": (rank, 2), "residual_folder": folder if rank == 0 else None}
+    with Swarm(run, link, model, [optimizer], private=True, **options) as swarm:
+        while swarm.begin():
+            x, y = points[rank::2]
+            optimizer.zero_grad()
+            functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            swarm.step()
+    assert {float(state["step"]) for state in optimizer.optim.state.values()} == {15}
+    assert len(log.buffer) == (rank == 0)
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("main", [restarting_rank, sharded_rank])
+def test_all_ranks_agree_on_what_is_restored(
+    main: Callable[..., None], points: TensorDataset, tmp_path: Path
+) -> None:
+    tables = {
+        "training": {**TRAINING, "rounds": 4, "inner_state": "keep"},
+        "data": {"mode": "private"},
+    }
     run = local_run(1, aggregation={"codec": "mask:parts=3,keep=1,dense=4"}, **tables)
     fork = multiprocessing.get_context("fork").Process
-    ranks = [fork(target=restarting_rank, args=(rank, tmp_path, points, run)) for rank in range(2)]
+    ranks = [fork(target=main, args=(rank, tmp_path, points, run)) for rank in range(2)]
     for process in ranks:
         process.start()
     for process in ranks:

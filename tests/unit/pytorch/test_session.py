@@ -194,7 +194,7 @@ def test_an_optimizer_with_initial_state_survives_a_reset(
     points: TensorDataset, model: nn.Module, loop: Loop
 ) -> None:
     optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1)
-    node = solo()
+    node = solo(inner_state="reset")
     loop(joined(node, model, optimizer), model, optimizer, points)
     assert int(optimizer.state[model[0].weight]["step"]) == STEPS
 
@@ -212,7 +212,7 @@ def test_optimizer_state_from_before_the_run_is_discarded(
     ends = []
     for optimizer in (fresh, used):
         model.load_state_dict(start)
-        loop(joined(solo(), model, optimizer), model, optimizer, points)
+        loop(joined(solo(inner_state="reset"), model, optimizer), model, optimizer, points)
         ends.append(flat(model))
     assert torch.equal(*ends)
 

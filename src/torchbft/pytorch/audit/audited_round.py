@@ -28,6 +28,8 @@ from torchbft.tensors.compression import Residual
 from torchbft.tensors.layout import StateLayout
 
 _VECTORS = ("residual", "momentum")
+_OFFSET = "offset/"
+"""Replaces ``optimizer/`` in a carry, for a copy of the weights that is stored as its offset."""
 
 
 class AuditedRound(LocalRound):
@@ -59,6 +61,10 @@ class AuditedRound(LocalRound):
         super().__init__(
             model, optimizers, (), run, **options | {"traced": False, "residual_folder": None}
         )
+        if self.kept.copies.mirrors:
+            what = f"{type(self.optimizer).__name__} keeps weights outside optimizer.state"
+            hint = "use an optimizer that keeps its master weights in optimizer.state"
+            raise ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
         self._run, self.member = run, ""
         self._rates = [group["lr"] for group in self.optimizer.param_groups]
         self._parameters: Snapshot = {}
@@ -94,7 +100,8 @@ class AuditedRound(LocalRound):
 
     def _load_carry(self, carry: Snapshot, layout: StateLayout) -> None:
         self._inner.reset()
-        names = {name.partition("/")[2] for name in carry if not name.startswith(OPTIMIZER)}
+        self.kept.discard()
+        names = {name.partition("/")[2] for name in carry if name.startswith(_VECTORS)}
         self._sent = layout.select(names & self._parameters.keys())
         is_used = (not self.codec.lossless, self._training.contribution == "momentum")
         vectors, used = [], 0
@@ -106,12 +113,28 @@ class AuditedRound(LocalRound):
             vectors.append(torch.cat([p for p in parts if p is not None]) if is_present else None)
             used += len(parts) * is_present
         if self._training.inner_state == "keep":
-            snapshots.load_optimizer_state(self.optimizer, self._parameters, carry)
-            used += len(snapshots.part(carry, OPTIMIZER))
+            used += self._load_optimizer(carry)
         if used != len(carry):
             raise DecodeError("the carried state does not fit the run", code="opening-malformed")
         self._residual = None if vectors[0] is None else Residual(vectors[0])
         self._momentum_D = vectors[1]
+
+    def _load_optimizer(self, carry: Snapshot) -> int:
+        """Load the optimizer's part of a carry, and return the number of its entries."""
+        copies = self.kept.copies
+        marked = snapshots.part(carry, _OFFSET) if copies.owners else {}
+        offsets = {OPTIMIZER + name.removeprefix(_OFFSET): t for name, t in marked.items()}
+        state = snapshots.part(carry, OPTIMIZER) | offsets
+        snapshots.load_optimizer_state(self.optimizer, self._parameters, state)
+        copies.adopt({(0, name.split("/")[1]) for name in offsets})
+        return len(state)
+
+    def _optimizer_carry(self) -> Snapshot:
+        offsets, carry = self.kept.copies.offsets or {}, {}
+        for name, tensor in snapshots.optimizer_state(self.optimizer, self._parameters).items():
+            key = _OFFSET + name.removeprefix(OPTIMIZER) if tensor in offsets else name
+            carry[key] = offsets.get(tensor, tensor)
+        return carry
 
     def seed_batch(self) -> None:
         """Seed torch's generator for reading the next batch, in case the dataset augments it."""
@@ -147,6 +170,7 @@ class AuditedRound(LocalRound):
     def jump(self, step: int, state: Snapshot) -> None:
         """Continue from the state after a step. Raises DecodeError if it does not fit the model."""
         self.optimizer.state.clear()
+        self.kept.copies.forget()
         own = self.snapshot()
         for name, tensor in own.items():
             found = state.get(name)
@@ -186,7 +210,7 @@ class AuditedRound(LocalRound):
                 parts = self._sent.group("parameter")
                 self.carry |= {f"{kind}/{spec.name}": values_D[place] for spec, place in parts}
         if self._training.inner_state == "keep":
-            self.carry |= snapshots.optimizer_state(self.optimizer, self._parameters)
+            self.carry |= self._optimizer_carry()
         losses = self._losses or [torch.tensor(math.nan)]
         witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
         self.transcript = Transcript(tuple(self._digests), witness, snapshots.digest(self.carry))

@@ -288,9 +288,13 @@ class MemberAudits:
             _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
             return AuditResult(is_failure=True)
         is_match = payload_root(own.payload) == claim.payload_root
-        if settings.carries:  # the next carry is not opened here, so only equal bits vouch for it
+        if (
+            carry or replica.work.carry
+        ):  # the next one is not opened, so only equal bits vouch for it
             is_match = is_match and own.trace_root == claim.trace_root
-        elif not is_match and not settings.exact:
+        elif settings.exact:
+            is_match = is_match and (not settings.carries or own.trace_root == claim.trace_root)
+        elif not is_match:
             with suppress(StorageError):  # without the payload, the dispute decides
                 distance = replica.payload_distance(_read_checked(payload, claim.payload_root), own)
                 is_match = distance <= self._table.round_tolerance

@@ -2,7 +2,8 @@
 
 Names are ``weight/NAME``, ``buffer/NAME``, ``gradient/NAME`` and ``optimizer/KEY/NAME``, where NAME
 is the tensor's name in the model. The state that is carried between rounds has ``residual/NAME``,
-``momentum/NAME`` and the optimizer's entries.
+``momentum/NAME`` and the optimizer's entries. A copy of the weights among them is
+``offset/KEY/NAME``, and holds its difference from the parameter.
 """
 
 from __future__ import annotations
