@@ -45,6 +45,7 @@ from torchbft.primitives.runspec import (
     LATEST_VERSION,
     MAX_CONTRIBUTORS,
     NEW_MAX_PAYLOAD_BYTES,
+    NEW_OUTER,
     Aggregation,
     Data,
     Ledger,
@@ -69,7 +70,7 @@ RUN_OPTIONS = (
     *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
     *("codec", "ledger", "disk_budget", "archive", "members"),
     *("audit_rate", "exact", "audit_tolerances"),
-    *("credit", "stake", "max_staleness", "topology", "overlap", "adaptive_steps"),
+    *("credit", "stake", "max_staleness", "topology", "overlap", "adaptive_steps", "local"),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -147,6 +148,14 @@ def init(
     adaptive_steps: AdaptiveSteps = False,
     role: Role = None,
     max_staleness: MaxStaleness = None,
+    local: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="Tensors or modules that each member keeps to itself, such as head or"
+            " '*.running_*'. Repeat the option for several.",
+        ),
+    ] = None,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -183,9 +192,12 @@ def init(
                 rounds=rounds,
                 inner_steps=inner_steps,
                 batch_size=batch_size,
+                inner_state="keep",
                 overlap=overlap or UNSET,
                 adaptive_steps=adaptive_steps or UNSET,
+                local=tuple(local or ()) or UNSET,
             ),
+            outer=NEW_OUTER,
             aggregation=Aggregation(rule=rule, codec=codec),
             ledger=Ledger(kind=engine),
             transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),

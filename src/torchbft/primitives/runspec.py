@@ -29,7 +29,7 @@ from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
 RUN_FILE_VERSION = 1
 """The version of a run file that names none. It is part of the run id, so it never changes."""
-LATEST_VERSION = 2
+LATEST_VERSION = 3
 """The version of new run files. See ``docs/protocol/wire-and-versioning.md``."""
 NEW_MAX_PAYLOAD_BYTES = 2**35
 """``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
@@ -73,6 +73,11 @@ Hex32 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Hex64 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{128}\Z")]
 RecipeName = Annotated[str, msgspec.Meta(max_length=256)]
 """The name of an aggregation rule, with its pre-aggregations and parameters, or of a codec."""
+MAX_LOCAL_PATTERNS = 64
+LocalPatterns = Annotated[
+    tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=256)], ...],
+    msgspec.Meta(max_length=MAX_LOCAL_PATTERNS),
+]
 Positive = Annotated[int, msgspec.Meta(ge=1, le=2**40)]
 Seconds = Annotated[float, msgspec.Meta(gt=0.0, le=86_400.0)]
 
@@ -99,11 +104,22 @@ class Training(_Table, frozen=True):
     momentum: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 0.9
     """The decay of the moving average if ``contribution`` is ``momentum``."""
     inner_state: Literal["reset", "keep"] = "reset"
-    """Whether the inner optimizer's state is reset at the start of each round."""
+    """Whether the inner optimizer's state is reset at the start of each round. ``init`` writes
+    ``keep``.
+    """
     adaptive_steps: bool | msgspec.UnsetType = msgspec.UNSET
     """Assign fewer than ``inner_steps`` steps to a member that is slower than the others."""
     overlap: bool | msgspec.UnsetType = msgspec.UNSET
     """Keep training while the previous round is agreed, at most one round ahead."""
+    local: LocalPatterns | msgspec.UnsetType = msgspec.UNSET
+    """Tensors or modules that each member keeps to itself, by name or shell-style pattern, such as
+    ``head`` or ``*.running_*``. Needs ``version = 3``.
+    """
+
+    @property
+    def local_patterns(self) -> tuple[str, ...]:
+        """``local``, or an empty tuple."""
+        return self.local or ()
 
     @property
     def is_adaptive(self) -> bool:
@@ -122,9 +138,19 @@ class Outer(_Table, frozen=True):
     learning_rate: Annotated[float, msgspec.Meta(gt=0.0)] = 0.7
     """The outer learning rate. Your own optimizer sets the inner one."""
     momentum: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 0.5
-    """The outer momentum."""
+    """The outer momentum, or its maximum if ``adaptive`` is on."""
     nesterov: bool = True
     """Use Nesterov momentum."""
+    adaptive: bool | msgspec.UnsetType = msgspec.UNSET
+    """Use less momentum while the members' updates agree, and in the last rounds. Needs
+    ``version = 3``.
+    """
+    orthogonalize: bool | msgspec.UnsetType = msgspec.UNSET
+    """With ``adaptive``, orthogonalize the update of each matrix before it enters the momentum."""
+
+
+NEW_OUTER = Outer(learning_rate=1.0, momentum=0.8, adaptive=True, orthogonalize=True)
+"""The outer optimizer of new runs."""
 
 
 class Aggregation(_Table, frozen=True):
@@ -467,6 +493,7 @@ class RunSpec(_Table, frozen=True):
                 where="run file",
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
+        self._check_version_3()
         if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
             raise _invalid("[storage] needs version = 2, got 1", code="needs-version-2")
         if self.version == RUN_FILE_VERSION and self.audit is not msgspec.UNSET:
@@ -488,6 +515,17 @@ class RunSpec(_Table, frozen=True):
         if self.gossip is not msgspec.UNSET:
             self._check_gossip(self.gossip)
 
+    def _check_version_3(self) -> None:
+        outer = self.outer
+        for key, value in (
+            ("training.local", self.training.local),
+            ("outer.adaptive", outer.adaptive),
+            ("outer.orthogonalize", outer.orthogonalize),
+        ):
+            if self.version < 3 and value is not msgspec.UNSET:
+                what = f"{key} needs version = 3, got {self.version}"
+                raise _invalid(what, code="needs-version-3")
+
     def _check_gossip(self, gossip: Gossip) -> None:
         """Reject what does not work in a gossip run. ``check_runnable`` checks the graph."""
         if self.version == RUN_FILE_VERSION:
@@ -502,6 +540,7 @@ class RunSpec(_Table, frozen=True):
             (self.credit is not unset, "[credit] (--credit)", needs_ledger),
             (training.is_overlapped, "overlap", "set staleness under [gossip] instead"),
             (training.is_adaptive, "adaptive_steps", "set staleness under [gossip] instead"),
+            (self.outer.adaptive, "outer.adaptive", "a member sees only its own update; drop it"),
             (closed, f"members without an open port ({closed})", "give them a host and a port"),
             (idle, f"members that do not contribute ({idle})", "set contributor = true"),
             (gossip.staleness and gossip.steps > 1, "staleness and steps > 1", "set steps = 1"),
@@ -537,7 +576,7 @@ class RunSpec(_Table, frozen=True):
                 )
 
     def check_training(self) -> None:
-        """Check that the other settings allow ``overlap`` and ``adaptive_steps``."""
+        """Check that the other settings allow ``overlap``, ``adaptive_steps`` and ``local``."""
         training = self.training
         for key in ("overlap", "adaptive_steps"):
             value = getattr(training, key)
@@ -546,6 +585,14 @@ class RunSpec(_Table, frozen=True):
             if value is True and training.contribution != "pseudo_gradient":
                 what = f'training.{key} needs contribution = "pseudo_gradient"'
                 raise _invalid(f"{what}, got {training.contribution!r}", code="needs-inner-steps")
+        if training.local and self.audit:
+            raise ConfigError(
+                "training.local cannot be combined with [audit]: a replay needs every tensor, and"
+                " local ones are never sent",
+                where="run file",
+                code="local-unsupported",
+                hint="remove one of the two",
+            )
         used = [key for key in ("audit", "credit", "stake") if getattr(self, key)]
         if training.is_overlapped and used:
             raise ConfigError(

@@ -18,7 +18,13 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import LATEST_VERSION, NEW_MAX_PAYLOAD_BYTES, RunSpec, new_member
+from torchbft.primitives.runspec import (
+    LATEST_VERSION,
+    NEW_MAX_PAYLOAD_BYTES,
+    NEW_OUTER,
+    RunSpec,
+    new_member,
+)
 from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
@@ -44,8 +50,8 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         peers: The number of members. They are named ``peer-00``, ``peer-01`` and so on.
         seed: Determines the run's seed.
         **tables: Fields of the run file, with each table as a dict. See
-            ``docs/reference/run-file.md``. The codecs ``mask`` and ``sparseloco`` choose the outer
-            optimizer and the rule, as ``--codec`` does, unless those are given.
+            ``docs/reference/run-file.md``. The outer optimizer, ``inner_state`` and the rule are
+            those that ``torchbft init`` writes for the codec, unless they are given.
 
     Raises:
         msgspec.ValidationError: A field is unknown or has the wrong type.
@@ -68,6 +74,12 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         "transport": {"max_payload_bytes": NEW_MAX_PAYLOAD_BYTES},
     }
     run = msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
+    if run.version > 2 and run.training.contribution == "pseudo_gradient":
+        if "inner_state" not in tables.get("training", ()):
+            kept = msgspec.structs.replace(run.training, inner_state="keep")
+            run = msgspec.structs.replace(run, training=kept)
+        if "outer" not in tables and not run.is_gossip:
+            run = msgspec.structs.replace(run, outer=NEW_OUTER)
     preset = with_codec_preset(run)
     rule = (run if "rule" in tables.get("aggregation", ()) else preset).aggregation.rule
     aggregation = msgspec.structs.replace(preset.aggregation, rule=rule)

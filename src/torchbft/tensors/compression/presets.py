@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
+from typing import Any
+
 from msgspec.structs import replace
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.primitives.runspec import Aggregation, Outer, RunSpec
+from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer, RunSpec
 from torchbft.tensors.compression.codec import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 
@@ -13,16 +16,27 @@ PRESETS = {
     "mask": Outer(learning_rate=2.0, momentum=0.55, nesterov=True),
     "sparseloco": Outer(learning_rate=3.5, momentum=0.0, nesterov=False),
 }
-"""The outer optimizer for each codec. In ``sparseloco`` the residual takes the role of momentum."""
+"""The fixed outer optimizer for each codec, which suits the codec's own defaults."""
+ADAPTIVE_PRESETS: dict[str, tuple[Outer, dict[str, Any]]] = {
+    "mask": (replace(NEW_OUTER, learning_rate=2.0), {"parts": 4, "keep": 0.6, "decay": 0.6}),
+    "sparseloco": (
+        replace(NEW_OUTER, learning_rate=3.0, momentum=0.6),
+        {"keep": 0.8, "decay": 0.8},
+    ),
+}
+"""The adaptive outer optimizer for each codec, and the codec's parameters that suit it. The
+residual decays faster, because the momentum remembers the direction."""
 BOUNDED_RULE = "norm_clipping+mean"
+MASK_TURNS = 2
+"""A new run has so few mask parts that each is sent at least this often."""
 
 
 def with_codec_preset(run: RunSpec) -> RunSpec:
     """Return an unsigned run with the settings that ``mask`` or ``sparseloco`` needs.
 
     The codec's parameters are spelled out, so that later defaults cannot change the run. The outer
-    optimizer and the rule are replaced only if they have their default values. A run with another
-    codec is returned unchanged, and so is one with an invalid codec, which
+    optimizer and the rule are replaced only if they are the defaults or those of a new run. A run
+    with another codec is returned unchanged, and so is one with an invalid codec, which
     ``UpdatePipeline.from_run`` reports.
 
     Example:
@@ -38,10 +52,17 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
         return run
     if not isinstance(codec, LowBitCodec):
         return run
-    rule, outer = run.aggregation.rule, run.outer
+    rule, outer, chosen = run.aggregation.rule, run.outer, dict[str, Any]()
     if rule == Aggregation().rule and not codec.robust_compatible:
         rule = BOUNDED_RULE
-    if outer == Outer() and run.training.contribution == "pseudo_gradient":
-        outer = PRESETS[codec.kind]
-    aggregation = replace(run.aggregation, rule=rule, codec=codec.name)
-    return replace(run, outer=outer, aggregation=aggregation)
+    if run.training.contribution == "pseudo_gradient":
+        if outer == NEW_OUTER:
+            outer, chosen = ADAPTIVE_PRESETS[codec.kind]
+        elif outer == Outer():
+            outer = PRESETS[codec.kind]
+    if run.version > 2 and codec.kind == "mask":
+        parts = chosen.get("parts", dataclasses.asdict(codec)["parts"])
+        chosen = chosen | {"parts": max(min(parts, run.training.rounds // MASK_TURNS), 1)}
+    unset = {key: value for key, value in chosen.items() if f"{key}=" not in run.aggregation.codec}
+    name = dataclasses.replace(codec, **unset).name
+    return replace(run, outer=outer, aggregation=replace(run.aggregation, rule=rule, codec=name))
