@@ -4,7 +4,7 @@ There is no ledger and no network. The result is what a trusted aggregator would
 task, data, inner steps and outer steps. With ``checks=False`` it is the undefended baseline: every
 update enters a plain mean, even if it contains NaN.
 
-Shapes: D parameters, B floating-point buffer values, I integer buffer values.
+Shapes: N updates, D parameters, R rows of the model, B floating-point buffer values, I integer buffer values.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
+import numpy as np
 from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import Outer, RunSpec
+from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.local_round import LocalRound, initial_state
@@ -26,9 +27,12 @@ from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import LedgerFields, advance, integer_median
 from torchbft.tensors.aggregation import get
+from torchbft.tensors.agreement import agreement
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.exact import all_finite
+from torchbft.tensors.outer import AdaptiveOuterSGD
 from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -95,7 +99,7 @@ def simulate(
         attackers: The trainer hook of each Byzantine peer. These peers train after the honest ones.
         publish: Receives each honest update.
         checks: False skips the codec and its validation, and takes a plain mean. The outer
-            optimizer of ``mask`` or ``sparseloco`` is then replaced by the default one.
+            optimizer of ``mask`` or ``sparseloco`` is then replaced by that of a dense run.
         shards: Each peer's private data. By default, peers get slices of the task's training set.
         evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
     """
@@ -103,7 +107,7 @@ def simulate(
     hooks = attackers or {}
     names.sort(key=lambda name: (name in hooks, name))
     if not checks and isinstance(get_codec(run.aggregation.codec), LowBitCodec):
-        run = msgspec.structs.replace(run, outer=Outer())
+        run = msgspec.structs.replace(run, outer=NEW_OUTER if run.outer.adaptive else Outer())
     cohort = _Cohort(task, run, names, rule, f, hooks, shards)
     measured: list[tuple[int, float, float | None]] = []
     total = rounds or run.training.rounds
@@ -207,10 +211,14 @@ class _Cohort:
             {n for each in (self.state.layout, *layouts) for n in each.slices}
         )
         rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
-        mean_D = UpdateRows(rows, before.layout)[:, :].mean(dim=0)
-        parameters_D, momentum_D = self._outer.step(
-            before.parameters_D, before.outer_momentum_D, mean_D
-        )
+        updates_ND = UpdateRows(rows, before.layout)[:, :]
+        mean_D, outer = updates_ND.mean(dim=0), self._outer
+        if isinstance(outer, AdaptiveOuterSGD) and all_finite(mean_D):
+            no_rows_R = np.zeros(before.layout.row_count, np.bool_)
+            stepped = outer.adaptive_step(before, mean_D, agreement(updates_ND), no_rows_R)
+        else:
+            stepped = outer.step(before.parameters_D, before.outer_momentum_D, mean_D)
+        parameters_D, momentum_D = stepped
         return dataclasses.replace(
             before,
             parameters_D=parameters_D,

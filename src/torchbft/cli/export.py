@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from torchbft.pytorch.model_config import ModelConfig
     from torchbft.tensors.state import AgreedState
+    from torchbft.verify.signed_checkpoint import SignedCheckpoint
 
 _LOAD_WITH = {
     "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
@@ -42,7 +43,8 @@ def export(
 
     Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
     adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
-    config.json, and any other model a model.safetensors for load_state_dict.
+    config.json, and any other model a model.safetensors for load_state_dict. If the run has local
+    tensors, those of one member are included.
 
     Example: torchbft export runs/demo --out adapter
     """
@@ -55,6 +57,7 @@ def export(
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
     config = _common_config(folders)
+    local = _local_tensors(checkpoint, folders)
     kind = config.library if config else "state_dict"
     weights, texts = _targets(out or run_dir / "export", config)
     if not force and (existing := [path for path in (weights, *texts) if path.exists()]):
@@ -62,7 +65,7 @@ def export(
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
     with report_if_slow(f"writing {weights}"):
         try:
-            tensors = _tensors(checkpoint.state, config)
+            tensors = _tensors(checkpoint.state, config, local)
         except MisuseError as error:
             raise StorageError(
                 error.what,
@@ -90,6 +93,21 @@ def export(
         usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
         text += f"\nload it with {usage}"
     print_result(result, as_json=as_json, text=text)
+
+
+def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
+    """Return the local tensors of the only member in ``folders``, if the run declares any."""
+    from torchbft.pytorch.local_tensors import saved_local_tensors
+
+    if not (patterns := ", ".join(checkpoint.run.training.local_patterns)):
+        return {}
+    if len(folders) > 1:
+        what = f"each member has its own {patterns[:200]}"
+        raise ConfigError(what, code="local-needs-member", hint="choose one with --name")
+    if found := saved_local_tensors(folders[0], checkpoint.run, checkpoint.state.inner_step):
+        return found
+    print_status(f"warning: {folders[0]} has no saved {patterns[:200]}, so the export lacks them")
+    return {}
 
 
 def _common_config(directories: list[Path]) -> ModelConfig | None:
@@ -123,16 +141,19 @@ def _targets(out: Path, config: ModelConfig | None) -> tuple[Path, dict[Path, st
     return out / weights, {out / name: content for name, content in config.files.items()}
 
 
-def _tensors(state: AgreedState, config: ModelConfig | None) -> dict[str, Tensor]:
+def _tensors(
+    state: AgreedState, config: ModelConfig | None, local: dict[str, Tensor] | None = None
+) -> dict[str, Tensor]:
     """Return the tensors to write, under the keys that the library expects."""
+    local = local or {}
     if config is None or config.library != "peft":
-        return state.state_dict()
-    tensors = state.state_dict(frozen=False)
+        return state.state_dict() | local
+    tensors = state.state_dict(frozen=False) | local
     adapter = set(config.adapter_keys.values())
     # Base weights that were trained beside the adapter are part of the result; peft loads them.
     others = {config.key_prefix + name: name for name in tensors.keys() - adapter}
     if not adapter <= tensors.keys():  # only then is the frozen base model read
-        tensors = state.state_dict()
+        tensors = state.state_dict() | local
     if unknown := sorted(adapter - tensors.keys()):
         raise DecodeError(
             f"the stored adapter config names {unknown[0]!r}, which the agreed model lacks",

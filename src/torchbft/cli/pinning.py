@@ -168,7 +168,8 @@ def _is_stale(run: RunSpec, previous: RunSpec | None) -> bool:
 
 def _task_inputs(run: RunSpec) -> tuple[object, ...]:
     """Return the settings that ``check_pinned_task`` depends on."""
-    return run.seed, run.version, run.task, run.data, run.aggregation, run.transport
+    tables = run.task, run.data, run.aggregation, run.transport
+    return run.seed, run.version, run.training.local, *tables
 
 
 def _with_new_start_root(run: RunSpec, spec: str) -> RunSpec:

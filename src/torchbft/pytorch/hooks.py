@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.outer import AdaptiveOuterSGD
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -50,7 +51,11 @@ class HookRunner:
     def record(self, before: AgreedState, after: AgreedState) -> None:
         """Recover a round's aggregate by inverting the outer optimizer's step."""
         before = before.select(after.layout.slices)
-        if self._outer.momentum == 0:
+        if isinstance(outer := self._outer, AdaptiveOuterSGD):
+            _, ahead = outer.factors(after.statistics.agreement, before.inner_step)
+            guess_D = (after if outer.nesterov else before).outer_momentum_D * ahead
+            aggregate_D = (before.parameters_D - after.parameters_D) / outer.lr - guess_D
+        elif self._outer.momentum == 0:
             aggregate_D = (before.parameters_D - after.parameters_D) / self._outer.lr
         else:
             aggregate_D = after.outer_momentum_D - before.outer_momentum_D * self._outer.momentum

@@ -7,10 +7,12 @@ The run file's ``contribution`` selects what is submitted, where H is ``inner_st
 * ``momentum`` (H = 1): the member's own average m ← β·m + (1 − β)·g. Without such history, no rule
   resists time-coupled attacks (Karimireddy, He and Jaggi 2021, section 5).
 
-In a version 2 run, a contribution contains only the tensors that changed in the round.
+From version 2 on, a contribution contains only the tensors that changed in the round. Version 3 adds
+the marks of ``parameter_use``.
 
 With a codec that has ``keep`` > 0, the inner steps start from the agreed parameters minus that
-fraction of the member's residual, and the pseudo-gradient is measured from there.
+fraction of the member's residual, and the pseudo-gradient is measured from there. A follower keeps
+its whole residual.
 
 Shape suffix: D parameter values.
 """
@@ -32,12 +34,15 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.discarded import DiscardWarnings
 from torchbft.pytorch.head_start import HeadStart
 from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.inner_optimizer import GradientWatch, InnerState
 from torchbft.pytorch.kept_state import KeptState
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.local_tensors import LocalTensors, check_local_patterns
 from torchbft.pytorch.model_sync import ModelSync
+from torchbft.pytorch.parameter_use import ParameterUse
 from torchbft.pytorch.residual_store import ResidualStore, RoundResidual
 from torchbft.pytorch.transcript import (
     LEAF_STEPS,
@@ -95,8 +100,11 @@ def standard_tensor_defaults() -> Iterator[None]:
 @standard_tensor_defaults()
 def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
     """Return the state before round 0, with ``model``'s values. See ``AgreedState.initial``."""
-    rule = UpdatePipeline.from_run(run).rule
-    return AgreedState.initial(model, rule=rule, version=run.version, directory=directory)
+    rule, local = UpdatePipeline.from_run(run).rule, run.training.local_patterns
+    check_local_patterns(model, run)
+    return AgreedState.initial(
+        model, rule=rule, version=run.version, directory=directory, local=local
+    )
 
 
 class LocalRound:
@@ -115,8 +123,8 @@ class LocalRound:
         hook: Alters each update, to simulate an attacker.
         traced: Commit to a transcript of each round.
         cadence_path: See ``InnerState``.
-        residual_folder: Where to keep the residual and the optimizers' state for a restart. None
-            keeps them only in memory.
+        residual_folder: Where to keep the residual, the optimizers' state and the local tensors for
+            a restart. None keeps them only in memory.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -169,6 +177,11 @@ class LocalRound:
             cadence_path=cadence_path,
         )
         self.kept = KeptState(model, optimizers, run, residual_folder)
+        self.local = LocalTensors(model, run, residual_folder)
+        self._use: ParameterUse | None = None
+        if run.version > 2 and not run.is_gossip:
+            mirrors = self.kept.copies.mirrors
+            self._use = ParameterUse(optimizers, mirrors, reads_gradients=not run.audit)
         self._gradients = (
             None
             if training.contribution == "pseudo_gradient"
@@ -189,7 +202,7 @@ class LocalRound:
         self._transcript: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
         self._is_unshifted = False
-        self._warned: set[str] = set()
+        self._discards = DiscardWarnings(run, self.codec)
         self._suspended: dict[str, Tensor] | None = None
 
     @standard_tensor_defaults()
@@ -197,6 +210,7 @@ class LocalRound:
         """Continue from an agreed state that this process did not help to compute."""
         self._state = self._origin = state
         self._load_weights(state)
+        self.local.load(state.inner_step)
         self._inner.resume(state)
         if (
             self._training.contribution == "momentum"
@@ -214,7 +228,7 @@ class LocalRound:
         Args:
             share: Passes a file's contents from the rank of a DDP job that has them to all ranks.
         """
-        self.kept.share = share
+        self.kept.share = self.local.share = share
         store, layout = self.residual_store, self._state.layout
         contents = map(share, store.read()) if share else store.read()
         settled, submitted = (store.decode(data, layout) for data in contents)
@@ -255,10 +269,10 @@ class LocalRound:
         if not keep or self._residual is None or self._gradients is not None or is_attacker:
             return state
         unsent_D = state.layout.realign(self._residual.values_D, self._sent)
-        shifted_D = pooled_empty(len(unsent_D), unsent_D)
-        if keep != 1:
-            unsent_D = torch.mul(unsent_D, keep, out=shifted_D)
-        return replace(state, parameters_D=torch.sub(state.parameters_D, unsent_D, out=shifted_D))
+        kept_D = torch.mul(unsent_D, keep, out=pooled_empty(len(unsent_D), unsent_D))
+        for name in self._sent.followers & state.layout.slices.keys():
+            kept_D[state.layout.slices[name]] = unsent_D[state.layout.slices[name]]
+        return replace(state, parameters_D=torch.sub(state.parameters_D, kept_D, out=kept_D))
 
     @standard_tensor_defaults()
     def suspend(self) -> None:
@@ -302,7 +316,8 @@ class LocalRound:
             ahead.restore()
             self.kept.copies.release()
             return
-        self.batches = 0
+        self.local.load(start.state.inner_step)
+        self._start_steps()
         is_restored = self.kept.begin(start.state.inner_step) or self._gradients is not None
         self._inner.begin(start.state, is_restored=is_restored)
         self.kept.copies.release()
@@ -311,6 +326,12 @@ class LocalRound:
         self._transcript = (
             TrainingTranscript(start.round, start.state.root()) if self._traced else None
         )
+
+    def _start_steps(self) -> None:
+        self.batches = 0
+        self.local.start_training()
+        if self._use is not None:
+            self._use.begin(self._sent, self._sent.tensors_of(self.model))
 
     def end_steps(self) -> None:
         """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
@@ -321,7 +342,8 @@ class LocalRound:
     def run_ahead(self) -> None:
         """After ``finish``, begin the next round from the model's own weights."""
         self.kept.copies.hold()
-        self._ahead, self.batches = HeadStart(self.model, self._sent), 0
+        self._ahead = HeadStart(self.model, self._sent)
+        self._start_steps()
         self._inner.run_ahead()
         self.kept.run_ahead()
 
@@ -367,6 +389,7 @@ class LocalRound:
             if self._origin is not self._state:  # so would a residual that made training diverge
                 self._residual = None
             return Contribution(b"", fault=fault)
+        self.local.save(self._state.inner_step)
         unsent_D = None if codec.lossless else pending.settled(True).values_D
         carried_D = None if self._drops_rejected else update.parameters_D
         self._submitted = RoundResidual(self._round, layout, unsent_D, carried_D)
@@ -383,11 +406,12 @@ class LocalRound:
         self._settle_residual(outcome.round, accepted=outcome.accepted)
         if self._ahead is None:
             self._inner.end(void=outcome.void)
+            self.local.load(outcome.state.inner_step)
         else:
             self._ahead.set_aside()
         self.load(outcome.state)
         if outcome.accepted:
-            self._warn_of_discarded(outcome.state.layout)
+            self._discards.check(self._sent, outcome.state)
 
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:
@@ -409,6 +433,8 @@ class LocalRound:
                 live = layout.tensors_of(self.model)
                 names |= {name for name in before.slices if live[name].requires_grad}
             layout = layout.select(names)
+        if self._use is not None and self._gradients is None:
+            layout = self._use.mark(layout, self._origin, layout.tensors_of(self.model))
         self._realign(layout)
         return layout
 
@@ -482,18 +508,6 @@ class LocalRound:
         after = residual_root(unsent_D)
         end = self._model_root()
         return self._transcript.finish(self.batches, end, before, after, payload_root(payload))
-
-    def _warn_of_discarded(self, agreed: StateLayout) -> None:
-        sent = (spec.name for spec, _ in self._sent.group("parameter"))
-        names = [name for name in sent if name not in agreed.slices and name not in self._warned]
-        if names:
-            self._warned.update(names)
-            _log.warning(
-                "this member trains %r%s, but too few others do, so the change is discarded."
-                " Freeze the same tensors at every member",
-                names[0],
-                f" and {len(names) - 1} more" if names[1:] else "",
-            )
 
 
 def _sent_error(pending: PendingResidual, update: Update, layout: StateLayout) -> str | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torch import Tensor
@@ -49,6 +49,7 @@ class RoundResidual:
 class _Header(FileHeader):
     round: int
     names: list[str]
+    followers: tuple[str, ...] = ()
 
 
 class ResidualStore:
@@ -90,7 +91,7 @@ class ResidualStore:
             if (found := decode_tensors(data, "residual", _Header, self._run_id)) is None:
                 return None
             header, tensors = found
-            own = layout.select(header.names)
+            own = replace(layout.select(header.names), followers=frozenset(header.followers))
             if any(values.shape != (own.parameter_count,) for values in tensors.values()):
                 raise DecodeError("it belongs to another model")
         except (DecodeError, *INPUT_ERRORS) as error:
@@ -136,7 +137,9 @@ class ResidualStore:
             return
         vectors = {"residual": entry.residual_D, "update": entry.update_D}
         tensors = {key: values for key, values in vectors.items() if values is not None}
-        fields = _Header(self._run_id, entry.round, [*entry.layout.slices])
+        fields = _Header(
+            self._run_id, entry.round, [*entry.layout.slices], (*sorted(entry.layout.followers),)
+        )
         write_tensors(self._folder / name, "residual", fields, tensors)
         self._has_files = True
 

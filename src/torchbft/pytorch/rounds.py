@@ -380,6 +380,7 @@ class RoundCycle:
     def _end(self, over: RunOver) -> None:
         self.start, self.over, self.state, self._pending = None, over, over.state, None
         self._work.load(over.state)
+        self._work.local.load(over.state.inner_step)
         self._trained = False
         if over.status == "finished":
             self._work.residual_store.clear()

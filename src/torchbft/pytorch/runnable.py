@@ -224,7 +224,8 @@ def start_checksum(run: RunSpec) -> str:
             where = "aggregation.rule"
             raise ConfigError(error.what, code=error.code, where=where, hint=error.hint) from None
     inputs = (run.seed, run.version, rule_state, run.task.digest, run.task.start_root)
-    return sha256("run/start", wire.encode((*inputs, "exact") if run.is_exact else inputs)).hex()
+    optional = ["exact"] * run.is_exact + [f"local/{x}" for x in run.training.local_patterns]
+    return sha256("run/start", wire.encode((*inputs, *optional))).hex()
 
 
 def has_stale_start_root(run: RunSpec) -> bool:

@@ -26,6 +26,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, MapStyle
+from torchbft.pytorch.local_tensors import check_local_patterns
 from torchbft.pytorch.tasks import get_task
 from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState
@@ -156,7 +157,9 @@ def _arithmetic(run: RunSpec) -> AbstractContextManager[object]:
 def start_state(task: Task, run: RunSpec) -> AgreedState:
     """Return the state before round 0, whose root the run file pins as ``task.start_root``."""
     rule = aggregation.get(run.aggregation.rule)  # not the pipeline: a draft may lack members
-    return AgreedState.initial(build_model(task, run), rule=rule, version=run.version)
+    model, local = build_model(task, run), run.training.local_patterns
+    check_local_patterns(model, run)
+    return AgreedState.initial(model, rule=rule, version=run.version, local=local)
 
 
 class TaskStep:

@@ -13,16 +13,19 @@ negative. They are pooled per coordinate instead:
   (var_i + mean_i²) − m². No term cancels, so the result is never negative.
 * Integer buffers: the median. For an even count, the mean of the middle two, rounded down.
 
-In a version 2 state a tensor moves only if more than f updates contain it, so f members cannot move
-a tensor that the others froze. An update that omits a moving tensor counts as no change. A tensor
+From version 2 on, a tensor moves only if more than f updates contain it, so f members cannot move a
+tensor that the others froze. An update that omits a moving tensor counts as no change. A tensor
 that does not move keeps its values and loses its outer momentum.
 
-Payloads of the ``mask`` codec move only the round's part of the parameters, the momentum and the
-rule's state. Payloads of ``sparseloco`` are clipped chunk by chunk if f > 0. Both must be passed as
-readers, from ``codec.read`` or ``codec.open``.
+In version 3, an update that omits a tensor but marks it as idle counts towards those f + 1.
+Followers, the parameters that change without being trained, are aggregated apart from the others
+and applied as they are. The vectors of spectral norm are fitted to the new weights.
 
-Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, P
-values of a mask's part, B float buffer values, I integer buffer values, V BatchNorm variances.
+Payloads of ``mask`` and ``sparseloco`` must be passed as readers, from ``codec.read`` or
+``codec.open``; see ``parameter_step``.
+
+Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, B
+float buffer values, I integer buffer values, V BatchNorm variances.
 """
 
 from __future__ import annotations
@@ -30,31 +33,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
-from torchbft.tensors.compression.mask import MaskReader, part_rows
+from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
-from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
+from torchbft.tensors.exact import refuse_flushed_subnormals, sum_in_order
+from torchbft.tensors.idle_rows import unused_tensors
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer, OuterSGD
-from torchbft.tensors.short_updates import aggregate_by_steps
+from torchbft.tensors.parameter_step import RoundUpdates
+from torchbft.tensors.spectral_norm import fit_singular_vectors_
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
-from torchbft.tensors.update_rows import UpdateRows, buffer_rows
-from torchbft.tensors.workspace import pooled_empty
-
-STEP_VALUES = 1 << 17
-"""Block size of the outer step, chosen so that its temporaries fit in a core's cache."""
-
-_Reader = TypeVar("_Reader", bound=PayloadReader)
+from torchbft.tensors.update_rows import buffer_rows
 
 
 @dataclass(frozen=True)
@@ -141,33 +137,18 @@ def advance(
     refuse_flushed_subnormals("advance")
     ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
-    rows = [(update, update.layout or state.layout) for _, update in ordered]
-    moving = _select_moving(state, [layout for _, layout in rows], f)
-    layout = moving.layout
-    steps = [ledger.steps[peer] for peer in peers if ledger.steps]
-    if masked := _readers(MaskReader, ordered):
-        turn = state.inner_step // max(ledger.inner_step - state.inner_step, 1)
-        parameters_D, momentum_D, rule_state, info = _step_part(
-            moving, *part_rows(masked, layout, turn, f), rule, f, outer, steps
-        )
-    else:
-        sparse = _readers(SparseLoCoReader, ordered)
-        gradient_D, rule_state, info = aggregate_by_steps(
-            rule,
-            clipped_rows(sparse, layout, f) if sparse and f else UpdateRows(rows, layout),
-            f,
-            dict(moving.rule_state),
-            steps,
-            pooled_empty(layout.parameter_count, moving.parameters_D),
-        )
-        parameters_D, momentum_D = _outer_step(moving, gradient_D, outer)
+    updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
+    rows = updates_of_round.rows
+    trained, followers = _moving_tensors([layout for _, layout in rows], f)
+    moving = state.select(trained) if state.layout.version > 1 else state
+    step = updates_of_round.step(moving, outer)
     moved = AgreedState(
-        layout,
-        parameters_D,
-        pool_float_buffers(list(buffer_rows("float_buffer", rows, moving)), layout, f),
+        moving.layout,
+        step.parameters_D,
+        pool_float_buffers(list(buffer_rows("float_buffer", rows, moving)), moving.layout, f),
         integer_median(buffer_rows("int_buffer", rows, moving)),
-        momentum_D,
-        rule_state,
+        step.momentum_D,
+        step.rule_state,
         ledger.round,
         ledger.inner_step,
         ledger.pass_index,
@@ -175,88 +156,33 @@ def advance(
         ledger.membership_digest,
         ledger.credit_digest,
         state.initial_values,
+        step.statistics,
     )
-    if moving is not state:  # keep the tensors that were trained earlier but did not move now
-        moved = moved.select(state.trained() | layout.slices.keys(), source=state)
+    if moving is not state or followers:  # keep the tensors that were trained earlier
+        moved = moved.select(state.trained() | trained | followers, source=state)
+    if followers:
+        following = state.select(followers)
+        followed = updates_of_round.step(following, OuterSGD(1.0), are_trained=False)
+        for name, place in following.layout.slices.items():
+            moved.parameters_D[moved.layout.slices[name]] = followed.parameters_D[place]
+            for key, values_D in followed.rule_state.items():
+                moved.rule_state[key][moved.layout.slices[name]] = values_D[place]
+    if state.layout.version > 2:
+        fit_singular_vectors_(moved, trained)
     return moved, Advanced(
-        dict(zip(peers, info.weights_N, strict=True)),
-        tuple(peers[row] for row in info.refused_by_norm),
-        dict(zip(peers, info.norms_N, strict=True)),
+        dict(zip(peers, step.info.weights_N, strict=True)),
+        tuple(peers[row] for row in step.info.refused_by_norm),
+        dict(zip(peers, step.info.norms_N, strict=True)),
     )
 
 
-def _readers(
-    kind: type[_Reader], updates: Sequence[tuple[PeerId, Update | PayloadReader]]
-) -> list[_Reader]:
-    """Return the updates if they are readers of this kind, or else an empty list."""
-    readers = [update for _, update in updates if isinstance(update, kind)]
-    if 0 < len(readers) < len(updates):
-        raise MisuseError(
-            f"only {len(readers)} of {len(updates)} updates are a {kind.__name__}",
-            code="invalid-update",
-            hint="encode every update with the run's codec, and pass codec.read(payload, layout)",
-        )
-    return readers
-
-
-def _step_part(
-    state: AgreedState,
-    positions_P: Tensor,
-    rows_NP: UpdateRows,
-    rule: Rule,
-    f: int,
-    outer: OuterOptimizer,
-    steps: Sequence[int],
-) -> tuple[Tensor, Tensor, RuleState, AggregationInfo]:
-    """Aggregate and step at some positions. Return parameters, momentum, rule state and info."""
-    history = {key: values_D[positions_P] for key, values_D in state.rule_state.items()}
-    gradient_P, history, info = aggregate_by_steps(rule, rows_NP, f, history, steps)
-    rule_state = {key: _copy(state.rule_state[key]) for key in history}
-    for key, values_P in history.items():
-        rule_state[key][positions_P] = values_P
-    parameters_D, momentum_D = _copy(state.parameters_D), _copy(state.outer_momentum_D)
-    size = len(positions_P)
-    for span in spans(size, STEP_VALUES if type(outer) is OuterSGD else max(size, 1)):
-        at = positions_P[span]
-        parameters_D[at], momentum_D[at] = outer.step(
-            parameters_D[at], momentum_D[at], gradient_P[span]
-        )
-    return parameters_D, momentum_D, rule_state, info
-
-
-def _copy(values_D: Tensor) -> Tensor:
-    """Copy a vector block by block, so that a mapped one is never resident as a whole."""
-    copy_D = pooled_empty(len(values_D), values_D)
-    for span in spans(len(values_D), STREAMED_VALUES):
-        copy_D[span] = values_D[span]
-        evict_tensor(values_D[span])
-    return copy_D
-
-
-def _select_moving(state: AgreedState, layouts: Sequence[StateLayout], f: int) -> AgreedState:
-    """Return the state restricted to the tensors that move in this round."""
-    if state.layout.version == 1:
-        return state
-    senders = Counter(name for layout in layouts for name in layout.slices)
-    return state.select({name for name, count in senders.items() if count > f})
-
-
-def _outer_step(
-    state: AgreedState, gradient_D: Tensor, outer: OuterOptimizer
-) -> tuple[Tensor, Tensor]:
-    """Return the new parameters and momentum.
-
-    ``OuterSGD`` is elementwise, so it runs in blocks and reuses ``gradient_D`` for the parameters.
-    """
-    if type(outer) is not OuterSGD:
-        return outer.step(state.parameters_D, state.outer_momentum_D, gradient_D)
-    momentum_D = pooled_empty(len(gradient_D), gradient_D)
-    for span in spans(len(gradient_D), STEP_VALUES):
-        old = state.parameters_D[span], state.outer_momentum_D[span]
-        gradient_D[span], momentum_D[span] = outer.step(*old, gradient_D[span])
-        for block in old:
-            evict_tensor(block)
-    return gradient_D, momentum_D
+def _moving_tensors(layouts: Sequence[StateLayout], f: int) -> tuple[set[str], set[str]]:
+    """Return the trained parameters and the buffers that move, and the followers that do."""
+    sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
+    followers = Counter(name for own in layouts for name in own.followers)
+    unused = Counter(name for own in layouts for name in unused_tensors(own))
+    trained = {name for name, count in sent.items() if count + unused[name] > f}
+    return trained, {name for name, count in followers.items() if count > f} - trained
 
 
 def _validate_and_sort(

@@ -13,6 +13,9 @@ A version 1 layout stores every tensor. A version 2 layout records a digest of e
 values and may omit tensors from the flat groups by listing them as ``frozen``. The layout of an
 update uses ``frozen`` for the tensors that the update does not contain.
 
+A version 3 layout may leave out ``local`` tensors altogether. That of an update also names its
+``followers`` and its ``idle`` rows.
+
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values, V BatchNorm
 variances.
 """
@@ -22,8 +25,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from itertools import pairwise
+from fnmatch import fnmatchcase
+from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
 from typing import Literal
 
 import torch
@@ -91,6 +95,13 @@ class TensorSpec:
         return math.prod(self.shape)
 
     @property
+    def rows(self) -> int:
+        """The number of rows of a parameter; see ``idle_rows``. A buffer has none."""
+        if self.kind != "parameter" or not self.size:
+            return 0
+        return self.shape[0] if len(self.shape) > 1 else 1
+
+    @property
     def torch_dtype(self) -> torch.dtype:
         """The tensor's dtype in the model."""
         return (INT_DTYPES if self.kind == "int_buffer" else FLOAT_DTYPES)[self.dtype]
@@ -128,16 +139,25 @@ class StateLayout:
         frozen: The model's remaining tensors, which the flat groups omit.
         initial_digests: The digest of the initial values of each of ``all_tensors``, or None in
             version 1. ``digest`` covers them, but ``==`` does not.
+        format_version: The version, if there are ``initial_digests``. ``==`` ignores it.
+        local: The patterns of the model's tensors that the layout leaves out.
+        followers: In an update, the parameters that changed without being trained, such as a moving
+            average of the weights.
+        idle: In an update, the packed bits of ``idle_rows``. Empty if no row is idle.
     """
 
     tensors: tuple[TensorSpec, ...]
     aliases: tuple[tuple[str, str], ...] = ()
     frozen: tuple[TensorSpec, ...] = ()
     initial_digests: tuple[bytes, ...] | None = field(default=None, compare=False)
+    format_version: int = field(default=2, compare=False)
+    local: tuple[str, ...] = ()
+    followers: frozenset[str] = frozenset()
+    idle: bytes = field(default=b"", repr=False)
 
     @staticmethod
-    def from_module(model: nn.Module) -> StateLayout:
-        """Return the layout of ``model``, with every tensor stored.
+    def from_module(model: nn.Module, local: tuple[str, ...] = ()) -> StateLayout:
+        """Return the layout of ``model``, which stores every tensor but the ``local`` ones.
 
         Raises:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
@@ -145,19 +165,19 @@ class StateLayout:
         first: dict[tuple[object, ...], str] = {}
         specs: list[TensorSpec] = []
         aliases: list[tuple[str, str]] = []
-        for name, (tensor, owner) in sorted(_named_tensors(model).items()):
+        for name, (tensor, owner) in sorted(_shared_tensors(model, local).items()):
             place = _tie_key(name, tensor, owner)
             if place in first:
                 aliases.append((name, first[place]))
                 continue
             first[place] = name
             specs.append(_spec(name, tensor, is_parameter=owner is None))
-        return StateLayout(tuple(specs), tuple(aliases))
+        return StateLayout(tuple(specs), tuple(aliases), local=local)
 
     @property
     def version(self) -> int:
-        """The format version, 1 or 2."""
-        return 1 if self.initial_digests is None else 2
+        """The format version, 1 to 3."""
+        return 1 if self.initial_digests is None else self.format_version
 
     @cached_property
     def all_tensors(self) -> tuple[TensorSpec, ...]:
@@ -167,7 +187,7 @@ class StateLayout:
     @cached_property
     def architecture(self) -> StateLayout:
         """The layout as ``from_module`` returns it, which all states of one model share."""
-        return StateLayout(self.all_tensors, self.aliases)
+        return StateLayout(self.all_tensors, self.aliases, local=self.local)
 
     @cached_property
     def specs(self) -> dict[str, TensorSpec]:
@@ -178,6 +198,17 @@ class StateLayout:
     def slices(self) -> dict[str, slice]:
         """The slice of each stored tensor within its flat group, by name."""
         return {spec.name: place for kind in AGREED_DTYPES for spec, place in self.group(kind)}
+
+    @cached_property
+    def rows(self) -> dict[str, slice]:
+        """The slice of each of ``all_tensors`` among the rows of the model, by name."""
+        edges = accumulate((spec.rows for spec in self.all_tensors), initial=0)
+        return {name: slice(*pair) for name, pair in zip(self.specs, pairwise(edges), strict=True)}
+
+    @cached_property
+    def row_count(self) -> int:
+        """The number of rows of the model, R."""
+        return sum(spec.rows for spec in self.all_tensors)
 
     @cached_property
     def initial_digest(self) -> dict[str, bytes]:
@@ -277,7 +308,8 @@ class StateLayout:
         ]
         ties = ["\0".join(pair).encode() for pair in self.aliases]
         count = len(parts).to_bytes(8, "little")
-        return blake3_digest("state/layout", count, *parts, *ties, *(self.initial_digests or ()))
+        rest = (*(self.initial_digests or ()), *map(str.encode, self.local))
+        return blake3_digest("state/layout", count, *parts, *ties, *rest)
 
     def validate(self) -> None:
         """Check an untrusted layout.
@@ -312,7 +344,7 @@ class StateLayout:
         Raises:
             MisuseError: The model has a different layout.
         """
-        found = StateLayout.from_module(model)
+        found = StateLayout.from_module(model, self.local)
         if found != self.architecture:
             raise MisuseError(
                 "the model differs from the agreed layout:"
@@ -320,7 +352,7 @@ class StateLayout:
                 code="layout-mismatch",
                 hint="build the model exactly as when it joined the run",
             )
-        return {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
+        return {name: tensor for name, (tensor, _) in _shared_tensors(model, self.local).items()}
 
     def flatten(self, model: nn.Module) -> FlatModel:
         """Copy the stored tensors of ``model`` to flat CPU tensors.
@@ -351,6 +383,25 @@ class StateLayout:
         for spec, place in self.group("parameter"):
             seen_D[place] = seen_D[place].to(spec.torch_dtype).to(torch.float32)
         return seen_D
+
+
+@lru_cache(maxsize=1 << 16)
+def _is_match(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(name, each) or fnmatchcase(name, f"{each}.*") for each in patterns)
+
+
+def local_tensors(model: nn.Module, patterns: tuple[str, ...]) -> dict[str, Tensor]:
+    """Return the tensors whose name or module matches a pattern, under all of their names."""
+    named = {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
+    matched = {id(tensor) for name, tensor in named.items() if _is_match(name, patterns)}
+    return {name: tensor for name, tensor in named.items() if id(tensor) in matched}
+
+
+def _shared_tensors(
+    model: nn.Module, local: tuple[str, ...]
+) -> dict[str, tuple[Tensor, nn.Module | None]]:
+    left_out = local_tensors(model, local) if local else ()
+    return {name: found for name, found in _named_tensors(model).items() if name not in left_out}
 
 
 def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None]]:

@@ -3,7 +3,7 @@
 ``torch.optim`` is not used because it fuses multiplications and additions differently for each SIMD
 width. Here every operation is rounded separately, so the result is bitwise identical on every CPU.
 
-Shape suffix: D parameter values.
+Shape suffixes: D parameter values, R rows of the model, B values of one block.
 """
 
 from __future__ import annotations
@@ -15,6 +15,15 @@ from typing import Protocol
 from torch import Tensor
 
 from torchbft.primitives.errors import PreconditionError
+from torchbft.tensors.exact import Array, spans
+from torchbft.tensors.orthogonalize import orthogonalize_
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.tensor_file import evict_tensor
+from torchbft.tensors.workspace import pooled_empty
+
+STEP_VALUES = 1 << 17
+"""Block size of the outer step, chosen so that its temporaries fit in a core's cache."""
+FADING_ROUNDS = 3
 
 
 class OuterOptimizer(Protocol):
@@ -79,5 +88,62 @@ class OuterSGD:
         return parameters_D - direction_D * self.lr, momentum_D
 
 
+@dataclass(frozen=True, kw_only=True)
+class AdaptiveOuterSGD(OuterSGD):
+    """``OuterSGD`` with a momentum that follows the members' disagreement.
+
+    While the updates agree, the inner steps have done the work and momentum would overshoot. Once
+    they disagree, averaging shrinks the step and momentum restores it. With the aggregate g:
+
+        μ = momentum · (1 − agreement),    m ← μ·m + O(g),    θ ← θ − lr·(g + w·μ·m)
+
+    O is ``orthogonalize_``, or the identity. Without Nesterov momentum the last m is the one from
+    before the round. The term μ·m is a guess that the next round corrects, so w falls from 1 to 0
+    over the last ``FADING_ROUNDS`` rounds. With one member μ is 0.
+
+    ``advance`` calls ``adaptive_step``. The inherited ``step`` uses the fixed momentum.
+
+    Attributes:
+        orthogonalize: Use O.
+        rounds: The length of the run.
+        inner_steps: The inner steps of a round.
+    """
+
+    orthogonalize: bool
+    rounds: int
+    inner_steps: int
+
+    def factors(self, agreement: float, inner_step: int) -> tuple[float, float]:
+        """Return μ and w·μ for the round that begins at ``inner_step``."""
+        momentum = self.momentum * (1 - agreement)
+        rounds_left = self.rounds - 1 - inner_step // self.inner_steps
+        return momentum, momentum * min(max(rounds_left / FADING_ROUNDS, 0.0), 1.0)
+
+    def adaptive_step(
+        self, state: AgreedState, gradient_D: Tensor, agreement: float, rare_R: Array
+    ) -> tuple[Tensor, Tensor]:
+        """Return the new parameters, which overwrite ``gradient_D``, and the new momentum.
+
+        Args:
+            state: The state before the round, with the tensors that move.
+            gradient_D: The aggregate, which must be finite.
+            agreement: The updates' ``agreement``.
+            rare_R: The rows that are not orthogonalized, since that would amplify them.
+        """
+        decay, ahead = self.factors(agreement, state.inner_step)
+        momentum_D = pooled_empty(len(gradient_D), gradient_D).copy_(gradient_D)
+        if self.orthogonalize and decay:
+            orthogonalize_(momentum_D, state.layout, rare_R)
+        for span in spans(len(gradient_D), STEP_VALUES):
+            parameters_B, before_B = state.parameters_D[span], state.outer_momentum_D[span]
+            after_B = momentum_D[span].add_(before_B * decay)
+            direction_B = ((after_B if self.nesterov else before_B) * ahead).add_(gradient_D[span])
+            gradient_D[span] = parameters_B - direction_B * self.lr
+            evict_tensor(parameters_B)
+            evict_tensor(before_B)
+        return gradient_D, momentum_D
+
+
 DILOCO = OuterSGD(lr=0.7, momentum=0.5, nesterov=True)
-"""The default outer optimizer. DiLoCo's own momentum of 0.9 diverges in short runs."""
+"""The outer optimizer of a run file without ``[outer]``. DiLoCo's own momentum of 0.9 diverges in
+short runs."""

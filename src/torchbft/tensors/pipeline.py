@@ -12,7 +12,7 @@ from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
-from torchbft.tensors.outer import OuterSGD
+from torchbft.tensors.outer import AdaptiveOuterSGD, OuterSGD
 
 
 @dataclass(frozen=True)
@@ -115,5 +115,13 @@ def outer_optimizer_for(run: RunSpec) -> OuterSGD:
     """
     if run.training.contribution != "pseudo_gradient":
         return OuterSGD(run.outer.learning_rate)
-    nesterov = run.outer.nesterov and run.outer.momentum > 0
-    return OuterSGD(run.outer.learning_rate, run.outer.momentum, nesterov)
+    outer, training = run.outer, run.training
+    settings = outer.learning_rate, outer.momentum, outer.nesterov and outer.momentum > 0
+    if not (outer.adaptive and outer.momentum):
+        return OuterSGD(*settings)
+    return AdaptiveOuterSGD(
+        *settings,
+        orthogonalize=outer.orthogonalize is True,
+        rounds=training.rounds,
+        inner_steps=training.inner_steps,
+    )

@@ -4,9 +4,9 @@ The state lives on the CPU, whichever device trains the model. Its root covers e
 read from a file is untrusted until its root has been compared with a signed root. ``state_file``
 specifies the file format.
 
-A version 2 state omits frozen tensors, which still have their initial values. Its root does not
-depend on which tensors are stored, so members that froze different tensors of the same model start
-from the same root.
+From version 2 on, a state omits frozen tensors, which still have their initial values. Its root
+does not depend on which tensors are stored, so members that froze different tensors of the same
+model start from the same root.
 
 Shape suffixes: D parameter values, B float buffer values, I integer buffer values.
 """
@@ -26,6 +26,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
+from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
@@ -33,7 +34,13 @@ from torchbft.primitives.filesync import sync_file
 from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
-from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, START_FILE, StateHeader
+from torchbft.tensors.state_file import (
+    FIXED_TENSORS,
+    NO_DIGEST,
+    START_FILE,
+    RoundStatistics,
+    StateHeader,
+)
 from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
 from torchbft.tensors.tensor_file import TensorEntry, stream
 from torchbft.tensors.workspace import lazy_zeros
@@ -75,6 +82,7 @@ class AgreedState:
         credit_digest: The ledger's 32-byte digest of the members' credit.
         initial_values: The values of frozen tensors by name, from the start state. They are not
             part of the root, and are checked against the layout's digests when used.
+        statistics: What a version 3 state records of the last round.
         mapped: The memory-mapped file that the tensors are views of, if any.
 
     Raises:
@@ -104,6 +112,7 @@ class AgreedState:
     membership_digest: bytes = NO_DIGEST
     credit_digest: bytes = NO_DIGEST
     initial_values: Mapping[str, Tensor] = field(default_factory=dict, repr=False)
+    statistics: RoundStatistics = field(default_factory=RoundStatistics)
     mapped: memoryview | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -123,6 +132,7 @@ class AgreedState:
         credit_digest: bytes = NO_DIGEST,
         version: int = 1,
         directory: Path | None = None,
+        local: tuple[str, ...] = (),
     ) -> AgreedState:
         """Return the state before round 0: the model's values, with zero momentum and counters.
 
@@ -134,13 +144,15 @@ class AgreedState:
             version: The format version. Version 2 omits parameters that do not require a gradient.
             directory: Where a version 2 state keeps its snapshot of the model, in an anonymous
                 file. Defaults to the temporary directory.
+            local: Patterns of the tensors that a version 3 state leaves out.
 
         Raises:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
             StorageError: The snapshot cannot be written.
         """
-        layout = StateLayout.from_module(model)
+        layout = StateLayout.from_module(model, local if version > 2 else ())
         if version > 1:
+            layout = replace(layout, format_version=version)
             header = StateHeader(layout, (0, 0, 0, 0), membership_digest, credit_digest)
             return _snapshot(model, header, list(rule.init(0)) if rule else [], directory)
         flat = layout.flatten(model)
@@ -262,6 +274,7 @@ class AgreedState:
             b"".join(count.to_bytes(8, "little") for count in _counters(self)),
             self.membership_digest,
             self.credit_digest,
+            *([wire.encode(self.statistics)] if self.layout.version > 2 else []),
         )
 
     def _leaves_v1(self) -> Iterator[bytes]:
@@ -310,7 +323,11 @@ class AgreedState:
                 spec.torch_dtype, spec.shape, values
             )
         header = StateHeader(
-            self.layout, _counters(self), self.membership_digest, self.credit_digest
+            self.layout,
+            _counters(self),
+            self.membership_digest,
+            self.credit_digest,
+            self.statistics,
         )
         return state_file.encode(header, entries)
 
@@ -461,6 +478,7 @@ def _from_content(
         header.membership_digest,
         header.credit_digest,
         initial_values,
+        header.statistics,
     )
     if state.inner_step and content.frozen:
         raise DecodeError("only the start state may contain frozen tensors")

@@ -7,18 +7,24 @@ counters, digests). Equal states give equal files.
 In version 2 the flat tensors leave out frozen tensors, and the metadata has the digest of every
 tensor's initial values. The start state alone also holds each frozen tensor, in the model's own
 dtype, as ``frozen/<name>``.
+
+In version 3 the metadata also has the patterns of the local tensors, and ``RoundStatistics``.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Annotated
 
 import msgspec
 import torch
 from torch import Tensor
 
+from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.runspec import MAX_CONTRIBUTORS, LocalPatterns
 from torchbft.tensors import tensor_file
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
 from torchbft.tensors.tensor_file import TensorEntry
@@ -35,6 +41,22 @@ RULE_DTYPES = (torch.float64, torch.float32, torch.int64)
 NO_DIGEST = bytes(32)
 
 
+_Norm = Annotated[float, msgspec.Meta(ge=0.0, le=sys.float_info.max)]
+
+
+class RoundStatistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    """What a version 3 state records of the last round that counted.
+
+    Attributes:
+        agreement: See ``agreement``. It is 1 unless the outer optimizer is adaptive.
+        norms: For each member of that round, in order of name, the norm of its latest update with a
+            gradient. See ``rare_signals``.
+    """
+
+    agreement: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] = 1.0
+    norms: Annotated[tuple[tuple[str, _Norm], ...], msgspec.Meta(max_length=MAX_CONTRIBUTORS)] = ()
+
+
 @dataclass(frozen=True)
 class StateHeader:
     """Everything in a state file except the tensors."""
@@ -43,6 +65,7 @@ class StateHeader:
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
     membership_digest: bytes = NO_DIGEST
     credit_digest: bytes = NO_DIGEST
+    statistics: RoundStatistics = field(default_factory=RoundStatistics)
 
 
 @dataclass(frozen=True)
@@ -69,6 +92,15 @@ class _MetadataV2(_Metadata, frozen=True):
     """For each tensor: the digest of its initial values, and whether it is frozen."""
 
 
+class _MetadataV3(_MetadataV2, frozen=True):
+    local: LocalPatterns
+    statistics: bytes
+    """In the wire encoding, because JSON does not fix how a float is spelled."""
+
+
+_METADATA = {b"2": _MetadataV2, b"3": _MetadataV3}
+
+
 def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[memoryview]:
     """Yield a state file in chunks."""
     layout = header.layout
@@ -85,6 +117,8 @@ def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[
         digests = layout.initial_digest.items()
         initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
         metadata = _MetadataV2(*fields, initial)
+    if layout.version > 2:
+        metadata = _MetadataV3(*fields, initial, layout.local, wire.encode(header.statistics))
     return tensor_file.encode(entries, {"torchbft": msgspec.json.encode(metadata).decode()})
 
 
@@ -121,12 +155,12 @@ def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
 
 def _header(text: str) -> StateHeader:
     version = msgspec.json.decode(text, type=list[msgspec.Raw])[:1]
-    kind = _MetadataV2 if version == [msgspec.Raw(b"2")] else _Metadata
+    kind = _METADATA.get(b"".join(version), _Metadata)
     metadata = msgspec.json.decode(text, type=kind)
     if msgspec.json.encode(metadata).decode() != text:
         raise DecodeError("the metadata is not canonical")
-    if metadata.version not in (1, 2):
-        raise DecodeError(f"unsupported state version {metadata.version}, expected 1 or 2")
+    if metadata.version not in (1, 2, 3):
+        raise DecodeError(f"unsupported state version {metadata.version}, expected 1 to 3")
     layout = StateLayout(tuple(TensorSpec(*t) for t in metadata.tensors), metadata.aliases)
     layout.validate()
     if isinstance(metadata, _MetadataV2):
@@ -135,6 +169,11 @@ def _header(text: str) -> StateHeader:
             raise DecodeError("the metadata does not have one digest for each tensor")
         pairs = zip(layout.tensors, metadata.initial, strict=True)
         stored = {spec.name for spec, (_, frozen) in pairs if not frozen}
-        layout = StateLayout(layout.tensors, layout.aliases, (), digests).select(stored)
+        layout = replace(layout, initial_digests=digests, format_version=metadata.version)
+        layout = layout.select(stored)
+    statistics = RoundStatistics()
+    if isinstance(metadata, _MetadataV3):
+        layout = replace(layout, local=metadata.local)
+        statistics = wire.decode(metadata.statistics, RoundStatistics, limit=len(text))
     membership, credit = bytes.fromhex(metadata.membership), bytes.fromhex(metadata.credit)
-    return StateHeader(layout, metadata.counters, membership, credit)
+    return StateHeader(layout, metadata.counters, membership, credit, statistics)

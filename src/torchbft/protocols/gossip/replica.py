@@ -174,7 +174,7 @@ class Replica:
 
     def _decode(self, payload: bytes | memoryview, base: io.PublicModel | None) -> Update:
         reader = (FLOAT32 if base is None else self._codec).read(payload, self._layout)
-        if reader.layout.tensors != self._layout.tensors:
+        if reader.layout != self._layout:
             raise DecodeError("it holds other tensors than this member's model")
         values = reader.update()
         if base is not None and not all_finite(values.parameters_D.add_(base.values.parameters_D)):

@@ -74,12 +74,15 @@ class Levels:
         codes_G: Each group's scale, as the uint16 bit pattern of a bfloat16.
         negative: One packed bit per value, set if it is negative.
         outer: One packed bit per value, set if its magnitude is three times the scale.
+        idle: One packed bit per value, set if it lies in an idle row and so is zero. None if none
+            does. It follows from the payload's marks.
     """
 
     edges_E: Array
     codes_G: Array
     negative: Array
     outer: Array
+    idle: Array | None = None
 
     @property
     def count(self) -> int:
@@ -110,6 +113,8 @@ class Levels:
         levels_B = 1 - 2 * _unpack(self.negative, start, stop)
         if self.outer[start >> 3 : (stop + 7) >> 3].any():
             levels_B *= 1 + 2 * _unpack(self.outer, start, stop)
+        if self.idle is not None:
+            levels_B *= 1 - _unpack(self.idle, start, stop)
         values_B = np.repeat(scales_G[first - 1 : last], counts)
         values_B *= levels_B
         return values_B
@@ -128,12 +133,19 @@ class Levels:
             reason = "all values of a group are outer"
         elif zero_G.any() and _count_per_group(self.negative | self.outer, edges_E)[zero_G].any():
             reason = "a group with scale zero has a bit set"
+        elif self.idle is not None and (
+            ((self.negative | self.outer) & self.idle).any()
+            or codes_G[_count_per_group(self.idle, edges_E) == np.diff(edges_E)].any()
+        ):
+            reason = "an idle row has a value"
         else:
             return
         raise DecodeError(f"payload is not canonical: {reason}", code="payload-not-canonical")
 
 
-def quantise(values_M: Array, edges_E: Array, outer_quarters: int | None) -> Levels:
+def quantise(
+    values_M: Array, edges_E: Array, outer_quarters: int | None, idle: Array | None = None
+) -> Levels:
     """Quantise finite float32 values.
 
     Args:
@@ -141,19 +153,27 @@ def quantise(values_M: Array, edges_E: Array, outer_quarters: int | None) -> Lev
         edges_E: Their groups.
         outer_quarters: A value is outer above this many quarters of its group's mean magnitude. At
             least 4, so that some value is not. None quantises to 1 bit.
+        idle: See ``Levels``. These values must be zero, and do not lower their group's scale.
     """
+    used_G = np.diff(edges_E)
+    if idle is not None:
+        used_G = np.maximum(used_G - _count_per_group(idle, edges_E), 1)
     codes_G = np.zeros(len(edges_E) - 1, np.uint16)
     negative_M, outer_M = values_M < 0, np.zeros(len(values_M), np.bool_)
     for span in spans(len(codes_G), _BLOCK_GROUPS):
         edges = edges_E[span.start : span.stop + 1]
         block = slice(edges[0], edges[-1])
-        codes_G[span] = _fit(values_M[block], edges - edges[0], outer_quarters, outer_M[block])
+        codes_G[span] = _fit(
+            values_M[block], edges - edges[0], used_G[span], outer_quarters, outer_M[block]
+        )
     if not codes_G.all():
         negative_M &= np.repeat(codes_G != 0, np.diff(edges_E))
-    return Levels(edges_E, codes_G, pack(negative_M), pack(outer_M))
+    return Levels(edges_E, codes_G, pack(negative_M), pack(outer_M), idle)
 
 
-def _fit(values_B: Array, edges_E: Array, outer_quarters: int | None, outer_B: Array) -> Array:
+def _fit(
+    values_B: Array, edges_E: Array, used_G: Array, outer_quarters: int | None, outer_B: Array
+) -> Array:
     """Return the scale codes of some groups, and mark their outer values in ``outer_B``."""
     starts_G, counts_G = edges_E[:-1], np.diff(edges_E)
     magnitudes_B = np.abs(values_B)
@@ -164,13 +184,13 @@ def _fit(values_B: Array, edges_E: Array, outer_quarters: int | None, outer_B: A
     magnitudes_B *= np.repeat(factors_G, counts_G)
     steps_B = magnitudes_B.astype(np.int32)
     products_G = np.add.reduceat(steps_B, starts_G, dtype=np.int32).astype(np.int64)
-    squares_G = counts_G
+    squares_G = used_G
     if outer_quarters is not None:
-        cuts_G = (products_G * outer_quarters // (4 * counts_G)).astype(np.int32)
+        cuts_G = (products_G * outer_quarters // (4 * used_G)).astype(np.int32)
         np.greater(steps_B, np.repeat(cuts_G, counts_G), out=outer_B)
         steps_B *= outer_B
         products_G += 2 * np.add.reduceat(steps_B, starts_G, dtype=np.int32)
-        squares_G = counts_G + 8 * np.add.reduceat(outer_B, starts_G, dtype=np.int16)
+        squares_G = used_G + 8 * np.add.reduceat(outer_B, starts_G, dtype=np.int16)
     scales_G = (products_G / squares_G / factors_G).astype(np.float32)
     codes_G: Array = np.minimum((scales_G.view(np.uint32) + 0x8000) >> 16, _LARGEST_SCALE)
     return codes_G

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any, ClassVar, Self
@@ -19,10 +19,18 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.base import BaseCodec
-from torchbft.tensors.compression.levels import GROUP, NAN_SCALE, Levels, group_edges, quantise
+from torchbft.tensors.compression.levels import (
+    GROUP,
+    NAN_SCALE,
+    Levels,
+    group_edges,
+    pack,
+    quantise,
+)
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.residual import PendingRemainder, Residual
 from torchbft.tensors.exact import Array, all_finite, spans
+from torchbft.tensors.idle_rows import are_covered, covered_span, idle_rows, value_edges
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout, TensorSpec
 from torchbft.tensors.state_root import tensor_view
@@ -135,6 +143,8 @@ class LowBitCodec(BaseCodec):
     ) -> tuple[bytes, PendingRemainder]:
         """Encode ``decay`` × residual + update. See ``BaseCodec.encode``.
 
+        Idle rows send nothing. The residual of a follower does not decay.
+
         Raises:
             MisuseError: The update has no layout, or it, its layout and the residual differ in
                 size.
@@ -153,13 +163,16 @@ class LowBitCodec(BaseCodec):
             _float32s(before_D), _float32s(update_D), total_D, layout, turn
         )
         cut = self.outer_quarters if self.bits > 1 else None
-        levels = quantise(values_M, group_edges(counts), cut)
+        levels = quantise(
+            values_M, group_edges(counts), cut, idle_bits(layout, lambda: positions_M)
+        )
         if not is_finite:
             levels.codes_G[:] = NAN_SCALE
         scales_G = levels.scales()
         for span in spans(levels.count, BLOCK_VALUES // 4):
             sent_B = levels.values(scales_G, span)
-            total_D[positions_M[span]] = values_M[span] - sent_B
+            before_B = values_M[span] if levels.idle is None else total_D[positions_M[span]]
+            total_D[positions_M[span]] = before_B - sent_B
             values_M[span] = sent_B
         section = self._section(positions_M, levels, layout, turn)
         head = wire.encode_head(self.header_fields, len(section), update)
@@ -179,19 +192,28 @@ class LowBitCodec(BaseCodec):
         positions_M = pooled_bytes(8 * most).view(np.int64)
         values_M = pooled_bytes(4 * most).view(np.float32)
         counts, end, is_finite = [], 0, True
+        idle_E = value_edges(layout, idle_rows(layout))
         for spec, place in layout.group("parameter"):
-            first = end
+            first, decay = end, 1.0 if spec.name in layout.followers else self.decay
             for span in spans(spec.size, self._block_values):
                 at = slice(place.start + span.start, place.start + span.stop)
                 total_B = total_D[at]
-                if not decayed_sum(before_D[at], self.decay, update_D[at], total_B):
+                if not decayed_sum(before_D[at], decay, update_D[at], total_B):
                     total_B, is_finite = np.ones_like(total_B), False
+                if len(idle_E) and (idle_B := covered_span(idle_E, at)) is not None:
+                    total_B = np.where(idle_B, np.float32(0), total_B)
                 found = self._select(total_B, spec, span, turn)
                 sent = slice(end, end := end + len(found))
                 total_B.take(found, out=values_M[sent], mode="clip")  # "raise" buffers
                 np.add(found, at.start, out=positions_M[sent])
             counts.append(end - first)
         return positions_M[:end], values_M[:end], counts, is_finite
+
+
+def idle_bits(layout: StateLayout, positions: Callable[[], Array]) -> Array | None:
+    """Return ``Levels.idle`` for some positions, which are computed only if needed."""
+    edges_E = value_edges(layout, idle_rows(layout))
+    return pack(are_covered(edges_E, positions())) if len(edges_E) else None
 
 
 def _float32s(values_D: Tensor) -> Array:

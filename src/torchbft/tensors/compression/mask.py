@@ -25,6 +25,7 @@ from torchbft.tensors.compression.lowbit import (
     BLOCK_VALUES,
     LowBitCodec,
     LowBitReader,
+    idle_bits,
     parameter_sizes,
     ranked_norms,
 )
@@ -162,7 +163,8 @@ class MaskReader(LowBitReader):
         signs = 1 + 2 * (len(edges_E) - 1)
         codes, negative, outer = np.split(section, (signs, signs - (-edges_E[-1] // 8)))
         outer = outer if codec.bits > 1 else np.zeros_like(negative)
-        self.levels = Levels(edges_E, codes[1:].copy().view("<u2"), negative, outer)
+        idle = idle_bits(self.layout, self.positions)
+        self.levels = Levels(edges_E, codes[1:].copy().view("<u2"), negative, outer, idle)
 
     def positions(self) -> Array:
         """Return the positions of the payload's part."""

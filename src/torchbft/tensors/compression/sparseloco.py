@@ -31,6 +31,7 @@ from torchbft.tensors.compression.lowbit import (
     LowBitCodec,
     LowBitReader,
     Scattered,
+    idle_bits,
     parameter_sizes,
     ranked_norms,
 )
@@ -161,7 +162,8 @@ class SparseLoCoReader(LowBitReader):
         outer_M = np.zeros(sum(counts), np.bool_)
         outer_M[rice.decode(section, outer_count, len(outer_M))] = True
         codes_G, signs = np.frombuffer(codes, "<u2").copy(), np.frombuffer(negative, np.uint8)
-        self.levels = Levels(group_edges(counts), codes_G, signs, pack(outer_M))
+        idle = idle_bits(self.layout, self.positions)
+        self.levels = Levels(group_edges(counts), codes_G, signs, pack(outer_M), idle)
         self._counts = counts
 
     def _place(self, selected_K: Array) -> list[int]:
@@ -197,9 +199,12 @@ class SparseLoCoReader(LowBitReader):
 
     def _validate_parameters(self) -> None:
         self.levels.validate()
-        is_selected = np.array(parameter_sizes(self.layout)) > self.codec.dense
+        is_selected = np.array(parameter_sizes(self.layout), np.int64) > self.codec.dense
         groups = [group_count([count]) for count in self._counts]
-        if groups and not self.levels.codes_G[np.repeat(is_selected, groups)].all():
+        idle = self.levels.idle
+        if (groups and not self.levels.codes_G[np.repeat(is_selected, groups)].all()) or (
+            idle is not None and (idle & pack(np.repeat(is_selected, self._counts))).any()
+        ):
             raise DecodeError("sparse payload stores a zero", code="payload-not-canonical")
 
 

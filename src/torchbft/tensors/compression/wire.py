@@ -3,7 +3,7 @@
 Offset and length of each field::
 
     0   4  magic "TBUP"
-    4   1  version: 1 contains all tensors of the model, 2 a subset
+    4   1  version: 1 contains all tensors of the model, 2 a subset, 3 also has marks
     5   1  selector: 0 dense, 1 top-k of each chunk, 2 mask, 3 sparseloco
     6   1  quantiser: 1 float32, 2 bfloat16, 3 int8, 4 one bit, 5 two bits
     7   1  reserved, zero
@@ -13,11 +13,16 @@ Offset and length of each field::
     24  8  bytes in the parameter section
     32  8  bytes in the float buffer section (float32, never compressed)
     40  8  bytes in the integer buffer section (int64)
-    48     version 2 only: one bit per tensor in order of name, lowest bit first, set if the
+    48     from version 2 on: one bit per tensor in order of name, lowest bit first, set if the
            payload contains the tensor; zero-padded to a multiple of 8 bytes
+           version 3 only: the marks
            then the three sections, without gaps
 
-Version 2 is valid only for a version 2 layout, and only if at least one tensor is omitted.
+A payload has the lowest version that can describe it, and no higher one than the layout. The marks
+are a second tensor mask with the followers, then the rows that differ from the row before in being
+idle: their count (uint64), the length of their Rice code (uint64), and that code, zero-padded to a
+multiple of 8 bytes. A follower has no idle row. All rows of an omitted tensor are idle, or none if
+it is frozen.
 
 A dense parameter section has these columns:
 
@@ -42,27 +47,37 @@ memory use therefore depends on the layout, never on what the payload claims.
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection
+from dataclasses import replace
+
+import numpy as np
 
 from torchbft.primitives.errors import DecodeError
+from torchbft.tensors.compression import rice
+from torchbft.tensors.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.layout import Kind, StateLayout
 from torchbft.tensors.update import Update
 
 MAGIC = b"TBUP"
-WHOLE, PARTIAL = 1, 2
+WHOLE, PARTIAL, MARKED = 1, 2, 3
 HEADER = struct.Struct("<4sBBBBIIQQQQ")
+_IDLE_COUNTS = struct.Struct("<QQ")
 DENSE, SPARSE, MASK, CODED_TOP_K = 0, 1, 2, 3
 LEVELS = {1: 4, 2: 5}
 """The quantiser field for each number of bits per value."""
 
 
 def max_head_bytes(layout: StateLayout) -> int:
-    """Return the maximum size of the header and mask in any payload of this model."""
-    return HEADER.size + (_mask_bytes(layout) if layout.version > 1 else 0)
+    """Return the maximum size of the header, mask and marks in any payload of this model."""
+    size = HEADER.size + (_mask_bytes(layout) if layout.version > 1 else 0)
+    if layout.version > 2:  # no Rice code is longer than a bitmap
+        size += _mask_bytes(layout) + _IDLE_COUNTS.size + 8 * -(-layout.row_count // 64)
+    return size
 
 
 def head_bytes(layout: StateLayout | None) -> int:
-    """Return the size of the header and mask in a payload of exactly these tensors."""
-    return HEADER.size + (_mask_bytes(layout) if layout and layout.frozen else 0)
+    """Return the size of the header, mask and marks in a payload with this layout."""
+    return HEADER.size + len(_describe(layout)[1])
 
 
 def frame_bytes(layout: StateLayout) -> int:
@@ -74,21 +89,35 @@ def _mask_bytes(layout: StateLayout) -> int:
     return 8 * -(-len(layout.all_tensors) // 64)
 
 
+def _encode_mask(layout: StateLayout, names: Collection[str]) -> bytes:
+    bits = sum(1 << i for i, name in enumerate(layout.specs) if name in names)
+    return bits.to_bytes(_mask_bytes(layout), "little")
+
+
+def _describe(layout: StateLayout | None) -> tuple[int, bytes]:
+    """Return a payload's version, and the bytes between its header and its sections."""
+    if layout is None or not (layout.frozen or layout.followers or layout.idle):
+        return WHOLE, b""
+    mask = _encode_mask(layout, layout.slices)
+    if not (layout.followers or layout.idle):
+        return PARTIAL, mask
+    changes = np.flatnonzero(np.diff(idle_rows(layout), prepend=False))
+    code = rice.encode(changes, layout.row_count)
+    marks = _encode_mask(layout, layout.followers) + _IDLE_COUNTS.pack(len(changes), len(code))
+    return MARKED, mask + marks + code + bytes(-len(code) % 8)
+
+
 def encode_head(codec_fields: tuple[int, ...], parameter_bytes: int, update: Update) -> bytes:
-    """Return the header and mask of the payload for ``update``."""
-    layout, mask = update.layout, b""
-    if layout and layout.frozen:
-        bits = sum(1 << i for i, name in enumerate(layout.specs) if name in layout.slices)
-        mask = bits.to_bytes(_mask_bytes(layout), "little")
+    """Return the header, mask and marks of the payload for ``update``."""
+    version, rest = _describe(update.layout)
     lengths = (parameter_bytes, update.float_buffers_B.nbytes, update.int_buffers_I.nbytes)
-    version = PARTIAL if mask else WHOLE
-    return HEADER.pack(MAGIC, version, *codec_fields, len(update.parameters_D), *lengths) + mask
+    return HEADER.pack(MAGIC, version, *codec_fields, len(update.parameters_D), *lengths) + rest
 
 
 def decode_head(
     head: memoryview, length: int, expected: tuple[int, ...], layout: StateLayout
 ) -> tuple[StateLayout, dict[Kind, range]]:
-    """Validate the header and mask of a payload.
+    """Validate the header, mask and marks of a payload.
 
     Args:
         head: The first ``max_head_bytes`` bytes of the payload, or all of a shorter one.
@@ -110,11 +139,7 @@ def decode_head(
     if tuple(fields[:5]) != expected or not WHOLE <= version <= layout.version:
         found = [version, *fields[:5]]
         raise DecodeError(f"header {found} does not match this run's codec, {[WHOLE, *expected]}")
-    layout = (
-        _decode_mask(head[HEADER.size :], layout)
-        if version == PARTIAL
-        else layout.select(layout.specs)
-    )
+    layout = _decode_layout(version, head[HEADER.size :], layout)
     size, parameters, floats, ints = fields[5:]
     if size != layout.parameter_count:
         raise DecodeError(
@@ -135,8 +160,40 @@ def decode_head(
     }
 
 
-def _decode_mask(mask: memoryview, layout: StateLayout) -> StateLayout:
-    bits, everything = int.from_bytes(mask, "little"), (1 << len(layout.specs)) - 1
-    if bits >= everything:
+def _decode_layout(version: int, data: memoryview, layout: StateLayout) -> StateLayout:
+    if layout.followers or layout.idle:
+        layout = replace(layout, followers=frozenset(), idle=b"")
+    if version == WHOLE:
+        return layout.select(layout.specs)
+    size = _mask_bytes(layout)
+    layout = layout.select(_decode_mask(data[:size], layout))
+    if version == MARKED:
+        layout = _decode_marks(data[size:], layout)
+    canonical, encoded = _describe(layout)
+    if (version, data[: len(encoded)]) != (canonical, encoded):
         raise DecodeError("the tensor mask is full or out of range", code="payload-not-canonical")
-    return layout.select({name for i, name in enumerate(layout.specs) if bits >> i & 1})
+    return layout
+
+
+def _decode_mask(mask: memoryview, layout: StateLayout) -> frozenset[str]:
+    bits = int.from_bytes(mask, "little")
+    return frozenset(name for i, name in enumerate(layout.specs) if bits >> i & 1)
+
+
+def _decode_marks(data: memoryview, layout: StateLayout) -> StateLayout:
+    size = _mask_bytes(layout)
+    if len(data) < (start := size + _IDLE_COUNTS.size):
+        raise DecodeError("the payload ends within its marks", code="payload-wrong-size")
+    followers = _decode_mask(data[:size], layout)
+    count, length = _IDLE_COUNTS.unpack_from(data, size)
+    changes_R = np.zeros(layout.row_count, np.bool_)
+    changes_R[rice.decode(data[start : start + length], count, layout.row_count)] = True
+    idle_R = np.logical_xor.accumulate(changes_R)
+    unmarked = {
+        s.name for s, _ in layout.group("parameter") if not idle_R[layout.rows[s.name]].any()
+    }
+    omitted = (idle_R[layout.rows[spec.name]] for spec in layout.frozen)
+    if not followers <= unmarked or any(own.any() and not own.all() for own in omitted):
+        what = "the marks contradict the tensor mask or each other"
+        raise DecodeError(what, code="payload-not-canonical")
+    return with_idle_rows(replace(layout, followers=followers), idle_R)

@@ -1,0 +1,37 @@
+"""Measure how well the updates of a round agree, in a way that a minority cannot bias.
+
+Shape suffixes: N updates, D columns.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from torchbft.tensors.exact import BLOCK_COLUMNS, RowSource, gram, spans, sqrt
+
+SAMPLED_VALUES = 1 << 22
+"""Larger updates are compared on evenly spaced blocks of columns, with this many values in all."""
+
+
+def agreement(rows_ND: RowSource) -> float:
+    """Return the typical cosine between two updates, clamped to [0, 1]. Bitwise reproducible.
+
+    It is the median, over the updates, of each one's median cosine with the others (the repeated
+    median of Siegel 1982). Suppose that b updates are Byzantine. With n ≥ 2b + 2, the honest
+    updates are a majority in both medians, so the result lies between the smallest and the largest
+    cosine of two honest updates. Ties go to the larger value, so with n = 2b + 1 it is still not
+    below the smallest. An update of zeros agrees with every other.
+    """
+    n, d = rows_ND.shape
+    if n < 2:
+        return 1.0
+    blocks, gram_NN = [*spans(d, BLOCK_COLUMNS)], np.zeros((n, n))
+    count = min(len(blocks), max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
+    for index in range(count):
+        gram_NN += gram(rows_ND[:, blocks[index * len(blocks) // count]])
+    norms_N = sqrt(gram_NN.diagonal())
+    products_NN = norms_N[:, None] * norms_N
+    cosines_NN = np.divide(gram_NN, products_NN, out=np.ones((n, n)), where=products_NN > 0)
+    others = cosines_NN[~np.eye(n, dtype=np.bool_)].reshape(n, n - 1)
+    median = float(np.sort(np.sort(others)[:, (n - 1) // 2])[n // 2])
+    return min(median, 1.0) if median > 0 else 0.0
