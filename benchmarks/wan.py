@@ -6,7 +6,7 @@
   namespaces with 50 ms of one-way delay, 100 Mbit/s and 1 % packet loss. One is behind NAT. Reports
   ``compute_utilization``, the share of the time that trainers spend in their steps.
 * ``slow``: the same with ``adaptive_steps``, and with one member ten times slower.
-* ``loss``: what overlap costs in validation loss. Needs Debian's ``bible-kjv``.
+* ``loss``: what overlap costs in validation loss.
 * ``processes``: 4, 16 and 24 members on loopback, each with a real node and trainer.
 * ``simulation``: each member's traffic with 4 to 256 contributors, the CPU time of the rules, and
   256 contributors of which 85 are Byzantine.

@@ -1,0 +1,279 @@
+"""Measure how much faster a run learns than one machine, with and without attack.
+
+The speed-up is the number of steps that one machine needs for the same validation loss, over each
+member's steps. One machine is trained for several lengths, with the schedule stretched to each. Its
+learning rate is tuned first, at the members' number of steps, and all runs use that rate.
+
+* ``muon``: one machine with Muon for the matrices, since torchbft's outer step orthogonalizes too.
+* ``synchronous``: data parallelism, with the better of that rate and twice that rate.
+* ``diloco``: a plain mean and kept inner state, with the best of three fixed outer settings.
+* ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes. Under
+  attack, f = (n - 1) // 3 of the n members are Byzantine, and the worst attack is reported.
+
+Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes about 40
+minutes on two cores, and ``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
+under their settings, so an interrupted benchmark resumes. After changing code, pass ``--retrain``.
+
+    python benchmarks/learning.py --json
+    python benchmarks/learning.py --models llama --schemes dense mask:parts=2 --attacks none
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import math
+import os
+import platform
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise, product
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from host import Host
+from learning_models import LEARNING_RATES
+from learning_report import format_loss, format_report, plot_model
+from learning_runs import NO_ATTACK, Trial, train
+
+from torchbft.bench.plots import prepare_plots
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.solo import local_run
+from torchbft.tensors.pipeline import UpdatePipeline
+
+REFERENCES, SCHEMES = ("muon", "synchronous", "diloco"), ("dense", "mask", "sparseloco")
+ATTACKS = (NO_ATTACK, "alie", "focus")
+LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
+"""The lengths of the one-machine runs, as multiples of a member's steps."""
+DILOCO_SETTINGS = ((0.7, 0.5), (0.8, 0.7), (0.7, 0.9))
+"""Outer learning rates and Nesterov momenta. The last pair is that of the DiLoCo paper."""
+
+Result = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A row of the report: the best of its variants or, if they are attacks, the worst."""
+
+    scheme: str
+    variants: dict[str, Trial]
+    inner_steps: int | None = None
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Train whatever is not in ``--out`` yet, and print the results."""
+    args, host = _parse_arguments(arguments), Host()
+    report: Result = {"steps": args.steps, "seed": args.seed, "notes": []}
+    if "muon" in args.schemes and not hasattr(torch.optim, "Muon"):
+        args.schemes = [scheme for scheme in args.schemes if scheme != "muon"]
+        report["notes"].append(f"skipped muon, which torch {torch.__version__} lacks")
+    try:
+        prepare_plots(args.out)
+        report["models"] = {name: study_model(name, args) for name in args.models}
+    except (ConfigError, msgspec.ValidationError) as error:
+        print(error, file=sys.stderr)
+        return 1
+    report["plots"] = [
+        str(plot_model(name, study, axis, args.out / f"{name}-{axis}.png"))
+        for name, study in report["models"].items()
+        for axis in ("tokens", "bytes")
+        if axis == "tokens" or any(row["members"] > 1 for row in study["rows"])
+    ]
+    versions = {"python": platform.python_version(), "torch": torch.__version__}
+    report["host"] = host.report() | versions  # the text of llama depends on Python's version
+    print(json.dumps(report) if args.json else format_report(report))
+    return 0
+
+
+def study_model(name: str, args: argparse.Namespace) -> Result:
+    """Tune one machine, then return its losses and a row for each selected cell."""
+    rates = {f"{rate:g}": Trial(name, rate, args.steps, args.seed) for rate in LEARNING_RATES[name]}
+    tuning = Cell("alone", {f"rate {rate}": trial for rate, trial in rates.items()})
+    (tuned,) = run_cells([tuning], args)
+    base = tuning.variants[min(tuned, key=lambda variant: _badness(tuned[variant]))]
+    lengths = [replace(base, steps=math.ceil(factor * args.steps)) for factor in LENGTHS]
+    ladder = Cell("alone", {f"{trial.steps} steps": trial for trial in lengths})
+    cells = [cell for scheme in args.schemes for cell in plan_cells(scheme, base, args)]
+    stretched, *results = run_cells([ladder, *cells], args)
+    alone = {trial.steps: stretched[key]["loss"] for key, trial in ladder.variants.items()}
+    rows = [_row(*each, alone) for each in zip([tuning, *cells], [tuned, *results], strict=True)]
+    return {
+        "parameters": rows[0]["parameters"],
+        "learning_rate": base.learning_rate,
+        "tuning": dict(zip(rates, rows[0]["tried"].values(), strict=True)),
+        "alone": alone,
+        "rows": rows,
+    }
+
+
+def plan_cells(scheme: str, base: Trial, args: argparse.Namespace) -> Iterator[Cell]:
+    """Yield the selected cells of a scheme. ``base`` is the tuned one-machine trial."""
+    if scheme == "muon":
+        yield Cell(scheme, {"muon": replace(base, uses_muon=True)})
+    elif scheme == "synchronous":
+        rates = base.learning_rate, 2 * base.learning_rate
+        for members in args.members:
+            trials = {f"rate {r:g}": replace(base, members=members, learning_rate=r) for r in rates}
+            yield Cell(scheme, trials)
+    else:
+        for members, inner_steps in product(args.members, args.inner_steps):
+            for trials in _variants(scheme, replace(base, members=members), inner_steps, args):
+                yield Cell(scheme, trials, inner_steps)
+
+
+def run_cells(cells: Sequence[Cell], args: argparse.Namespace) -> list[dict[str, Result]]:
+    """Return the result of each cell's variants, training those that are not stored."""
+    pending = [
+        (cell, variant, trial)
+        for cell in cells
+        for variant, trial in cell.variants.items()
+        if not _path(args.out, trial).exists()
+        or (args.retrain and cell.scheme not in ("alone", *REFERENCES))
+    ]
+    with ExitStack() as stack:
+        run: Any = map
+        if args.jobs > 1 and len(pending) > 1:
+            pool = ProcessPoolExecutor(args.jobs, get_context("spawn"))
+            stack.callback(pool.shutdown, cancel_futures=True)
+            run = pool.map
+        results = run(_train_and_store, [args.out] * len(pending), [each[2] for each in pending])
+        for done, ((cell, variant, trial), result) in enumerate(zip(pending, results, strict=True)):
+            inner = f" H={cell.inner_steps}" if cell.inner_steps else ""
+            name = f"{trial.model} {cell.scheme} n={trial.members}{inner}, {variant}"
+            outcome = f"{format_loss(result['loss'])} in {result['cpu_seconds']:.0f} CPU s"
+            print(f"[{done + 1}/{len(pending)}] {name}: {outcome}", file=sys.stderr)
+    return [
+        {key: json.loads(_path(args.out, each).read_text()) for key, each in cell.variants.items()}
+        for cell in cells
+    ]
+
+
+def equivalent_steps(loss: float | None, alone: Mapping[int, float | None]) -> tuple[float, str]:
+    """Return the steps that one machine needs for ``loss``, and how they were estimated.
+
+    The loss is taken to be linear in log steps between two runs. A run that is no better than a
+    shorter one is ignored.
+
+    Args:
+        loss: A final loss, or None after divergence.
+        alone: One machine's final loss, by steps. At least two of them must fall.
+    """
+    if loss is None:
+        return 0.0, "diverged"
+    points: list[tuple[int, float]] = []
+    for steps, reached in sorted(alone.items()):
+        if reached is not None and (not points or reached < points[-1][1]):
+            points.append((steps, reached))
+    for (short, high), (long, low) in pairwise(points):
+        if loss >= low:
+            estimate = short * (long / short) ** ((high - loss) / (high - low))
+            return estimate, "interpolated" if loss <= high else "extrapolated"
+    return points[-1][0], "lower bound"
+
+
+def _variants(
+    scheme: str, base: Trial, inner_steps: int, args: argparse.Namespace
+) -> Iterator[dict[str, Trial]]:
+    """Yield the variants of the cell without attack, and then of the one under attack."""
+    training = {"inner_steps": inner_steps, "rounds": base.steps // inner_steps}
+    if scheme == "diloco":
+        trusted = {"f": 0, "aggregation": {"rule": "mean"}, "training": training}
+        yield {
+            f"outer rate {rate}, momentum {momentum}": _spell_out(
+                base, trusted | {"outer": {"learning_rate": rate, "momentum": momentum}}, {}
+            )
+            for rate, momentum in DILOCO_SETTINGS
+        }
+        return
+    aggregation = {} if scheme == "dense" else {"codec": scheme}
+    trial = _spell_out(base, {"aggregation": aggregation, "training": training}, args.outer)
+    if NO_ATTACK in args.attacks:
+        yield {NO_ATTACK: trial}
+    attacks = [name for name in args.attacks if name != NO_ATTACK]
+    if attacks and base.members > 3:  # fewer members tolerate no fault
+        yield {name: replace(trial, attack=name) for name in attacks}
+
+
+def _spell_out(base: Trial, given: dict[str, Any], outer: dict[str, Any]) -> Trial:
+    """Add the presets to the settings, so that a result is not reused after one of them changed."""
+    run = local_run(base.members, **given)
+    UpdatePipeline.from_run(run)  # rejects an unknown codec
+    keys = ("version", "aggregation", "outer", "training")
+    settings = given | {key: msgspec.to_builtins(getattr(run, key)) for key in keys}
+    return replace(base, settings=settings | {"outer": settings["outer"] | outer})
+
+
+def _row(cell: Cell, results: dict[str, Result], alone: Mapping[int, float | None]) -> Result:
+    is_attacked = any(trial.attack != NO_ATTACK for trial in cell.variants.values())
+    variant = (max if is_attacked else min)(results, key=lambda key: _badness(results[key]))
+    trial, result = cell.variants[variant], results[variant]
+    steps, kind = equivalent_steps(result["loss"], alone)
+    return {
+        "scheme": cell.scheme,
+        "members": trial.members,
+        "inner_steps": cell.inner_steps,
+        "attack": trial.attack,
+        "speedup": steps / trial.steps,
+        "speedup_kind": kind,
+        "variant": variant,
+        "tried": {key: each["loss"] for key, each in results.items()},
+        "settings": trial.settings,
+    } | result
+
+
+def _badness(result: Result) -> float:
+    return math.inf if result["loss"] is None else float(result["loss"])
+
+
+def _path(directory: Path, trial: Trial) -> Path:
+    key = json.dumps(asdict(trial), sort_keys=True)
+    return directory / f"{hashlib.sha256(key.encode()).hexdigest()[:16]}.json"
+
+
+def _train_and_store(directory: Path, trial: Trial) -> Result:
+    torch.set_num_threads(1)
+    result, path = train(trial), _path(directory, trial)
+    draft = path.with_suffix(f".{os.getpid()}.partial")
+    draft.write_text(json.dumps(result))
+    draft.replace(path)
+    return result
+
+
+def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add, models = parser.add_argument, list(LEARNING_RATES)
+    add("--models", nargs="+", choices=models, default=models)
+    add("--schemes", nargs="*", default=[*REFERENCES, *SCHEMES], help="those above, or any codec")
+    add("--members", nargs="+", type=_count, default=[4, 10])
+    add("--inner-steps", nargs="+", type=_count, default=[5, 20])
+    add("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
+    add("--outer", type=json.loads, default={}, help="JSON that overrides torchbft's [outer] keys")
+    add("--steps", type=_count, default=800, help="optimizer steps of each member")
+    add("--seed", type=_count, default=1)
+    add("--jobs", type=_count, default=min(os.cpu_count() or 1, 2), help="runs at the same time")
+    add("--out", type=Path, default=Path("build/learning"), help="for finished runs and plots")
+    add("--retrain", action="store_true", help="ignore torchbft's stored runs, but no others")
+    add("--json", action="store_true", help="print JSON instead of tables")
+    args = parser.parse_args(arguments)
+    if uneven := [each for each in args.inner_steps if args.steps % each]:
+        parser.error(f"--inner-steps must divide --steps ({args.steps}), got {uneven[0]}")
+    return args
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"must be an integer of at least 1, got {text!r}")
+    return int(text)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

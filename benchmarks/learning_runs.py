@@ -1,0 +1,224 @@
+"""One training run of the learning benchmark, with all members in this process.
+
+Honest members run the trainer's ``LocalRound``, so encoding and error feedback are the product's.
+Every payload is decoded and applied by ``advance``. Attackers see the round's decoded honest
+updates, know the rule, collude, and must encode their update with the run's codec.
+
+Shape suffixes: N honest members, D weights, W windows of text, B batch, T characters of a window.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from learning_models import load_workload, text_loss
+from torch import nn
+
+from torchbft import attacks
+from torchbft.attacks.gradient.known import StatefulRule
+from torchbft.attacks.gradient.view import VectorAttack, VectorView
+from torchbft.primitives.ids import PeerId
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.local_round import LocalRound, initial_state
+from torchbft.pytorch.solo import local_run
+from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.state import AgreedState
+
+NO_ATTACK = "none"
+BATCH_SIZE, WARMUP_STEPS, BETAS, WEIGHT_DECAY, MAX_GRADIENT_NORM = 8, 40, (0.9, 0.95), 0.01, 1.0
+EVALUATIONS = 8
+
+
+@dataclass(frozen=True)
+class Trial:
+    """Everything that determines one training run.
+
+    Attributes:
+        model: The argument of ``load_workload``.
+        learning_rate: The peak rate of the inner optimizer.
+        steps: Optimizer steps of each member. The schedule is stretched to this length.
+        seed: Seeds the weights and the batches.
+        members: How many machines train, attackers included.
+        settings: The arguments of ``local_run``. Without them there are no rounds, and each step
+            averages the members' gradients.
+        attack: What f of the members do. With ``"none"``, all are honest.
+        uses_muon: Train the matrices of the blocks with Muon, and only the rest with AdamW.
+    """
+
+    model: str
+    learning_rate: float
+    steps: int
+    seed: int
+    members: int = 1
+    settings: dict[str, Any] | None = None
+    attack: str = NO_ATTACK
+    uses_muon: bool = False
+
+
+class Learner:
+    """An ordinary training loop, each step of which takes one batch of each of ``members``.
+
+    A member's batches depend only on the seed and its number, so all schemes see the same data.
+    """
+
+    def __init__(self, trial: Trial, members: Sequence[int]) -> None:
+        self._trial, self._workload, self.steps = trial, load_workload(trial.model), 0
+        with torch.random.fork_rng(devices=()):
+            torch.manual_seed(trial.seed)
+            self.model = self._workload.build_model()
+        self._parameters = list(self.model.parameters())
+        self.optimizers = _build_optimizers(self.model, uses_muon=trial.uses_muon)
+        self._rngs = [torch.Generator().manual_seed(1000 * trial.seed + each) for each in members]
+
+    def step(self) -> None:
+        """Take one step, with a linear warm-up and a cosine decay to a tenth."""
+        cosine = 0.55 + 0.45 * math.cos(math.pi * self.steps / self._trial.steps)
+        rate = self._trial.learning_rate * min((self.steps + 1) / WARMUP_STEPS, cosine)
+        windows_WT = self._workload.training_WT
+        picks = [torch.randint(len(windows_WT), (BATCH_SIZE,), generator=rng) for rng in self._rngs]
+        for optimizer in self.optimizers:
+            optimizer.zero_grad()
+        torch.autograd.backward(text_loss(self.model, windows_WT[torch.cat(picks)]))
+        nn.utils.clip_grad_norm_(self._parameters, MAX_GRADIENT_NORM, foreach=True)
+        for optimizer in self.optimizers:
+            optimizer.param_groups[0]["lr"] = rate
+            optimizer.step()
+        self.steps += 1
+
+
+class Cohort:
+    """The members of a trial with rounds.
+
+    Attributes:
+        state: The agreed state.
+        learners: The honest members' training loops.
+        trainers: Their rounds.
+    """
+
+    def __init__(self, trial: Trial) -> None:
+        self.run = local_run(trial.members, seed=trial.seed, **(trial.settings or {}))
+        self._pipeline, self._attack = UpdatePipeline.from_run(self.run), trial.attack
+        self._attackers = 0 if trial.attack == NO_ATTACK else self.run.contributor_faults.f
+        self.learners = [Learner(trial, [each]) for each in range(trial.members - self._attackers)]
+        self.state = initial_state(self.learners[0].model, self.run)
+        self.trainers = [
+            LocalRound(each.model, each.optimizers, (), self.run, start=self.state, traced=False)
+            for each in self.learners
+        ]
+
+    def take_steps(self, steps: int) -> None:
+        """Let every honest member take inner steps."""
+        for learner, trainer in zip(self.learners, self.trainers, strict=True):
+            for _ in range(steps):
+                learner.step()
+                trainer.batch_done()
+
+    def train_round(self, steps: int) -> list[bytes | memoryview]:
+        """Begin a round, take ``steps`` steps and return the payloads, empty after divergence."""
+        for trainer in self.trainers:
+            trainer.begin(RoundStart(self.state.round, None, self.state))
+        self.take_steps(steps)
+        return [trainer.finish().payload for trainer in self.trainers]
+
+    def settle(self, payloads: Sequence[bytes | memoryview]) -> None:
+        """Aggregate the honest payloads with the attackers', and load the new agreed state."""
+        before, pipeline = self.state, self._pipeline
+        updates = [pipeline.codec.read(each, before.layout) for each in payloads]
+        if self._attackers:
+            forged = self._forge(updates)
+            updates += [pipeline.codec.read(forged, before.layout) for _ in range(self._attackers)]
+        peers = [PeerId(member.name) for member in self.run.contributors]
+        inner_step = before.inner_step + self.run.training.inner_steps
+        self.state, _ = advance(
+            before,
+            list(zip(peers, updates, strict=True)),
+            rule=pipeline.rule,
+            f=self.run.contributor_faults.f,
+            outer=pipeline.outer,
+            ledger=LedgerFields(before.round + 1, inner_step, 0, 0, bytes(32), bytes(32)),
+        )
+        for trainer in self.trainers:
+            trainer.settle(RoundOutcome(before.round, True, False, "", self.state))
+
+    def _forge(self, honest: Sequence[PayloadReader]) -> bytes:
+        """Return the payload that all attackers send."""
+        updates, f, round = [each.update() for each in honest], self._attackers, self.state.round
+        honest_ND = torch.stack([update.parameters_D for update in updates])
+        rule = StatefulRule(self._pipeline.rule, f, self.state.rule_state)
+        view = VectorView(honest_ND[0], honest_ND, n=len(honest) + f, f=f, round=round, rule=rule)
+        attack = attacks.get(self._attack)
+        assert issubclass(attack, VectorAttack)
+        forged = replace(updates[0], parameters_D=attack().forge(view))
+        return self._pipeline.codec.encode(forged, turn=round)[0]
+
+
+def train(trial: Trial) -> dict[str, Any]:
+    """Run a trial.
+
+    Returns:
+        ``loss``: the final validation loss, or None if training diverged. ``curve``: at each
+        evaluation the loss, and one member's tokens and payload bytes so far. Also ``parameters``,
+        ``compression_ratio`` (None for one machine) and ``cpu_seconds``.
+    """
+    workload = load_workload(trial.model)
+    began, tokens = time.process_time(), BATCH_SIZE * (workload.training_WT.shape[1] - 1)
+    model = Learner(trial, ()).model
+    parameters = sum(each.numel() for each in model.parameters())
+    curve: list[dict[str, float]] = []
+    step = sent = payloads = 0
+    for step, size, source in (_rounds if trial.settings else _synchronous_steps)(trial):
+        sent, payloads = sent + size, payloads + 1
+        if step * EVALUATIONS >= (len(curve) + 1) * trial.steps or step == trial.steps:
+            if isinstance(source, AgreedState):  # a member's own weights may look ahead
+                source.load_into(model)
+            loss = workload.validation_loss(model if isinstance(source, AgreedState) else source)
+            if not math.isfinite(loss):
+                break
+            curve.append({"tokens": step * tokens, "bytes": sent, "loss": loss})
+    is_complete = bool(curve) and curve[-1]["tokens"] == trial.steps * tokens
+    return {
+        "loss": curve[-1]["loss"] if is_complete else None,
+        "curve": curve,
+        "parameters": parameters,
+        "compression_ratio": 4 * parameters * payloads / sent if sent else None,
+        "cpu_seconds": time.process_time() - began,
+    }
+
+
+def _synchronous_steps(trial: Trial) -> Iterator[tuple[int, int, nn.Module]]:
+    """Yield after each step: the steps so far, the size of a member's gradient, and the model."""
+    learner = Learner(trial, range(trial.members))
+    size = sum(each.nbytes for each in learner.model.parameters()) if trial.members > 1 else 0
+    for _ in range(trial.steps):
+        learner.step()
+        yield learner.steps, size, learner.model
+
+
+def _rounds(trial: Trial) -> Iterator[tuple[int, int, AgreedState]]:
+    """Yield after each round: the steps so far, the size of a member's payload, and the state."""
+    cohort = Cohort(trial)
+    for _ in range(cohort.run.training.rounds):
+        payloads = cohort.train_round(cohort.run.training.inner_steps)
+        if not all(payloads):
+            return
+        size = len(payloads[0])
+        cohort.settle(payloads)
+        yield cohort.state.inner_step, size, cohort.state
+
+
+def _build_optimizers(model: nn.Module, *, uses_muon: bool) -> list[torch.optim.Optimizer]:
+    rest = dict(model.named_parameters())
+    names = [name for name in rest if name.startswith("blocks.") and rest[name].dim() == 2]
+    matrices = [rest.pop(name) for name in names if uses_muon]
+    adam = torch.optim.AdamW(rest.values(), betas=BETAS, weight_decay=WEIGHT_DECAY, fused=True)
+    if not matrices:
+        return [adam]
+    muon = torch.optim.Muon(matrices, weight_decay=WEIGHT_DECAY, adjust_lr_fn="match_rms_adamw")
+    return [adam, muon]
