@@ -132,3 +132,18 @@ def simulate_rl(
             work.settle(RoundOutcome(number, name in dict(updates), False, "", state))
     state.load_into(model)
     return RlResult(history[-1], state, -evaluate(task, model)[0], tuple(pool.suspended))
+
+
+def train_rl_alone(task: Task, run: RunSpec) -> float:
+    """Return the reward of one learner that trains on its own share of fresh rollouts.
+
+    It takes one learner's steps with the task's optimizer, without a codec or an outer step.
+    """
+    pool, model = _Workers(task, run, {"worker": None}, checks=False), build_model(task, run)
+    step = TaskStep(task, model, task.build_optimizer(model), run, run.contributors[0].name)
+    for number in range(run.training.rounds):
+        pool.model.load_state_dict(model.state_dict())
+        groups = pool.share(Policy(number, bytes(32)))
+        for index, batch in enumerate(training_batches(groups, run)):
+            step(batch, round=number, index=index, base=number * run.training.inner_steps)
+    return -evaluate(task, model)[0] + 0.0

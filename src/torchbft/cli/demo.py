@@ -59,16 +59,24 @@ BASELINES = {
     "undefended": "plain mean, same attack",
     "reference": "plain mean, no attack",
     "honest_only": "plain mean, honest peers only",
+    "alone": "one member alone",
 }
 """Label of each baseline, by the prefix of its fields in ``References``."""
+SIZES: Mapping[str, Mapping[str, int]] = {
+    "kjv": {"batch_size": 8},
+    "lora": finetuning.LORA_DEFAULTS,
+    "rl": rl.DEMO_SIZES,
+}
+"""Sizes that replace those of ``SwarmPlan``, so that each task's demo takes minutes at most."""
 
 _T = TypeVar("_T")
 
 
 def _size_option(what: str, field: str) -> Any:
     """Return an option whose default depends on the task."""
-    default, for_lora = getattr(SwarmPlan, field), finetuning.LORA_DEFAULTS[field]
-    others = f"{for_lora} with --data lora, or {rl.DEMO_SIZES[field]} with --data rl"
+    default = getattr(SwarmPlan, field)
+    *first, last = (f"{own[field]} with --data {x}" for x, own in SIZES.items() if field in own)
+    others = f"{', '.join(first)}, or {last}"
     return typer.Option(help=f"{what}. Default: {default}, {others}.", min=1)
 
 
@@ -95,7 +103,7 @@ def demo(
     encrypt: Annotated[
         bool, typer.Option(help="Encrypt updates. Consensus traffic is always encrypted.")
     ] = True,
-    references: Annotated[bool, typer.Option(help="Also train plain-mean baselines.")] = True,
+    references: Annotated[bool, typer.Option(help="Also train the baselines.")] = True,
     out: Annotated[
         Path | None, typer.Option(help="Run directory. Default: a new one in runs/.")
     ] = None,
@@ -127,10 +135,11 @@ def demo(
     """Train a model on this machine while some of the peers attack.
 
     Each peer runs in its own processes. The seed selects the Byzantine peers; the protocol does
-    not know which or how many they are. The result is compared with three baselines that use a
-    plain mean: under the same gradient attack, without an attack, and with the honest peers only.
-    The ledger is then verified offline and an HTML report is written. Exits with 3 if the run
-    halted or no round counted, and with 1 if a check failed.
+    not know which or how many they are. The result is compared with one member that trains
+    alone, and with three baselines that use a plain mean: under the same gradient attack, without
+    an attack, and with the honest peers only. The ledger is then verified offline and an HTML
+    report is written. Exits with 3 if the run halted or no round counted, and with 1 if a check
+    failed.
 
     Example: torchbft demo --attack alie --byzantine 2 --json
 
@@ -152,8 +161,7 @@ def demo(
             hint="add --data lora",
         )
     overrides = {"rounds": rounds, "inner_steps": inner_steps, "batch_size": batch_size}
-    presets = {"lora": finetuning.LORA_DEFAULTS, "rl": rl.DEMO_SIZES}
-    sizes: dict[str, Any] = dict(presets.get(data, {}))
+    sizes: dict[str, Any] = dict(SIZES.get(data, {}))
     sizes |= {field: value for field, value in overrides.items() if value is not None}
     plan = SwarmPlan(
         out=out or new_run_directory("demo"),
@@ -260,7 +268,8 @@ def run_demo(
     result |= {"swarm_seconds": round(seconds, 1), "seconds": round(time.monotonic() - started, 1)}
     (plan.out / "demo.json").write_bytes(msgspec.json.encode(result))
     view = load_run_view(plan.out)
-    finetuning.add_final_evaluation(view, result)
+    if lora:
+        finetuning.add_final_evaluation(view, result)
     (plan.out / "report.html").write_text(render(view, verdict), encoding="utf-8")
     return result
 
@@ -270,6 +279,7 @@ def _settings(
 ) -> dict[str, Any]:
     plan, run = local.plan, local.run
     return {
+        "task": plan.task,
         "attack": attack,
         "byzantine": len(attackers),
         "peers": plan.peers,
@@ -370,7 +380,8 @@ def _adversaries(
 def train_references(
     local: LocalRun, attack: str, attackers: Sequence[PeerId], strength: float | None
 ) -> References:
-    """Train the three plain-mean baselines in this process, on the same data as the run."""
+    """Train the baselines in this process, on the same data as the run."""
+    from torchbft.bench.alone import train_alone
     from torchbft.bench.baselines import simulate
 
     def train(baseline: str, **options: Any) -> tuple[float, float]:
@@ -382,7 +393,20 @@ def train_references(
     honest = train("honest_only", peers=local.without(attackers)) if attackers else clean
     attacked = train_undefended(local, attack, attackers, strength, partial(train, "undefended"))
     accuracy, loss = attacked or (None, None)
-    return References(clean[0], honest[0], accuracy, clean[1], honest[1], loss)
+    print_status(f"training baseline: {BASELINES['alone']}…")
+    peer = (local.without(attackers) or local.names)[0]
+    shard = None if local.shards is None else local.shards[peer]
+    alone_loss, alone_accuracy = train_alone(local.task, local.run, peer, shard)
+    return References(
+        reference_accuracy=clean[0],
+        honest_only_accuracy=honest[0],
+        undefended_accuracy=accuracy,
+        reference_loss=clean[1],
+        honest_only_loss=honest[1],
+        undefended_loss=loss,
+        alone_accuracy=None if alone_accuracy is None else PERCENT * alone_accuracy,
+        alone_loss=finetuning.finite_loss(alone_loss),
+    )
 
 
 def train_undefended(
@@ -459,8 +483,11 @@ def format_summary(result: Mapping[str, Any]) -> str:
     rows += rl.summary_rows(result) if is_rl else compare("accuracy:", "accuracy", percent)
     if "attack_success_rate" in result:
         rows += [("backdoor:", f"{percent(result['attack_success_rate'])}  attack success rate")]
-    if "loss_before" in result:
+    is_language_model = "loss_before" in result or result.get("task") == "kjv"
+    has_only_loss = result["accuracy"] is None and result.get("loss") is not None
+    if is_language_model or (has_only_loss and not is_rl):
         rows += compare("held-out loss:", "loss", finetuning.format_loss)
+    if "loss_before" in result:
         rows += finetuning.finetuning_summary(result)
     if result.get("codec", DEFAULT_CODEC) != DEFAULT_CODEC:
         rows += [("compression:", describe_compression(result))]

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec import to_builtins
 
 from torchbft.cli.audits import audit_results
+from torchbft.cli.finetuning import finite_loss
 from torchbft.cli.gossip import gossip_results
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cli.output import ExitCode
@@ -30,10 +31,11 @@ FORK_MARKER = "both certified"
 
 @dataclass(frozen=True)
 class References:
-    """Held-out accuracy (percent) and loss of three baselines that use a plain mean.
+    """Held-out accuracy (percent) and loss of the demo's baselines.
 
-    ``reference_*`` has all peers honest, ``honest_only_*`` leaves out the Byzantine peers, and
-    ``undefended_*`` includes their attack. The last is None for attacks on the protocol.
+    Three use a plain mean: ``reference_*`` has all peers honest, ``honest_only_*`` leaves out the
+    Byzantine peers, and ``undefended_*`` includes their attack. The last is None for attacks on the
+    protocol. ``alone_*`` is one honest member that takes its steps without the others.
     """
 
     reference_accuracy: float
@@ -42,6 +44,8 @@ class References:
     reference_loss: float | None = None
     honest_only_loss: float | None = None
     undefended_loss: float | None = None
+    alone_accuracy: float | None = None
+    alone_loss: float | None = None
 
 
 def assess_run(
@@ -81,6 +85,7 @@ def assess_run(
         "rounds_counted": sum(not r.void for r in verdict.rounds),
         "rounds_void": sum(r.void for r in verdict.rounds),
         "accuracy": accuracy,
+        "loss": final_loss(view, finished),
         **(asdict(references) if references else {}),
         "gap": gap,
         "payload_bytes": max(sizes, default=0),
@@ -124,6 +129,13 @@ def final_accuracy(view: RunView, peers: Sequence[PeerId]) -> float | None:
     latest = [view.peers[name].last_evaluation for name in peers]
     accuracies = [each.accuracy for each in latest if each and each.accuracy is not None]
     return PERCENT * statistics.median_high(accuracies) if accuracies else None
+
+
+def final_loss(view: RunView, peers: Sequence[PeerId]) -> float | None:
+    """Return the median of the last held-out loss that each of ``peers`` measured."""
+    latest = [view.peers[name].last_evaluation for name in peers]
+    losses = [finite_loss(each.loss) for each in latest if each and each.loss is not None]
+    return statistics.median_low(losses) if losses else None
 
 
 def has_safety_violation(verdict: Verdict, view: RunView, honest: Sequence[PeerId]) -> bool:

@@ -131,18 +131,21 @@ def rl_results(view: RunView, verdict: Verdict, honest: Sequence[PeerId]) -> dic
 
 
 def baseline_rewards(local: LocalRun, *, references: bool) -> dict[str, float | None]:
-    """Return the initial policy's reward, and that of synchronous training without attackers."""
-    from torchbft.bench.rl import simulate_rl
+    """Return the initial policy's reward, and those of synchronous training and of one learner."""
+    from torchbft.bench.rl import simulate_rl, train_rl_alone
     from torchbft.pytorch.rl.task import Task
     from torchbft.pytorch.task import build_model, evaluate
 
     if not isinstance(task := local.task, Task):
         return {}
-    before, reference = -evaluate(task, build_model(task, local.run))[0] + 0.0, None
+    before = -evaluate(task, build_model(task, local.run))[0] + 0.0
+    reference = alone = None
     if references:
         print_status("training baseline: synchronous, plain mean, no attack…")
         reference = simulate_rl(task, local.run).reward
-    return {"reward_before": before, "reference_reward": reference}
+        print_status("training baseline: one learner alone…")
+        alone = train_rl_alone(task, local.run)
+    return {"reward_before": before, "reference_reward": reference, "alone_reward": alone}
 
 
 def summary_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -151,6 +154,7 @@ def summary_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:
         "reward": "torchbft",
         "reward_before": "before training",
         "reference_reward": "synchronous, plain mean, no attack",
+        "alone_reward": "one learner alone",
     }
     known = [f"{result[key]:.3f}  {x}" for key, x in labels.items() if result.get(key) is not None]
     rows = [("" if index else "reward:", text) for index, text in enumerate(known)]

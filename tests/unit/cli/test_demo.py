@@ -450,7 +450,7 @@ def test_honest_peers_with_the_same_final_root_pass(assess: Assess) -> None:
     assert (result["honest_finished"], result["honest_roots_equal"]) == (5, True)
     assert (result["root"], result["ledger_verified"]) == (ROOT, True)
     assert (result["rounds_counted"], result["rounds_void"]) == (1, 1)
-    assert (result["accuracy"], result["gap"]) == (50.0, None)
+    assert (result["accuracy"], result["loss"], result["gap"]) == (50.0, 1.0, None)
     assert not result["finalized_wrong"]
 
 
@@ -497,6 +497,7 @@ RESULT = {
     "reference_accuracy": 96.0,
     "honest_only_accuracy": 95.5,
     "undefended_accuracy": None,
+    "alone_accuracy": 94.0,
     "named": [],
     "suspected": [ATTACKERS[0]],
     "down_weighted": [],
@@ -547,6 +548,7 @@ def test_the_summary_shows_the_outcome() -> None:
             "95.2 % torchbft",
             "96.0 % plain mean, no attack",
             "95.5 % plain mean, honest peers only",
+            "94.0 % one member alone",
         ],
         "same model": [f"yes, on all honest peers (root {ROOT[:16]}…)"],
         "ledger verified": ["yes"],
@@ -564,6 +566,14 @@ def test_the_summary_of_a_fine_tuning_run_compares_losses() -> None:
     rows = summary_rows(RESULT | losses | sizes)
     assert [line.split()[0] for line in rows["held-out loss"]] == ["3.250", "diverged", "4.500"]
     assert rows["get the adapter"] == ["torchbft export run"]
+
+
+@pytest.mark.parametrize("changed", [{"task": "kjv"}, {"accuracy": None}])
+def test_the_summary_compares_losses_where_they_are_the_headline(changed: dict[str, Any]) -> None:
+    result = RESULT | {"loss": 1.5, "alone_loss": 1.75}
+    assert "held-out loss" not in summary_rows(result)
+    rows = summary_rows(result | changed)
+    assert rows["held-out loss"] == ["1.500 torchbft", "1.750 one member alone"]
 
 
 def test_the_summary_shows_failures() -> None:
@@ -734,7 +744,7 @@ def test_options_become_a_plan(torchbft: Torchbft, calls: list[Any], tmp_path: P
     ((plan, attack, byzantine), options) = calls[0]
     assert plan == SwarmPlan(
         out=tmp_path / "x", task="kjv", peers=5, seed=9, rounds=3, inner_steps=4, rule="median",
-        codec="int8", encrypt=False, alpha=0.5,
+        codec="int8", encrypt=False, alpha=0.5, batch_size=8,
     )  # fmt: skip
     assert (attack, byzantine) == ("alie", 1)
     assert options == {"strength": 1.5, "references": False}

@@ -12,7 +12,7 @@ import tiny_models
 import torchbft
 from checks import raises
 from torchbft import attacks
-from torchbft.bench.rl import simulate_rl
+from torchbft.bench.rl import simulate_rl, train_rl_alone
 from torchbft.bench.rl_calibration import measure_drift, sample_group
 from torchbft.cli.pinning import pin_task
 from torchbft.primitives import wire
@@ -166,6 +166,16 @@ def test_forged_rewards_ruin_training_only_without_the_checks():
     trusted = simulate_rl(task, RUN, staleness=1, workers=workers, checks=False)
     assert checked.suspended == ("a",)
     assert checked.reward > max(before, trusted.reward) + 0.2
+
+
+def test_one_learner_alone_ends_like_a_run_of_one_with_a_plain_outer_step():
+    task = Bigram()
+    task.eval_prompts = task.prompts * 20
+    training = {"inner_steps": 2, "batch_size": 4, "rounds": 4}
+    run = local_run(training=training, rl={}, outer={"learning_rate": 1.0, "momentum": 0.0})
+    alone, before = train_rl_alone(task, run), -evaluate(task, build_model(task, run))[0]
+    assert alone == pytest.approx(simulate_rl(task, run).reward, abs=0.02)
+    assert alone > before + 0.2
 
 
 def test_calibration_sees_rounding_as_small_and_another_model_as_large():

@@ -107,6 +107,15 @@ def test_demo_json_labels_attackers_but_changes_no_finding(make_run: Make) -> No
     assert "98.1 %" in page.section("")
 
 
+def test_the_overview_compares_a_demo_with_one_member_alone(make_run: Make) -> None:
+    run_dir = make_run(4)
+    assert "alone" not in page_of(run_dir).section("")
+    (run_dir / "demo.json").write_text('{"alone_loss": 1.2345, "alone_accuracy": 71.5}')
+    overview = page_of(run_dir).section("")
+    assert "(unsigned); 1.2345 for one member alone" in overview
+    assert "(unsigned); 71.5 % for one member alone" in overview
+
+
 def test_values_of_any_type_in_demo_json_are_shown_or_skipped(make_run: Make) -> None:
     run_dir = make_run(1)
     values = {"a": 0.123456, "b": True, "c": ["x", 1], "d": "y" * 300, "e": None, "f": {"g": 1}}
