@@ -52,6 +52,8 @@ REFERENCES, SCHEMES = ("muon", "synchronous", "diloco"), ("dense", "mask", "spar
 ATTACKS = (NO_ATTACK, "alie", "focus")
 LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
 """The lengths of the one-machine runs, as multiples of a member's steps."""
+TIE = 0.005
+"""Learning rates tie if their losses are this close, so that rounding does not choose the rate."""
 DILOCO_SETTINGS = ((0.7, 0.5), (0.8, 0.7), (0.7, 0.9))
 """Outer learning rates and Nesterov momenta. The last pair is that of the DiLoCo paper."""
 
@@ -97,17 +99,20 @@ def study_model(name: str, args: argparse.Namespace) -> Result:
     rates = {f"{rate:g}": Trial(name, rate, args.steps, args.seed) for rate in LEARNING_RATES[name]}
     tuning = Cell("alone", {f"rate {rate}": trial for rate, trial in rates.items()})
     (tuned,) = run_cells([tuning], args)
-    base = tuning.variants[min(tuned, key=lambda variant: _badness(tuned[variant]))]
+    best = min(map(_badness, tuned.values()))
+    chosen = next(key for key, result in tuned.items() if _badness(result) <= best + TIE)
+    base = tuning.variants[chosen]
     lengths = [replace(base, steps=math.ceil(factor * args.steps)) for factor in LENGTHS]
     ladder = Cell("alone", {f"{trial.steps} steps": trial for trial in lengths})
     cells = [cell for scheme in args.schemes for cell in plan_cells(scheme, base, args)]
     stretched, *results = run_cells([ladder, *cells], args)
     alone = {trial.steps: stretched[key]["loss"] for key, trial in ladder.variants.items()}
-    rows = [_row(*each, alone) for each in zip([tuning, *cells], [tuned, *results], strict=True)]
+    rows = [_row(tuning, {chosen: tuned[chosen]}, alone)]
+    rows += [_row(*each, alone) for each in zip(cells, results, strict=True)]
     return {
         "parameters": rows[0]["parameters"],
         "learning_rate": base.learning_rate,
-        "tuning": dict(zip(rates, rows[0]["tried"].values(), strict=True)),
+        "tuning": {rate: tuned[f"rate {rate}"]["loss"] for rate in sorted(rates, key=float)},
         "alone": alone,
         "rows": rows,
     }

@@ -15,11 +15,12 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.data import TensorDataset
 
 from torchbft.pytorch.tasks.kjv import KingJamesBible
 
-LEARNING_RATES = {"gpt": (2.5e-3, 5e-3, 1e-2), "llama": (2e-3, 4e-3, 8e-3)}
-"""The peak learning rates among which one machine is tuned, by model."""
+LEARNING_RATES = {"gpt": (5e-3, 2.5e-3, 1e-2), "llama": (4e-3, 2e-3, 8e-3)}
+"""The peak learning rates among which one machine is tuned, by model. The first wins a tie."""
 WIDTH, HIDDEN, HEADS, LAYERS, CONTEXT = 32, 96, 2, 2, 16
 HELD_OUT_EVERY = 100
 
@@ -92,10 +93,11 @@ def load_workload(name: str) -> Workload:
     """Return ``gpt``, the built-in task ``kjv``, or ``llama`` on Python's standard library."""
     if name == "gpt":
         task = KingJamesBible()
+        assert isinstance(task.train_set, TensorDataset)
         return Workload(task.build_model, task.train_set.tensors[0], task.test_set.tensors[0])
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py"))
     source = bytearray(byte for file in files for byte in file.read_bytes() if byte < 128)
-    alphabet, text = torch.frombuffer(source, dtype=torch.uint8).unique(return_inverse=True)
+    alphabet, text = torch.unique(torch.frombuffer(source, dtype=torch.uint8), return_inverse=True)
     windows_WT = text.to(torch.uint8).unfold(0, CONTEXT + 1, CONTEXT)
     is_held_out_W = torch.arange(len(windows_WT)) % HELD_OUT_EVERY == 0
     build = partial(Llama, len(alphabet))

@@ -151,7 +151,7 @@ class Cohort:
         """Return the payload that all attackers send."""
         updates, f, round = [each.update() for each in honest], self._attackers, self.state.round
         honest_ND = torch.stack([update.parameters_D for update in updates])
-        rule = StatefulRule(self._pipeline.rule, f, self.state.rule_state)
+        rule = StatefulRule(self._pipeline.rule, f, dict(self.state.rule_state))
         view = VectorView(honest_ND[0], honest_ND, n=len(honest) + f, f=f, round=round, rule=rule)
         attack = attacks.get(self._attack)
         assert issubclass(attack, VectorAttack)
