@@ -4,7 +4,7 @@ There is no ledger and no network. The result is what a trusted aggregator would
 task, data, inner steps and outer steps. With ``checks=False`` it is the undefended baseline: every
 update enters a plain mean, even if it contains NaN.
 
-Shapes: N updates, D parameters, R rows of the model, B floating-point buffer values, I integer buffer values.
+Shapes: N updates, D parameters, R rows, B float buffer values, I integer buffer values.
 """
 
 from __future__ import annotations
@@ -182,7 +182,7 @@ class _Cohort:
         """Train one member and return its update, or None if the payload is undecodable."""
         member.work.begin(RoundStart(round, positions, self.state))
         for index, batch in enumerate(member.feed.batches(positions)):
-            if member.hook is not None:
+            if member.hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
                 batch = member.hook.batch(*batch)
             member.step(batch, round=round, index=index, base=self.state.inner_step)
             member.work.batch_done()

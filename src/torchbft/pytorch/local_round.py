@@ -7,8 +7,8 @@ The run file's ``contribution`` selects what is submitted, where H is ``inner_st
 * ``momentum`` (H = 1): the member's own average m ← β·m + (1 − β)·g. Without such history, no rule
   resists time-coupled attacks (Karimireddy, He and Jaggi 2021, section 5).
 
-From version 2 on, a contribution contains only the tensors that changed in the round. Version 3 adds
-the marks of ``parameter_use``.
+From version 2 on, a contribution contains only the tensors that changed in the round. Version 3
+adds the marks of ``parameter_use``.
 
 With a codec that has ``keep`` > 0, the inner steps start from the agreed parameters minus that
 fraction of the member's residual, and the pseudo-gradient is measured from there. A follower keeps

@@ -35,7 +35,7 @@ def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
 
 
 def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str, Tensor]:
-    """Return the local tensors that a member saved up to an agreed step; empty if there are none."""
+    """Return the local tensors that a member saved up to an agreed step, if any."""
     found = RoundFiles(folder, _KIND, run.run_id).load(inner_step, None)
     return {name: values.clone() for name, values in found[1].items()} if found else {}
 

@@ -49,6 +49,7 @@ from torchbft.tensors.outer import OuterOptimizer, OuterSGD
 from torchbft.tensors.parameter_step import RoundUpdates
 from torchbft.tensors.spectral_norm import fit_singular_vectors_
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.tensor_file import STREAMED_VALUES as STREAMED_VALUES
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 from torchbft.tensors.update_rows import buffer_rows
 

@@ -2,7 +2,8 @@
 
 Payloads of ``mask`` hold one part of the parameters. The rule and its state see only that part, and
 so does a fixed outer optimizer. An adaptive one sees zeros outside it. Payloads of ``sparseloco``
-are clipped chunk by chunk if f > 0.
+are clipped chunk by chunk if f > 0. With both, a learning rate above 1 makes up for the values that
+are not sent, so an adaptive optimizer does not apply it to the small tensors that are sent whole.
 
 Shape suffixes: N updates in order of peer id, D parameter values, P those of them that were sent
 (a mask's part, or else all), R rows of the model, E edges.
@@ -117,6 +118,10 @@ class RoundUpdates:
         if positions_P is not None:
             gradient_D = pooled_empty(layout.parameter_count, gradient_P).zero_()
             gradient_D[positions_P] = gradient_P
+        for reader in (*self._masked, *self._sparse)[:1]:
+            for spec, place in layout.group("parameter"):
+                if outer.lr > 1 and reader.codec.is_dense(spec.size):
+                    gradient_D[place] *= 1 / outer.lr
         stepped = outer.adaptive_step(state, gradient_D, statistics.agreement, rare_R)
         return ParameterStep(*stepped, history, statistics, info)
 

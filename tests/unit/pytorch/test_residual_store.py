@@ -3,6 +3,7 @@
 import errno
 import logging
 
+import msgspec
 import pytest
 import torch
 from torch import nn
@@ -197,14 +198,21 @@ def test_a_void_round_repeats_its_part_and_a_missed_one_skips_it(points):
     assert member.work.codec.read(member.train(1).payload, member.state.layout).part == 2
 
 
-def test_a_residual_outlasts_a_round_without_gradients_but_not_freezing(points):
-    member = Member(run_of(MASK), points, None)
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_residual_outlasts_a_round_without_gradients_but_not_freezing(points, version):
+    member = Member(msgspec.structs.replace(run_of(MASK), version=version), points, None)
     member.work.settle(member.decide(0, member.train(0).payload))
     member.model[3].weight.requires_grad_(False)
     member.begin(1)
-    update = member.work.codec.decode(member.work.finish().payload, member.state.layout)
+    payload = member.work.finish().payload
+    update = member.work.codec.decode(payload, member.state.layout)
     assert "3.weight" not in update.layout.slices
-    assert update.parameters_D[update.layout.slices["0.weight"]].any()
+    assert update.parameters_D[update.layout.slices["0.weight"]].any() == (version == 2)
+    member.work.settle(member.decide(1, payload))
+    member.begin(2)  # a round starts from a part of the residual
+    agreed = member.state.state_dict()
+    assert not torch.equal(member.model[0].weight, agreed["0.weight"])
+    assert torch.equal(member.model[3].weight, agreed["3.weight"])
 
 
 def test_a_residual_that_makes_training_diverge_is_dropped(points, tmp_path):

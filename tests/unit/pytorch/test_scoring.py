@@ -65,7 +65,7 @@ def test_scores_are_the_loss_reductions_of_clipped_updates_relative_to_the_typic
     x, y = (tensor.double().numpy() for tensor in DATA.tensors)
     rows = np.stack([row.double().numpy() for row in updates.values()])
     norms = np.linalg.norm(rows, axis=1, keepdims=True)
-    weights = -0.15 * 0.7 * rows * np.minimum(1, np.median(norms) / norms)
+    weights = -0.15 * RUN.outer.learning_rate * rows * np.minimum(1, np.median(norms) / norms)
     gains = np.mean(y**2) - np.mean((x @ weights.T - y) ** 2, axis=0)
     expected = 1000 * gains / np.median(np.abs(gains))
     assert list(score(updates).values()) == pytest.approx(expected.tolist(), abs=2)

@@ -14,13 +14,13 @@ from checks import raises
 from kernel_selection import use_kernels
 from torchbft import robust
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, PreconditionError
-from torchbft.primitives.runspec import Aggregation, Outer
+from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors import kernels
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import Residual, get_codec, rice
 from torchbft.tensors.compression.lowbit import BLOCK_VALUES
-from torchbft.tensors.compression.presets import PRESETS, with_codec_preset
+from torchbft.tensors.compression.presets import ADAPTIVE_PRESETS, PRESETS, with_codec_preset
 from torchbft.tensors.compression.wire import HEADER
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.outer import OuterSGD
@@ -80,21 +80,39 @@ def test_a_run_file_must_spell_the_codec_out_and_have_version_2():
     short = replace(local_run(4), aggregation=Aggregation(codec="mask"))
     with raises(ConfigError, "codec-not-spelled-out"):
         UpdatePipeline.from_run(short)
-    assert UpdatePipeline.from_run(with_codec_preset(short)).codec == get_codec("mask")
+    assert UpdatePipeline.from_run(with_codec_preset(short)).codec.kind == "mask"
     with raises(ConfigError, "needs-version-2"):
         UpdatePipeline.from_run(replace(with_codec_preset(short), version=1))
 
 
 def test_a_preset_replaces_only_default_settings():
     run = local_run(4, aggregation={"codec": "sparseloco"})
-    assert (run.outer, run.aggregation.rule) == (PRESETS["sparseloco"], "norm_clipping+mean")
+    assert run.outer == ADAPTIVE_PRESETS["sparseloco"][0]
+    assert run.aggregation.rule == "norm_clipping+mean"
     own = replace(
         run, outer=Outer(learning_rate=0.1), aggregation=Aggregation(rule="krum", codec=TOP_K)
     )
     assert with_codec_preset(own) == own
     with raises(ConfigError, "sparse-codec-not-robust"):
         UpdatePipeline.from_run(own)
-    assert local_run(4, aggregation={"codec": "int8"}).outer == Outer()
+    assert local_run(4, aggregation={"codec": "int8"}).outer == NEW_OUTER
+
+
+@pytest.mark.parametrize("kind", PRESETS)
+def test_a_version_2_run_gets_the_released_presets(kind):
+    run = local_run(4, version=2, aggregation={"codec": kind}, training={"rounds": 2})
+    assert (run.outer, run.aggregation.codec) == (PRESETS[kind], get_codec(kind).name)
+
+
+@pytest.mark.parametrize(("rounds", "parts"), [(1, 1), (3, 1), (4, 2), (7, 3), (400, 4)])
+def test_a_short_run_gets_fewer_mask_parts_unless_they_are_given(rounds, parts):
+    def codec(name):
+        run = local_run(4, aggregation={"codec": name}, training={"rounds": rounds})
+        assert run.outer.learning_rate <= get_codec(run.aggregation.codec).parts
+        return get_codec(run.aggregation.codec)
+
+    assert codec("mask").parts == codec("mask:keep=0.1").parts == parts
+    assert (codec("mask:parts=9").parts, codec("mask:keep=0.1").keep) == (9, 0.1)
 
 
 def test_the_parts_partition_large_tensors_and_all_include_small_ones():

@@ -108,6 +108,10 @@ class LowBitCodec(BaseCodec):
         pairs = (f"{key}={getattr(self, key)}" for key in keys[shared:] + keys[:shared])
         return f"{self.kind}:{','.join(pairs)}"
 
+    def is_dense(self, size: int) -> bool:
+        """Return whether a tensor of this many values sends all of them in every round."""
+        return size <= self.dense
+
     @property
     @abstractmethod
     def header_fields(self) -> tuple[int, ...]:

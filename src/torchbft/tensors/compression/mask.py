@@ -67,13 +67,14 @@ class MaskCodec(LowBitCodec):
         """The payload header's selector, quantiser, reserved, chunk and k fields."""
         return wire.MASK, wire.LEVELS[self.bits], 0, self.parts, 0
 
-    def _is_dense(self, size: int) -> bool:
+    def is_dense(self, size: int) -> bool:
+        """See ``LowBitCodec.is_dense``."""
         return size <= max(self.dense, self.parts)
 
     def counts(self, layout: StateLayout, part: int) -> list[int]:
         """Return how many values of each parameter belong to a part."""
         return [
-            size if self._is_dense(size) else len(range(part, size, self.parts))
+            size if self.is_dense(size) else len(range(part, size, self.parts))
             for size in parameter_sizes(layout)
         ]
 
@@ -92,7 +93,7 @@ class MaskCodec(LowBitCodec):
     def _indices(self, spec: TensorSpec, span: slice, part: int) -> Array:
         """Return a part's indices within a span of a tensor, which starts with a whole stripe."""
         size = span.stop - span.start
-        if self._is_dense(spec.size):
+        if self.is_dense(spec.size):
             return np.arange(size)
         stripes, rest = divmod(size, self.parts)
         generator = blake3(key=blake3_digest("codec/mask", spec.name.encode()))

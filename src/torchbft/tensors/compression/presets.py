@@ -11,6 +11,7 @@ from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer, RunSpec
 from torchbft.tensors.compression.codec import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.compression.mask import MaskCodec
 
 PRESETS = {
     "mask": Outer(learning_rate=2.0, momentum=0.55, nesterov=True),
@@ -18,9 +19,12 @@ PRESETS = {
 }
 """The fixed outer optimizer for each codec, which suits the codec's own defaults."""
 ADAPTIVE_PRESETS: dict[str, tuple[Outer, dict[str, Any]]] = {
-    "mask": (replace(NEW_OUTER, learning_rate=2.0), {"parts": 4, "keep": 0.6, "decay": 0.6}),
+    "mask": (
+        replace(NEW_OUTER, learning_rate=3.0, momentum=0.7),
+        {"parts": 4, "keep": 0.6, "decay": 0.5},
+    ),
     "sparseloco": (
-        replace(NEW_OUTER, learning_rate=3.0, momentum=0.6),
+        replace(NEW_OUTER, learning_rate=2.0, momentum=0.7),
         {"keep": 0.8, "decay": 0.8},
     ),
 }
@@ -60,9 +64,12 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
             outer, chosen = ADAPTIVE_PRESETS[codec.kind]
         elif outer == Outer():
             outer = PRESETS[codec.kind]
-    if run.version > 2 and codec.kind == "mask":
-        parts = chosen.get("parts", dataclasses.asdict(codec)["parts"])
+    if run.version > 2 and isinstance(codec, MaskCodec):
+        parts = chosen.get("parts", codec.parts)
         chosen = chosen | {"parts": max(min(parts, run.training.rounds // MASK_TURNS), 1)}
     unset = {key: value for key, value in chosen.items() if f"{key}=" not in run.aggregation.codec}
-    name = dataclasses.replace(codec, **unset).name
-    return replace(run, outer=outer, aggregation=replace(run.aggregation, rule=rule, codec=name))
+    codec = dataclasses.replace(codec, **unset)
+    if isinstance(codec, MaskCodec) and run.outer == NEW_OUTER:  # fewer parts leave less to make up
+        outer = replace(outer, learning_rate=min(outer.learning_rate, (1 + 2 * codec.parts) / 3))
+    aggregation = replace(run.aggregation, rule=rule, codec=codec.name)
+    return replace(run, outer=outer, aggregation=aggregation)
