@@ -5,8 +5,8 @@ process, with the run's rule, codec and outer optimizer.
 
 * Four honest members train a GPT, a Llama-style model, a CNN with SGD on shared and on private
   non-IID data, the digits MLP likewise, a LoRA adapter, and the task ``rl``.
-* Seven members, two of them Byzantine, train the digits MLP. ``idle_rows`` attacks the rows that
-  bypass the rule: it spends its whole norm on those for which it had no gradient itself.
+* Seven members, two of them Byzantine, train the digits MLP or the CNN. ``idle_rows`` attacks the
+  rows that bypass the rule: it spends its whole norm on those for which it had no gradient.
 
 Everything takes about 10 minutes on one core. It needs Debian's bible-kjv and dataset-fashion-mnist,
 and downloads distilgpt2.
@@ -146,6 +146,7 @@ CASES: dict[str, tuple[Callable[..., Metrics], int]] = {
     "lora": (partial(train_task, "lora"), 1),
     "rl": (train_rl, 3),
     **{f"digits-{x}": (partial(train_task, "digits", attack=x), 2) for x in ATTACKS},
+    "cnn-idle_rows": (partial(train_task, "cnn", attack="idle_rows"), 2),
 }
 """Each case's training function and number of seeds."""
 

@@ -6,7 +6,7 @@ learning rate is tuned first, at the members' number of steps, and all runs use 
 
 * ``muon``: one machine with Muon for the matrices, since torchbft's outer step orthogonalizes too.
 * ``synchronous``: data parallelism, with the better of that rate and twice that rate.
-* ``diloco``: a plain mean and kept inner state, with the best of three fixed outer settings.
+* ``diloco``: a plain mean and kept inner state, with the better of two fixed outer settings.
 * ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes. Under
   attack, f = (n - 1) // 3 of the n members are Byzantine, and the worst attack is reported.
 
@@ -54,8 +54,9 @@ LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
 """The lengths of the one-machine runs, as multiples of a member's steps."""
 TIE = 0.005
 """Learning rates tie if their losses are this close, so that rounding does not choose the rate."""
-DILOCO_SETTINGS = ((0.7, 0.5), (0.8, 0.7), (0.7, 0.9))
-"""Outer learning rates and Nesterov momenta. The last pair is that of the DiLoCo paper."""
+DILOCO_SETTINGS = ((0.7, 0.5), (0.8, 0.7))
+"""Outer learning rates and Nesterov momenta. The DiLoCo paper's (0.7, 0.9) is far worse in runs
+this short."""
 
 Result = dict[str, Any]
 

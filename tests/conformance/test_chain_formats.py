@@ -2,6 +2,8 @@
 
 import hashlib
 
+from msgspec.structs import replace
+
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
 from torchbft.chain.encoding import Checkpoint, Deployment, artifact
 from torchbft.chain.signatures import SignaturePool
@@ -24,7 +26,7 @@ def test_the_formats_of_a_run_on_a_chain_are_frozen():
         for name in FOUNDERS
     )
     run = local_chain.on_chain(RunSpec(name="frozen", seed="00" * 32, members=members), FOUNDERS)
-    deployment = Deployment(run)
+    deployment = Deployment(replace(run, version=2))
     settlement = local_chain.settlement_of(1, FOUNDERS, [(KEYS["a"], 3, 1, 2)])
     kept = signed_by(deployment, [settlement])
     found = {

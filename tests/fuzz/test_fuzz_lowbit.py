@@ -32,7 +32,7 @@ from lowbit_payloads import (
     valid_payload,
 )
 from torchbft.primitives.errors import DecodeError
-from torchbft.tensors import advance
+from torchbft.tensors import parameter_step
 from torchbft.tensors.compression import get_codec, rice
 from torchbft.tensors.compression.levels import Levels
 from torchbft.tensors.update_rows import UpdateRows
@@ -180,7 +180,7 @@ def test_the_influence_check_sees_a_missing_defence(monkeypatch: pytest.MonkeyPa
     name = NAMES[2]
     huge = read_checked(name, get_codec(name).encode(update_of(torch.full((SIZE,), 1e9)))[0])
     monkeypatch.setattr(
-        advance,
+        parameter_step,
         "clipped_rows",
         lambda readers, layout, f: UpdateRows([(readers[0], layout)] * len(readers), layout),
     )

@@ -23,6 +23,7 @@ from torchbft.cli.options import (
     CodecName,
     InnerSteps,
     Json,
+    LocalTensors,
     Overlap,
     Rounds,
     RuleName,
@@ -148,14 +149,7 @@ def init(
     adaptive_steps: AdaptiveSteps = False,
     role: Role = None,
     max_staleness: MaxStaleness = None,
-    local: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="PATTERN",
-            help="Tensors or modules that each member keeps to itself, such as head or"
-            " '*.running_*'. Repeat the option for several.",
-        ),
-    ] = None,
+    local: LocalTensors = None,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -182,21 +176,15 @@ def init(
         _reject_run_options(context, run, str(run_file))
         _check_entry(run, member)
     else:
+        training = Training(inner_steps, batch_size=batch_size, rounds=rounds, inner_state="keep")
+        options = {"overlap": overlap, "adaptive_steps": adaptive_steps, "local": (*(local or ()),)}
         draft = RunSpec(
             name=unicodedata.normalize("NFC", title),
             seed=secrets.token_hex(32),
             members=(member,),
             version=LATEST_VERSION,
             data=Data(mode="private") if private else Data(samples=samples),
-            training=Training(
-                rounds=rounds,
-                inner_steps=inner_steps,
-                batch_size=batch_size,
-                inner_state="keep",
-                overlap=overlap or UNSET,
-                adaptive_steps=adaptive_steps or UNSET,
-                local=tuple(local or ()) or UNSET,
-            ),
+            training=replace(training, **{key: value or UNSET for key, value in options.items()}),
             outer=NEW_OUTER,
             aggregation=Aggregation(rule=rule, codec=codec),
             ledger=Ledger(kind=engine),

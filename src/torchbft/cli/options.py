@@ -51,6 +51,14 @@ Overlap = Annotated[
 AdaptiveSteps = Annotated[
     bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
 ]
+LocalTensors = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATTERN",
+        help="Tensors or modules that each member keeps to itself, such as head or '*.running_*'."
+        " Repeat the option for several.",
+    ),
+]
 Peers = Annotated[int, typer.Option(help="Number of peers.", min=1, max=MAX_MEMBERS)]
 Rounds = Annotated[int, typer.Option(help="Number of training rounds.", min=1)]
 InnerSteps = Annotated[int, typer.Option(help="Local optimizer steps per round (H).", min=1)]

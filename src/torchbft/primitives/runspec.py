@@ -493,7 +493,6 @@ class RunSpec(_Table, frozen=True):
                 where="run file",
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
-        self._check_version_3()
         if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
             raise _invalid("[storage] needs version = 2, got 1", code="needs-version-2")
         if self.version == RUN_FILE_VERSION and self.audit is not msgspec.UNSET:
@@ -514,6 +513,7 @@ class RunSpec(_Table, frozen=True):
             self._check_connections()
         if self.gossip is not msgspec.UNSET:
             self._check_gossip(self.gossip)
+        self._check_version_3()
 
     def _check_version_3(self) -> None:
         outer = self.outer
@@ -524,7 +524,8 @@ class RunSpec(_Table, frozen=True):
         ):
             if self.version < 3 and value is not msgspec.UNSET:
                 what = f"{key} needs version = 3, got {self.version}"
-                raise _invalid(what, code="needs-version-3")
+                hint = "remove the key, or set version = 3, and let the members sign again"
+                raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
 
     def _check_gossip(self, gossip: Gossip) -> None:
         """Reject what does not work in a gossip run. ``check_runnable`` checks the graph."""

@@ -32,11 +32,10 @@ class DiscardWarnings:
 
     def check(self, sent: StateLayout, agreed: AgreedState) -> None:
         """Compare the tensors of an accepted update with the state after its round."""
-        f, norms = self._run.contributor_faults.f, [norm for _, norm in agreed.statistics.norms]
-        if f and norms and not norm_bound(norms, f):
-            self._warn_of_bound(sent, f)
-            return
         lost = [spec for spec in sent.tensors if spec.name not in agreed.layout.slices]
+        f, norms = self._run.contributor_faults.f, [norm for _, norm in agreed.statistics.norms]
+        if f and norms and not norm_bound(norms, f) and len(lost) < len(sent.tensors):
+            self._warn_of_bound(sent, f)
         is_new = self._run.version > 2
         if names := self._first_time(spec.name for spec in lost if spec.kind == "parameter"):
             _log.warning(

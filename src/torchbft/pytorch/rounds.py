@@ -350,7 +350,12 @@ class RoundCycle:
         self._submitted = True
         if contribution.fault:
             self._notices.abstained(self.round, contribution.fault)
-        if contribution.is_empty:
+        if contribution.is_empty and self._run.rl:
+            self._notices.once(
+                "no parameter changed in a round, as happens when each group's rewards are all"
+                " equal; if it recurs, use larger groups, easier prompts or a graded reward"
+            )
+        elif contribution.is_empty:
             self._notices.once(
                 "no parameter changed in a round, so this member trains nothing; check"
                 " optimizer.step(), the learning rate and requires_grad"

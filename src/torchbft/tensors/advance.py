@@ -18,8 +18,8 @@ tensor that the others froze. An update that omits a moving tensor counts as no 
 that does not move keeps its values and loses its outer momentum.
 
 In version 3, an update that omits a tensor but marks it as idle counts towards those f + 1.
-Followers, the parameters that change without being trained, are aggregated apart from the others
-and applied as they are. The vectors of spectral norm are fitted to the new weights.
+Followers, the parameters that change without being trained, take no outer step: their changes are
+pooled like buffers. The vectors of spectral norm are fitted to the new weights.
 
 Payloads of ``mask`` and ``sparseloco`` must be passed as readers, from ``codec.read`` or
 ``codec.open``; see ``parameter_step``.
@@ -45,7 +45,7 @@ from torchbft.tensors.exact import refuse_flushed_subnormals, sum_in_order
 from torchbft.tensors.idle_rows import unused_tensors
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
-from torchbft.tensors.outer import OuterOptimizer, OuterSGD
+from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.parameter_step import RoundUpdates
 from torchbft.tensors.spectral_norm import fit_singular_vectors_
 from torchbft.tensors.state import AgreedState
@@ -122,6 +122,7 @@ def advance(
 
     Example:
         >>> from torchbft import robust
+        >>> from torchbft.tensors.outer import OuterSGD
         >>> model = torch.nn.Linear(2, 1, bias=False)
         >>> _ = torch.nn.init.zeros_(model.weight)
         >>> state = AgreedState.initial(model)
@@ -162,12 +163,10 @@ def advance(
     if moving is not state or followers:  # keep the tensors that were trained earlier
         moved = moved.select(state.trained() | trained | followers, source=state)
     if followers:
-        following = state.select(followers)
-        followed = updates_of_round.step(following, OuterSGD(1.0), are_trained=False)
-        for name, place in following.layout.slices.items():
-            moved.parameters_D[moved.layout.slices[name]] = followed.parameters_D[place]
-            for key, values_D in followed.rule_state.items():
-                moved.rule_state[key][moved.layout.slices[name]] = values_D[place]
+        layout = state.layout.select(followers)
+        change_D = updates_of_round.pool(layout)
+        for name, place in layout.slices.items():
+            moved.value(name).sub_(change_D[place])
     if state.layout.version > 2:
         fit_singular_vectors_(moved, trained)
     return moved, Advanced(

@@ -20,7 +20,7 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors import rare_signals
-from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
+from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, RuleState, TrimmedMean
 from torchbft.tensors.agreement import agreement
 from torchbft.tensors.compression.mask import MaskReader, part_rows
 from torchbft.tensors.compression.reader import PayloadReader
@@ -83,12 +83,20 @@ class RoundUpdates:
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
-    def step(
-        self, state: AgreedState, outer: OuterOptimizer, *, are_trained: bool = True
-    ) -> ParameterStep:
-        """Move the parameters that ``state`` stores. Only trained ones can have rare rows."""
+    def pool(self, layout: StateLayout) -> Tensor:
+        """Return the trimmed mean of some parameters' changes.
+
+        Trimming would erase sparse updates. With f > 0 their rule ends in a mean, and is used.
+        """
+        rule = self._rule if isinstance(self._rule.last, Mean) else TrimmedMean()
+        positions_P, rows_NP = self._matrix(layout, self._f)
+        change_P = aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps)[0]
+        return _scattered(layout, positions_P, change_P)
+
+    def step(self, state: AgreedState, outer: OuterOptimizer) -> ParameterStep:
+        """Move the parameters that ``state`` stores."""
         layout, f = state.layout, self._f
-        has_marks = are_trained and layout.version > 2
+        has_marks = layout.version > 2
         rare_R = np.zeros(layout.row_count, np.bool_)
         if has_marks:
             rare_R = rare_signals.rare_rows([own for _, own in self.rows])
@@ -114,10 +122,7 @@ class RoundUpdates:
             stepped = _fixed_step(state, positions_P, gradient_P, outer)
             return ParameterStep(*stepped, history, RoundStatistics(1.0, (*norms.items(),)), info)
         statistics = RoundStatistics(agreement(rows_NP), (*norms.items(),))
-        gradient_D = gradient_P
-        if positions_P is not None:
-            gradient_D = pooled_empty(layout.parameter_count, gradient_P).zero_()
-            gradient_D[positions_P] = gradient_P
+        gradient_D = _scattered(layout, positions_P, gradient_P)
         for reader in (*self._masked, *self._sparse)[:1]:
             for spec, place in layout.group("parameter"):
                 if outer.lr > 1 and reader.codec.is_dense(spec.size):
@@ -188,6 +193,13 @@ def _fixed_step(
         for block in old:
             evict_tensor(block)
     return gradient_P, momentum_D
+
+
+def _scattered(layout: StateLayout, positions_P: Tensor | None, values_P: Tensor) -> Tensor:
+    if positions_P is None:
+        return values_P
+    zeros_D = pooled_empty(layout.parameter_count, values_P).zero_()
+    return zeros_D.index_copy_(0, positions_P, values_P)
 
 
 def _with(values_D: Tensor, positions_P: Tensor, values_P: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, load_run
 from torchbft.pytorch.task import load_task, start_state
 from torchbft.storage import keystore
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.compression.presets import PRESETS
+from torchbft.tensors.compression.presets import ADAPTIVE_PRESETS
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]
@@ -209,16 +209,18 @@ def test_init_rejects_an_unknown_rule_or_codec(torchbft: Torchbft, tmp_path: Pat
     assert (aggregation.rule, aggregation.codec) == ("nnm+median", "int8")
 
 
-@pytest.mark.parametrize("codec", PRESETS)
+@pytest.mark.parametrize("codec", ADAPTIVE_PRESETS)
 def test_init_spells_a_compressed_codec_out_and_sets_the_outer_optimizer(
     torchbft: Torchbft, tmp_path: Path, codec: str
 ) -> None:
     file = tmp_path / "run.toml"
     assert torchbft("init", file, "--name", "a", "--private", "--codec", codec).code == 0
     run = load_run(file)
-    assert (run.aggregation.codec, run.outer) == (get_codec(codec).name, PRESETS[codec])
+    outer, parameters = ADAPTIVE_PRESETS[codec]
+    assert (run.outer, run.training.inner_state) == (outer, "keep")
+    assert all(f"{key}={value}," in run.aggregation.codec for key, value in parameters.items())
     file.write_text(file.read_text().replace(run.aggregation.codec, codec))
-    torchbft("admit", file).assert_error("codec-not-spelled-out", run.aggregation.codec)
+    torchbft("admit", file).assert_error("codec-not-spelled-out", get_codec(codec).name)
 
 
 def test_two_members_with_the_same_address_are_rejected(torchbft: Torchbft, tmp_path: Path) -> None:
