@@ -21,6 +21,7 @@ nav:
       - tutorials/multi-machine.md
   - Guides:
       - guides/training-loop.md
+      - guides/learning.md
       - guides/integrations.md
       - guides/finetuning.md
       - guides/choosing-a-rule.md
@@ -56,6 +57,7 @@ nav:
   - Protocol:
       - protocol/threat-model.md
       - protocol/round.md
+      - protocol/outer-step.md
       - protocol/network.md
       - protocol/credit.md
       - protocol/compression.md
@@ -82,3 +84,4 @@ nav:
       - decisions/0009-generated-messages.md
       - decisions/0010-payload-encryption.md
       - decisions/0011-tensor-parallel-checks.md
+      - decisions/0012-outer-optimizer.md

@@ -8,8 +8,8 @@ process, with the run's rule, codec and outer optimizer.
 * Seven members, two of them Byzantine, train the digits MLP or the CNN. ``idle_rows`` attacks the
   rows that bypass the rule: it spends its whole norm on those for which it had no gradient.
 
-Everything takes about 10 minutes on one core. It needs Debian's bible-kjv and dataset-fashion-mnist,
-and downloads distilgpt2.
+Everything takes about 15 CPU minutes. It needs Debian's bible-kjv and dataset-fashion-mnist, and
+downloads distilgpt2.
 
     python benchmarks/defaults.py --json
     python benchmarks/defaults.py --cases cnn cnn-non-iid --codec mask

@@ -29,6 +29,8 @@ CHECKPOINT_T = 2.0
 """A checkpoint holds the parameters and the outer momentum."""
 RESIDUAL_FILES_T = {"assigned": 2.0, "private": 4.0}
 """With a lossy codec: two residual files, which with private data also hold an update each."""
+OPTIMIZER_FILES_T = 4.0
+"""Two files of kept optimizer state, assuming Adam's two moments."""
 
 FLOAT32_BYTES = 4
 CGROUP_LIMITS = (
@@ -86,6 +88,8 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     )
     if not is_lossless:
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
+    if run.version > 2 and run.training.inner_state == "keep":
+        states += int(OPTIMIZER_FILES_T * trainable)
     traffic = (len(run.members) - 1) * payload
     if run.is_gossip:  # only the closing round is stored, and it is not compressed
         from torchbft.protocols.gossip.topology import gossip_settings, topology_of

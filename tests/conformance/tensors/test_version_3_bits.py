@@ -1,7 +1,7 @@
 """Version 3 rounds give the same roots on every CPU path. A difference is a format change.
 
-They cover the agreement, orthogonalization, rare rows, followers and spectral norm. Run as a script,
-this file prints the roots.
+They cover the agreement, orthogonalization, rare rows, followers and spectral norm. Run as a
+script, this file prints the roots.
 """
 
 import json
