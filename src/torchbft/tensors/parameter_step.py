@@ -123,9 +123,9 @@ class RoundUpdates:
             return ParameterStep(*stepped, history, RoundStatistics(1.0, (*norms.items(),)), info)
         statistics = RoundStatistics(agreement(rows_NP), (*norms.items(),))
         gradient_D = _scattered(layout, positions_P, gradient_P)
-        for reader in (*self._masked, *self._sparse)[:1]:
+        if outer.lr > 1 and (readers := self._masked or self._sparse):
             for spec, place in layout.group("parameter"):
-                if outer.lr > 1 and reader.codec.is_dense(spec.size):
+                if readers[0].codec.is_dense(spec.size):
                     gradient_D[place] *= 1 / outer.lr
         stepped = outer.adaptive_step(state, gradient_D, statistics.agreement, rare_R)
         return ParameterStep(*stepped, history, statistics, info)

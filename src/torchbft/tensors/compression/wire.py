@@ -170,8 +170,8 @@ def _decode_layout(version: int, data: memoryview, layout: StateLayout) -> State
     if version == MARKED:
         layout = _decode_marks(data[size:], layout)
     canonical, encoded = _describe(layout)
-    if (version, data[: len(encoded)]) != (canonical, encoded):
-        raise DecodeError("the tensor mask is full or out of range", code="payload-not-canonical")
+    if version != canonical or bytes(data[: len(encoded)]) != encoded:
+        raise DecodeError("the tensor mask or the marks are not canonical", code="payload-not-canonical")
     return layout
 
 
