@@ -15,6 +15,7 @@ from torchbft.pytorch.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import wire
+from torchbft.tensors.compression.levels import Levels, pack
 from torchbft.tensors.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -93,6 +94,14 @@ def test_marks_that_contradict_each_other_are_rejected():
         payload, _ = codec.encode(Update(torch.ones(layout.parameter_count), *buffers, layout))
         with raises(DecodeError, "payload-not-canonical"):
             codec.read(payload, whole)
+
+
+def test_a_partly_idle_group_cannot_have_only_outer_values():
+    outer, idle = pack(np.array([1, 1, 0, 0], bool)), pack(np.array([0, 0, 1, 1], bool))
+    levels = Levels(np.array([0, 4]), np.array([0x3F80], np.uint16), pack(np.zeros(4, bool)), outer)
+    levels.validate()
+    with raises(DecodeError, "payload-not-canonical"):
+        replace(levels, idle=idle).validate()
 
 
 def test_a_version_2_run_rejects_marks():

@@ -304,6 +304,11 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
     if task:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, is_draft=True)
+        if run.audit and not run.is_exact:
+            print_status(
+                "note: with kept optimizer state, members on different hardware check every audit"
+                ' step by step; to avoid that, use --exact or set inner_state = "reset"'
+            )
     else:
         check_auditable(run)
         print_status("note: without --task, code and data are not pinned and cannot be replayed")

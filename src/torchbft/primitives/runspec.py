@@ -586,10 +586,10 @@ class RunSpec(_Table, frozen=True):
             if value is True and training.contribution != "pseudo_gradient":
                 what = f'training.{key} needs contribution = "pseudo_gradient"'
                 raise _invalid(f"{what}, got {training.contribution!r}", code="needs-inner-steps")
-        if training.local and self.audit:
+        if training.local and (self.audit or self.rl):
             raise ConfigError(
-                "training.local cannot be combined with [audit]: a replay needs every tensor, and"
-                " local ones are never sent",
+                f"training.local cannot be combined with [{'audit' if self.audit else 'rl'}]: other"
+                " members must run the same model, and local tensors are never sent",
                 where="run file",
                 code="local-unsupported",
                 hint="remove one of the two",

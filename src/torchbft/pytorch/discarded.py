@@ -1,4 +1,4 @@
-"""Explain to a member why a part of its accepted update did not reach the agreed model."""
+"""Warn a member when the agreed model did not follow its update as it may expect."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec
-from torchbft.tensors.idle_rows import rows_without_gradient
+from torchbft.tensors.idle_rows import idle_rows, rows_without_gradient
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.rare_signals import norm_bound
 from torchbft.tensors.state import AgreedState
@@ -23,6 +23,8 @@ class DiscardWarnings:
 
     def __init__(self, run: RunSpec, codec: BaseCodec) -> None:
         self._run, self._named, self._has_warned_of_bound = run, set[str](), False
+        self._used: set[str] | None = set()
+        """The parameters that have had a gradient. None once an unused one has been reported."""
         if isinstance(codec, MaskCodec) and codec.parts > run.training.rounds and not run.is_gossip:
             _log.warning(
                 "the mask has %d parts and the run only %d rounds, so some weights are never"
@@ -30,8 +32,9 @@ class DiscardWarnings:
                 codec.parts, run.training.rounds,
             )  # fmt: skip
 
-    def check(self, sent: StateLayout, agreed: AgreedState) -> None:
-        """Compare the tensors of an accepted update with the state after its round."""
+    def check(self, sent: StateLayout, before: AgreedState, agreed: AgreedState) -> None:
+        """Compare the tensors of an accepted update with the states around its round."""
+        self._warn_of_unused(sent, before, agreed)
         lost = [spec for spec in sent.tensors if spec.name not in agreed.layout.slices]
         f, norms = self._run.contributor_faults.f, [norm for _, norm in agreed.statistics.norms]
         if f and norms and not norm_bound(norms, f) and len(lost) < len(sent.tensors):
@@ -52,6 +55,23 @@ class DiscardWarnings:
                 " keep it to this member, %s",
                 names, _LOCAL,
             )  # fmt: skip
+
+    def _warn_of_unused(self, sent: StateLayout, before: AgreedState, agreed: AgreedState) -> None:
+        """A layer under ``torch.no_grad`` may be meant as frozen, but looks like an unused head."""
+        if self._used is None or not self._run.contributor_faults.f:
+            return
+        idle_R = idle_rows(sent)
+        self._used |= {name for name in sent.slices if not idle_R[sent.rows[name]].all()}
+        for name in sorted(agreed.layout.slices.keys() - self._used):
+            if idle_R[sent.rows[name]].any() and not agreed.value(name).equal(before.value(name)):
+                self._used = None
+                _log.warning(
+                    "another member moved %r, for which this one has had no gradient. That is"
+                    " normal for a head or an expert. If it must not change, freeze it at every"
+                    " member with requires_grad_(False)",
+                    name,
+                )
+                return
 
     def _warn_of_bound(self, sent: StateLayout, f: int) -> None:
         if not self._has_warned_of_bound and not rows_without_gradient(sent).all():

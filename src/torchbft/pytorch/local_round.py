@@ -409,9 +409,9 @@ class LocalRound:
             self.local.load(outcome.state.inner_step)
         else:
             self._ahead.set_aside()
-        self.load(outcome.state)
         if outcome.accepted:
-            self._discards.check(self._sent, outcome.state)
+            self._discards.check(self._sent, self._state, outcome.state)
+        self.load(outcome.state)
 
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:

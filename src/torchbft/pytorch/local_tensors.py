@@ -22,7 +22,15 @@ _KIND = "local"
 
 def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
     """Raise ConfigError for a pattern that matches nothing, since a typo would publish a tensor."""
-    for pattern in run.training.local_patterns:
+    patterns = run.training.local_patterns
+    if patterns and {*local_tensors(model, patterns).values()} >= {*model.parameters()}:
+        raise ConfigError(
+            f"{', '.join(patterns)[:80]!r} matches every parameter, so the members share nothing",
+            where="training.local",
+            hint="name only the parts that each member keeps to itself",
+            code="local-everything",
+        )
+    for pattern in patterns:
         if not local_tensors(model, (pattern,)):
             names = {*model.state_dict(), *(name for name, _ in model.named_modules())}
             raise ConfigError(

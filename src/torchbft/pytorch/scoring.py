@@ -33,7 +33,7 @@ from torchbft.pytorch.local_round import standard_tensor_defaults
 from torchbft.pytorch.task import Task
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.layout import StateLayout, local_tensors
 from torchbft.tensors.novelty import NovelPart, novel_parts
 from torchbft.tensors.state import AgreedState
 
@@ -169,6 +169,9 @@ class UpdateScorer:
         """Disable gradients, and afterwards put the model back as it was."""
         specs = (s for s in base.layout.all_tensors if s.kind != "parameter")
         names = {*base.layout.slices, *(spec.name for spec in specs)}
+        local = local_tensors(self._model, base.layout.local)
+        live = {**live, **{n: t for n, t in local.items() if not isinstance(t, nn.Parameter)}}
+        names |= live.keys() & local.keys()
         saved = {name: live[name].detach().to("cpu", copy=True) for name in names}
         # Only one rank of a DDP job scores, so it must not wait for the others.
         synced = [

@@ -181,8 +181,8 @@ def _moving_tensors(layouts: Sequence[StateLayout], f: int) -> tuple[set[str], s
     sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
     followers = Counter(name for own in layouts for name in own.followers)
     unused = Counter(name for own in layouts for name in unused_tensors(own))
-    trained = {name for name, count in sent.items() if count + unused[name] > f}
-    return trained, {name for name, count in followers.items() if count > f} - trained
+    following = {name for name, count in followers.items() if count > f >= sent[name]}
+    return {name for name, count in sent.items() if count + unused[name] > f} - following, following
 
 
 def _validate_and_sort(

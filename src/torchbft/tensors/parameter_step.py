@@ -121,7 +121,10 @@ class RoundUpdates:
         if not isinstance(outer, AdaptiveOuterSGD):
             stepped = _fixed_step(state, positions_P, gradient_P, outer)
             return ParameterStep(*stepped, history, RoundStatistics(1.0, (*norms.items(),)), info)
-        statistics = RoundStatistics(agreement(rows_NP), (*norms.items(),))
+        measured = agreement(rows_NP)
+        if len(self.rows) < 2 * f + 2:  # attackers can then raise it, but not lower it
+            measured = min(measured, state.statistics.agreement)
+        statistics = RoundStatistics(measured, (*norms.items(),))
         gradient_D = _scattered(layout, positions_P, gradient_P)
         if outer.lr > 1 and (readers := self._masked or self._sparse):
             for spec, place in layout.group("parameter"):

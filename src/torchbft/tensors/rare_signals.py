@@ -60,7 +60,9 @@ class SomeColumns:
         start, stop, _ = at[1].indices(self.shape[1])
         covered_B = covered_span(self._edges_E, slice(start, stop))
         if covered_B is not None:
-            return self._rows_ND[at].masked_fill_(torch.from_numpy(covered_B != self._inside), 0.0)
+            return self._rows_ND[at].mul_(
+                torch.from_numpy((covered_B == self._inside).astype("f4"))
+            )
         if not self._inside:
             return self._rows_ND[at]
         count = len(range(self.shape[0])[at[0]])

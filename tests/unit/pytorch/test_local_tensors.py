@@ -1,5 +1,7 @@
 """Tensors that a run declares as local are never sent, and survive a restart."""
 
+import copy
+
 import pytest
 import torch
 from torch import nn
@@ -8,9 +10,11 @@ from torch.nn import functional
 from checks import raises
 from thread_swarm import train_members
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.data import Feed
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.local_tensors import saved_local_tensors
+from torchbft.pytorch.scoring import UpdateScorer
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline
@@ -124,9 +128,23 @@ def test_saved_tensors_of_another_shape_are_an_error_and_are_kept(points, tmp_pa
     assert torch.equal(Trainer(tmp_path, trainer.state).model.head.bias, trainer.model.head.bias)
 
 
-def test_a_pattern_that_matches_nothing_is_an_error():
-    with raises(ConfigError, "local-unmatched"):
-        initial_state(Net(), local_run(training={"local": ["haed"]}))
+@pytest.mark.parametrize(("pattern", "code"), [("haed", "unmatched"), ("*", "everything")])
+def test_a_pattern_that_matches_nothing_or_everything_is_an_error(pattern, code):
+    with raises(ConfigError, f"local-{code}"):
+        initial_state(Net(), local_run(training={"local": [pattern]}))
+
+
+def test_scoring_other_members_leaves_the_local_statistics_alone(points):
+    trainer, run = Trainer(None), local_run(training={"local": LOCAL}, credit={})
+    update = trainer.work.codec.read(trainer.train(points), trainer.state.layout)
+    before = copy.deepcopy(trainer.model.state_dict())
+
+    def loss(model, batch):
+        return functional.cross_entropy(model(batch[0]), batch[1])
+
+    scorer = UpdateScorer(run, trainer.model, loss, Feed(points, 8), trainer.state.initial_values)
+    assert scorer.score(trainer.state, {"a": update}, {}, bytes(32))
+    torch.testing.assert_close(trainer.model.state_dict(), before, rtol=0, atol=0)
 
 
 def test_a_tensor_that_is_tied_to_a_local_one_is_local_too():

@@ -61,7 +61,7 @@ def test_a_head_that_one_member_uses_learns_and_an_unused_one_stays(points, code
     heads, moved = train_own_heads(points, aggregation={"codec": codec})
     assert moved == [True] * 4 + [False]
     assert all(accuracy(head(points.tensors[0]), points) > 0.85 for head in heads[:4])
-    assert not caplog.records
+    assert [m.startswith("another member moved") for m in caplog.messages] == [True] * 4
 
 
 def freeze_others(index, heads):

@@ -23,6 +23,8 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
+DIGESTS = bytes(32), bytes(32)
+
 
 def normal(*shape, seed=0):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
@@ -58,6 +60,16 @@ def test_with_the_fewest_updates_attackers_cannot_raise_the_momentum():
     honest = normal(500) + normal(3, 500, seed=1)
     for forged in forgeries(honest, 2):
         assert agreement(torch.cat([forged, honest])) >= cosines(honest).min() - 1e-6
+
+
+def test_with_the_fewest_updates_attackers_cannot_erase_the_momentum():
+    outer, ledger = UpdatePipeline.from_run(local_run(4)).outer, LedgerFields(3, 60, 0, 0, *DIGESTS)
+    *_, (_, rows, state) = rounds_of(outer, 2)
+    rows[0] = 0
+    buffers = state.float_buffers_B, state.int_buffers_I
+    updates = [(f"p{i}", Update(row, *buffers)) for i, row in enumerate(rows[:3])]
+    after, _ = advance(state, updates, rule=robust.get("median"), f=1, outer=outer, ledger=ledger)
+    assert after.statistics.agreement == state.statistics.agreement < agreement(rows[:3])
 
 
 def test_the_agreement_of_long_updates_is_sampled_from_their_whole_length(monkeypatch):
@@ -116,7 +128,7 @@ def rounds_of(outer, count):
         rows = normal(310, seed=number) + number * normal(4, 310, seed=100 + number)
         buffers = state.float_buffers_B, state.int_buffers_I
         updates = [(f"p{i}", Update(row, *buffers)) for i, row in enumerate(rows)]
-        ledger = LedgerFields(number + 1, 20 * (number + 1), 0, 0, bytes(32), bytes(32))
+        ledger = LedgerFields(number + 1, 20 * (number + 1), 0, 0, *DIGESTS)
         after, _ = advance(state, updates, rule=robust.get("mean"), f=0, outer=outer, ledger=ledger)
         yield state, rows, after
         state = after
@@ -157,6 +169,7 @@ def test_a_simulated_attacker_recovers_the_aggregate():
         ({"version": 2, "training": {"local": ["head"]}}, "needs-version-3"),
         ({"gossip": {}, "outer": {"adaptive": True}}, "gossip-unsupported"),
         ({"audit": {"rate": 0.5}, "training": {"local": ["head"]}}, "local-unsupported"),
+        ({"rl": {}, "training": {"local": ["head"]}}, "local-unsupported"),
     ],
 )
 def test_settings_that_cannot_work_together_are_rejected(tables, code):

@@ -1,5 +1,7 @@
 """Rows for which few members have a gradient get a clipped mean, and frozen ones stay."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -9,7 +11,7 @@ from torchbft import robust
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.idle_rows import are_covered, covered_span, with_idle_rows
-from torchbft.tensors.outer import OuterSGD
+from torchbft.tensors.outer import DILOCO, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -99,6 +101,19 @@ def test_a_tensor_that_the_honest_members_freeze_cannot_be_moved():
     assert not step(trained, rows, 2, frozen=range(2, 7))[1].any()
     trained = step(start(), common(7), 2)[0]
     assert step(trained, rows, 2, frozen=range(3, 7))[1].any(), "one honest member trains it"
+
+
+def test_an_attacker_cannot_turn_a_follower_into_a_trained_tensor():
+    state, ones = start(), torch.ones(ROWS * WIDTH)
+    follower = replace(state.layout, followers=frozenset({"weight"}))
+    unused = with_idle_rows(state.layout.select(()), np.ones(ROWS, bool))
+    sent = (ones, follower), (ones, follower), (ones[:0], unused), (-9 * ones, state.layout)
+    buffers = state.float_buffers_B, state.int_buffers_I
+    updates = [(f"p{i}", Update(x, *buffers, layout)) for i, (x, layout) in enumerate(sent)]
+    ledger = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32))
+    after, _ = advance(state, updates, rule=robust.get("median"), f=1, outer=DILOCO, ledger=ledger)
+    assert torch.equal(after.parameters_D, -0.5 * ones)
+    assert not after.outer_momentum_D.any()
 
 
 def test_runs_of_values_are_found_in_any_span():

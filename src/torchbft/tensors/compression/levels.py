@@ -65,6 +65,12 @@ def _count_per_group(packed: Array, edges_E: Array) -> Array:
     return counts_G
 
 
+def _used_per_group(idle: Array | None, edges_E: Array) -> Array:
+    """Return the number of values in each group that are not idle."""
+    sizes_G = np.diff(edges_E)
+    return sizes_G if idle is None else sizes_G - _count_per_group(idle, edges_E)
+
+
 @dataclass(frozen=True, eq=False)
 class Levels:
     """Quantised values.
@@ -98,7 +104,7 @@ class Levels:
         return np.flatnonzero(_unpack(self.outer, 0, self.count).view(np.bool_))
 
     def norms(self) -> Array:
-        """Return each group's Euclidean norm as float64."""
+        """Return each group's Euclidean norm as float64, as if no value were idle."""
         squares_G = np.diff(self.edges_E) + 8 * _count_per_group(self.outer, self.edges_E)
         norms_G: Array = self.scales() * np.sqrt(squares_G.astype(np.float64))
         return norms_G
@@ -124,18 +130,17 @@ class Levels:
         codes_G, edges_E, spare = self.codes_G, self.edges_E, self.count % 8
         if (codes_G & _INFINITE_SCALE == _INFINITE_SCALE).any():
             raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
-        zero_G = codes_G == 0
+        zero_G, used_G = codes_G == 0, _used_per_group(self.idle, edges_E)
         if (~zero_G & ((codes_G < _SMALLEST_SCALE) | (codes_G > _LARGEST_SCALE))).any():
             reason = "a scale is negative, subnormal or above 2^120"
         elif spare and (self.negative[-1] | self.outer[-1]) >> spare:
             reason = "a padding bit is set"
-        elif (_count_per_group(self.outer, edges_E) == np.diff(edges_E)).any():
+        elif (_count_per_group(self.outer, edges_E) == np.maximum(used_G, 1)).any():
             reason = "all values of a group are outer"
         elif zero_G.any() and _count_per_group(self.negative | self.outer, edges_E)[zero_G].any():
             reason = "a group with scale zero has a bit set"
         elif self.idle is not None and (
-            ((self.negative | self.outer) & self.idle).any()
-            or codes_G[_count_per_group(self.idle, edges_E) == np.diff(edges_E)].any()
+            ((self.negative | self.outer) & self.idle).any() or codes_G[used_G == 0].any()
         ):
             reason = "an idle row has a value"
         else:
@@ -155,9 +160,7 @@ def quantise(
             least 4, so that some value is not. None quantises to 1 bit.
         idle: See ``Levels``. These values must be zero, and do not lower their group's scale.
     """
-    used_G = np.diff(edges_E)
-    if idle is not None:
-        used_G = np.maximum(used_G - _count_per_group(idle, edges_E), 1)
+    used_G = np.maximum(_used_per_group(idle, edges_E), 1)
     codes_G = np.zeros(len(edges_E) - 1, np.uint16)
     negative_M, outer_M = values_M < 0, np.zeros(len(values_M), np.bool_)
     for span in spans(len(codes_G), _BLOCK_GROUPS):

@@ -171,7 +171,9 @@ def _decode_layout(version: int, data: memoryview, layout: StateLayout) -> State
         layout = _decode_marks(data[size:], layout)
     canonical, encoded = _describe(layout)
     if version != canonical or bytes(data[: len(encoded)]) != encoded:
-        raise DecodeError("the tensor mask or the marks are not canonical", code="payload-not-canonical")
+        raise DecodeError(
+            "the tensor mask or the marks are not canonical", code="payload-not-canonical"
+        )
     return layout
 
 
