@@ -37,7 +37,8 @@ def test_members_agree_under_attack_and_every_round_replays(tmp_path, codec):
     assert result["honest_roots_equal"]
     assert result["ledger_verified"]
     assert result["rounds_counted"] == 13
-    assert result["codec"] == get_codec(codec).name
+    assert result["codec"] == get_codec(result["codec"]).name
+    assert result["codec"].startswith(f"{codec}:")
     assert result["bounded_influence"] == (codec == "sparseloco")
     stored = [path.stat().st_size for path in plan.out.glob("peers/peer-1/payloads/*/*")]
     assert min(stored) <= result["dense_bytes"] / result["compression_ratio"] <= max(stored) + 1

@@ -32,11 +32,11 @@ def build(width=8, error=0.0):
 
 
 class FrozenRun:
-    """A version 2 run whose trainers are plain loops in threads. All unfreeze in round 2."""
+    """A run whose trainers are plain loops in threads. All unfreeze in round 2."""
 
     def __init__(self, directory, monkeypatch, timing=node_swarm.PATIENT, **fields):
         self.swarm = LocalSwarm(directory / "peers", rounds=4, timing=timing)
-        fields = {"version": 2, "task": Task(), "data": Data(samples=len(SAMPLES)), **fields}
+        fields = {"version": 3, "task": Task(), "data": Data(samples=len(SAMPLES)), **fields}
         run = msgspec.structs.replace(self.swarm.run, **fields)
         for name, keys in self.swarm.keys.items():
             run = run.signed(name, keys.identity)
