@@ -50,6 +50,8 @@ from torchbft.tensors.pipeline import UpdatePipeline
 
 REFERENCES, SCHEMES = ("muon", "synchronous", "diloco"), ("dense", "mask", "sparseloco")
 ATTACKS = (NO_ATTACK, "alie", "focus")
+STEPS = {"gpt": 800, "llama": 400}
+"""The optimizer steps of each member, by model."""
 LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
 """The lengths of the one-machine runs, as multiples of a member's steps."""
 TIE = 0.005
@@ -73,7 +75,7 @@ class Cell:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Train whatever is not in ``--out`` yet, and print the results."""
     args, host = _parse_arguments(arguments), Host()
-    report: Result = {"steps": args.steps, "seed": args.seed, "notes": []}
+    report: Result = {"seed": args.seed, "notes": []}
     if "muon" in args.schemes and not hasattr(torch.optim, "Muon"):
         args.schemes = [scheme for scheme in args.schemes if scheme != "muon"]
         report["notes"].append(f"skipped muon, which torch {torch.__version__} lacks")
@@ -97,13 +99,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def study_model(name: str, args: argparse.Namespace) -> Result:
     """Tune one machine, then return its losses and a row for each selected cell."""
-    rates = {f"{rate:g}": Trial(name, rate, args.steps, args.seed) for rate in LEARNING_RATES[name]}
+    steps = args.steps or STEPS[name]
+    rates = {f"{rate:g}": Trial(name, rate, steps, args.seed) for rate in LEARNING_RATES[name]}
     tuning = Cell("alone", {f"rate {rate}": trial for rate, trial in rates.items()})
     (tuned,) = run_cells([tuning], args)
     best = min(map(_badness, tuned.values()))
     chosen = next(key for key, result in tuned.items() if _badness(result) <= best + TIE)
     base = tuning.variants[chosen]
-    lengths = [replace(base, steps=math.ceil(factor * args.steps)) for factor in LENGTHS]
+    lengths = [replace(base, steps=math.ceil(factor * steps)) for factor in LENGTHS]
     ladder = Cell("alone", {f"{trial.steps} steps": trial for trial in lengths})
     cells = [cell for scheme in args.schemes for cell in plan_cells(scheme, base, args)]
     stretched, *results = run_cells([ladder, *cells], args)
@@ -112,6 +115,7 @@ def study_model(name: str, args: argparse.Namespace) -> Result:
     rows += [_row(*each, alone) for each in zip(cells, results, strict=True)]
     return {
         "parameters": rows[0]["parameters"],
+        "steps": steps,
         "learning_rate": base.learning_rate,
         "tuning": {rate: tuned[f"rate {rate}"]["loss"] for rate in sorted(rates, key=float)},
         "alone": alone,
@@ -263,15 +267,16 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--inner-steps", nargs="+", type=_count, default=[5, 20])
     add("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
     add("--outer", type=json.loads, default={}, help="JSON that overrides torchbft's [outer] keys")
-    add("--steps", type=_count, default=800, help="optimizer steps of each member")
+    add("--steps", type=_count, help=f"optimizer steps of each member; default: {STEPS}")
     add("--seed", type=_count, default=1)
     add("--jobs", type=_count, default=min(os.cpu_count() or 1, 2), help="runs at the same time")
     add("--out", type=Path, default=Path("build/learning"), help="for finished runs and plots")
     add("--retrain", action="store_true", help="ignore torchbft's stored runs, but no others")
     add("--json", action="store_true", help="print JSON instead of tables")
     args = parser.parse_args(arguments)
-    if uneven := [each for each in args.inner_steps if args.steps % each]:
-        parser.error(f"--inner-steps must divide --steps ({args.steps}), got {uneven[0]}")
+    for steps, each in product([args.steps or STEPS[x] for x in args.models], args.inner_steps):
+        if steps % each:
+            parser.error(f"--inner-steps must divide --steps ({steps}), got {each}")
     return args
 
 
