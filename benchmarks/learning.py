@@ -10,7 +10,7 @@ learning rate is tuned first, at the members' number of steps, and all runs use 
 * ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes. Under
   attack, f = (n - 1) // 3 of the n members are Byzantine, and the worst attack is reported.
 
-Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes about 40
+Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes up to 50
 minutes on two cores, and ``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
 under their settings, so an interrupted benchmark resumes. After changing code, pass ``--retrain``.
 
