@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class DiscardWarnings:
-    """Logs each cause once, or once for each tensor. A mask that is too fine is logged at once."""
+    """Logs each cause once, or once for each tensor. Too many mask parts are logged at join."""
 
     def __init__(self, run: RunSpec, codec: BaseCodec) -> None:
         self._run, self._named, self._has_warned_of_bound = run, set[str](), False

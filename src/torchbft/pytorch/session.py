@@ -208,7 +208,7 @@ class Swarm:
 
     @property
     def round(self) -> int:
-        """The round in progress, from 0. A version 2 run repeats a void round under its number."""
+        """The round in progress, from 0. Except in version 1, a void round keeps its number."""
         return self._cycle.round
 
     @property
@@ -270,7 +270,7 @@ class Swarm:
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
 
-        Waits for the round, loads its agreed weights, resets the optimizers and seeds the random
+        Waits for the round, loads its agreed weights, readies the optimizers and seeds the random
         generators. ``batch_sampler`` and the first forward pass with gradients do this implicitly;
         call it before the first batch so that its loading and augmentation are seeded too.
 

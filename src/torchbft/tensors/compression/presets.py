@@ -32,7 +32,7 @@ ADAPTIVE_PRESETS: dict[str, tuple[Outer, dict[str, Any]]] = {
 residual decays faster, because the momentum remembers the direction."""
 BOUNDED_RULE = "norm_clipping+mean"
 MASK_TURNS = 2
-"""A new run has so few mask parts that each is sent at least this often."""
+"""A short run gets fewer mask parts, so that each is sent at least this many times."""
 
 
 def with_codec_preset(run: RunSpec) -> RunSpec:
