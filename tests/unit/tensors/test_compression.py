@@ -14,7 +14,9 @@ from torch import Tensor, nn
 
 from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
+from torchbft.pytorch.solo import local_run
 from torchbft.tensors.compression import Residual, get_codec, max_payload_bytes
+from torchbft.tensors.compression.presets import with_codec_preset
 from torchbft.tensors.compression.quantiser import Int8Blocks
 from torchbft.tensors.compression.wire import HEADER
 from torchbft.tensors.state import StateLayout, TensorSpec
@@ -338,5 +340,7 @@ def test_the_guides_payload_sizes_match_the_codecs() -> None:
     assert len(rows) == 6
     size = 1 << 24
     for name, bits in rows:
-        expected = 8 * get_codec(name).payload_bytes(layout_of(size)) / size
+        run = local_run(4, training={"rounds": 100}, aggregation={"codec": name})
+        written = with_codec_preset(run).aggregation.codec  # what --codec puts in the run file
+        expected = 8 * get_codec(written).payload_bytes(layout_of(size)) / size
         assert float(bits) == round(expected, 2), name
