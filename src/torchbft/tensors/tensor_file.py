@@ -21,6 +21,9 @@ from torchbft.tensors.state_root import tensor_view
 
 MAX_HEADER_BYTES = 1 << 26
 """Limit on the header of an untrusted file: enough for 65,536 names of 1 KiB."""
+MAX_EXTENT = 1 << 40
+"""Limit on the product of a tensor's nonzero dimensions. The file's size does not bound those of
+an empty tensor, whose strides can overflow."""
 STREAMED_VALUES = 1 << 20
 """Values converted, hashed or written at a time."""
 
@@ -116,6 +119,8 @@ def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
         dtype, count = _DTYPES.get(entry.dtype), math.prod(entry.shape)
         if dtype is None:
             raise DecodeError(f"tensor {name[:80]!r} has the unknown dtype {entry.dtype[:20]!r}")
+        if math.prod(size or 1 for size in entry.shape) > MAX_EXTENT:
+            raise DecodeError(f"tensor {name[:80]!r} has the impossible shape {entry.shape}")
         end = offset + count * dtype.itemsize
         if entry.data_offsets != (offset, end) or end > body.nbytes:
             raise DecodeError(f"the offsets of tensor {name[:80]!r} do not match its shape")

@@ -1,7 +1,6 @@
 """Real rounds through every stage of an audit: honest ones, cheats, and malformed openings."""
 
 import dataclasses
-import io
 import math
 import random
 from functools import partial
@@ -14,6 +13,7 @@ from torch import nn
 import torchbft
 from audit_tasks import Normed, Plain, tiny_run
 from checks import raises
+from forged_openings import bundle
 from optimizer_zoo import EagerMasterSGD, MasterSGD, MixedPrecision
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
@@ -23,7 +23,7 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.protocols.round.audit.interface import AuditTask, Duty
 from torchbft.pytorch.audit import snapshots
-from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
+from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.opening import OpeningHeader, read_opening
 from torchbft.pytorch.audit.replica import Replica, run_to_end
@@ -204,15 +204,6 @@ def trial():
     return train_trial(replica, trial_subject(run, replica.initial, 0, 3))
 
 
-def bundle(sections):
-    file = io.BytesIO()
-    writer = BundleWriter(file)
-    for section in sections:
-        writer.add_snapshot(section) if isinstance(section, dict) else writer.add([section])
-    writer.close()
-    return file.getbuffer()
-
-
 def changed(section, value):
     return {name: torch.full_like(t, value) for name, t in read_snapshot(section).items()}
 
@@ -232,7 +223,10 @@ def other_witness(section):
         ("opening-not-finite", lambda s: [s[0], changed(s[1], math.nan), *s[2:]]),
         ("opening-not-committed", lambda s: [s[0], changed(s[1], 1.0), *s[2:]]),
         ("opening-not-committed", lambda s: [*s[:-1], other_witness(s[-1])]),
-        ("opening-not-chained", lambda s: [{"residual/x": torch.ones(1)}, *s[1:]]),
+        ("opening-not-chained", lambda s: [{"residual/0.bias": torch.ones(8)}, *s[1:]]),
+        ("opening-malformed", lambda s: [{"residual/x": torch.ones(8)}, *s[1:]]),
+        ("opening-malformed", lambda s: [{"residual/0.bias": torch.ones(9)}, *s[1:]]),
+        ("opening-malformed", lambda s: [{"optimizer/m/0.weight": torch.ones(99, 1)}, *s[1:]]),
         ("opening-oversized", lambda s: [bytes(1 << 20), *s[1:]]),
     ],
 )

@@ -154,8 +154,10 @@ def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
             raise
         return f"signed an invalid opening: {error.what}"
     assert opening.transcript is not None, "the opening is a full one"
-    before = check_state(evidence.before, opening.transcript, step - 1) if step > 1 else None
-    if before is None and read_snapshot(evidence.before):
+    before = None
+    if step > 1:
+        before = check_state(evidence.before, opening.transcript, step - 1, state.layout)
+    elif read_snapshot(evidence.before):
         raise DecodeError(f"step {step} starts from no opened state", code="evidence-malformed")
     subject = Subject(claim, state, opening.carry)
     if not run_to_end(replica.is_wrong_step(subject, opening.transcript, step, before)):

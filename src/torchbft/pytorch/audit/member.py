@@ -295,7 +295,7 @@ class MemberAudits:
         elif settings.exact:
             is_match = is_match and (not settings.carries or own.trace_root == claim.trace_root)
         elif not is_match:
-            with suppress(StorageError):  # without the payload, the dispute decides
+            with suppress(StorageError, DecodeError):  # without the payload, the dispute decides
                 distance = replica.payload_distance(_read_checked(payload, claim.payload_root), own)
                 is_match = distance <= self._table.round_tolerance
         transcript = replica.work.transcript

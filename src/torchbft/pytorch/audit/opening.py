@@ -100,7 +100,7 @@ def read_opening(
     if found != (expected := (count, claim.steps * is_full)):
         what = f"the opening has (states, digests) = {found}, but the round needs {expected}"
         raise DecodeError(what, code="opening-wrong-length")
-    carry = _checked_snapshot(sections[0], "the carried state")
+    carry = _checked_snapshot(sections[0], "the carried state", layout)
     if carry and commitments.trace_root(header.link, snapshots.digest(carry)) not in claim.links:
         what = "the carried state is not the one that the last accepted update committed to"
         raise DecodeError(what, code="opening-not-chained")
@@ -109,24 +109,29 @@ def read_opening(
         raise DecodeError(what, code="opening-not-committed")
     for step, section in enumerate(sections[1:], 1):
         assert transcript is not None, "an opening with states is a full one"
-        check_state(section, transcript, step)
+        check_state(section, transcript, step, layout)
     return Opening(carry, transcript, sections[1:])
 
 
-def check_state(section: memoryview, transcript: Transcript, step: int) -> Snapshot:
+def check_state(
+    section: memoryview, transcript: Transcript, step: int, layout: StateLayout | None = None
+) -> Snapshot:
     """Return the state after a step. Raises DecodeError unless the transcript commits to it."""
-    state = _checked_snapshot(section, f"the state after step {step}")
+    state = _checked_snapshot(section, f"the state after step {step}", layout)
     if snapshots.step_digest(state) != transcript.states[step - 1]:
         what = f"the state after step {step} is not the one in the transcript"
         raise DecodeError(what, code="opening-not-committed")
     return state
 
 
-def _checked_snapshot(section: memoryview, name: str) -> Snapshot:
+def _checked_snapshot(section: memoryview, name: str, layout: StateLayout | None) -> Snapshot:
     try:
         snapshot = read_snapshot(section)
     except DecodeError as error:
         raise DecodeError(f"{name} is malformed: {error.what}", code="opening-malformed") from None
+    if layout is not None and (odd := snapshots.misfit(snapshot, layout)) is not None:
+        what = f"{name} has a tensor {odd[:80]!r} that does not fit the model"
+        raise DecodeError(what, code="opening-malformed")
     if snapshots.has_nan(snapshot):
         raise DecodeError(f"{name} contains NaN", code="opening-not-finite")
     return snapshot

@@ -8,15 +8,15 @@ payload.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Generator
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
 import torch
 
 from torchbft.primitives.digests import payload_root
-from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
+from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.assignment import sample_indices
 from torchbft.protocols.round.audit.records import Claim
@@ -25,6 +25,7 @@ from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import read_snapshot
 from torchbft.pytorch.audit.opening import Opening, Transcript
 from torchbft.pytorch.audit.snapshots import GRADIENT, Snapshot
+from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.data import Feed, MapStyle
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
@@ -92,7 +93,13 @@ class Replica:
         self._honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
         self._train = hooked_step(self._honest, hook, self._model, work.optimizer)
         work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
-        work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
+        with self._evaluating():
+            work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
+
+    def _evaluating(self) -> AbstractContextManager[None]:
+        """Blame the member for what raises, once the model holds state that the member opened."""
+        what = "the opened state cannot be trained from"
+        return blaming_sender(what, code="opening-malformed", is_foreign=self._is_opened)
 
     def step(self) -> Steps[None]:
         """Take the next optimizer step.
@@ -107,16 +114,10 @@ class Replica:
             batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
             if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
                 batch = self._hook.batch(*batch)
-            try:
+            with self._evaluating():
                 base = self._subject.state.inner_step
                 work.record(self._train(batch, round=claim.round, index=index, base=base))
-            except (AssertionError, *INPUT_ERRORS) as error:
-                # Otherwise a state that crashes every replay would make a member immune to audits.
-                if not self._is_opened or re.search("memory|alloc", repr(error).lower()):
-                    raise
-                what = f"no step can be taken from the opened state: {error}"
-                raise DecodeError(what, code="opening-malformed") from None
-            work.batch_done()
+                work.batch_done()
             yield
 
     def state(self) -> Snapshot:
@@ -128,7 +129,8 @@ class Replica:
         self.begin(subject)
         for _ in range(subject.claim.steps):
             yield from self.step()
-        return self.work.finish()
+        with self._evaluating():
+            return self.work.finish()
 
     def payload_distance(self, claimed: memoryview, own: Contribution) -> float:
         """Return how far a payload is from a replayed one, relative to the replayed update."""
@@ -146,12 +148,17 @@ class Replica:
         self.begin(subject)
         if state is not None:
             self._is_opened = True
-            self.work.jump(step, state)
+            with self._evaluating():
+                self.work.jump(step, state)
             self._honest.skip(subject.state.inner_step, step)
 
     def is_encoding(self, transcript: Transcript) -> bool:
         """Return whether the model's state encodes to exactly the claimed payload and carry."""
-        own, made = self.work.finish(), self.work.transcript
+        try:
+            with self._evaluating():
+                own, made = self.work.finish(), self.work.transcript
+        except DecodeError:
+            return False
         is_equal = made is not None and made.carry_root == transcript.carry_root
         return is_equal and payload_root(own.payload) == self._subject.claim.payload_root
 
@@ -233,7 +240,9 @@ class Replica:
         gradient = snapshots.part(claimed, GRADIENT)
         try:
             self.jump(subject, step - 1, before)
-            start = snapshots.copied(self.work.snapshot())
+            with self._evaluating():
+                start = snapshots.copied(self.work.snapshot())
+            self._is_opened = True  # the optimizer gets the member's gradient
             self.work.keeps_gradient, self.work.substitute = True, gradient
             yield from self.step()
         except DecodeError:
@@ -242,7 +251,8 @@ class Replica:
         stepped = snapshots.distance(rest, snapshots.copied(self.work.snapshot()), start)
         error = snapshots.distance(gradient, own, {})
         if probe_above < error < math.inf:
-            error -= PROBE_FACTOR * (yield from self._sensitivity(subject, step, before, own))
+            with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
+                error -= PROBE_FACTOR * (yield from self._sensitivity(subject, step, before, own))
         return max(error, stepped)
 
     def _sensitivity(

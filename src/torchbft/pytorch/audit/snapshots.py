@@ -9,6 +9,7 @@ is the tensor's name in the model. The state that is carried between rounds has 
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import lru_cache
@@ -21,6 +22,7 @@ from torch.optim import Optimizer
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.state_root import tensor_view
 
 Snapshot = dict[str, Tensor]
@@ -33,6 +35,11 @@ ROUNDING_ULPS = 4
 _KEY = blake3_digest("audit/snapshot")
 _SCALARS = {"#int": (int, torch.int64), "#float": (float, torch.float64)}
 """A Python number in an optimizer's state is stored as a tensor, with its type after the key."""
+_FUSED_KEYS = ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
+_NAME = re.compile(
+    r"(?:(?P<kind>weight|buffer|gradient|residual|momentum)|(?:optimizer|offset)/[^/]{1,128})"
+    r"/(?P<tensor>.+)"
+)
 
 
 def digest(snapshot: Mapping[str, Tensor]) -> bytes:
@@ -115,17 +122,51 @@ def load_optimizer_state(
     """Copy a snapshot's optimizer entries into the optimizer.
 
     Raises:
-        DecodeError: An entry belongs to no parameter.
+        DecodeError: An entry belongs to no parameter, or does not fit it.
     """
-    on_device = any(g.get("fused") or g.get("capturable") for g in optimizer.param_groups)
+    is_fused = any(group.get("fused") for group in optimizer.param_groups)
+    on_device = is_fused or any(group.get("capturable") for group in optimizer.param_groups)
     for entry, tensor in part(snapshot, OPTIMIZER).items():
         key, _, name = entry.removeprefix(OPTIMIZER).partition("/")
         key, mark, kind = key.partition("#")
         if name not in parameters or (mark and (mark + kind not in _SCALARS or tensor.dim())):
             raise DecodeError(f"{entry[:80]!r} is no optimizer state", code="opening-malformed")
+        like = torch.zeros((), dtype=torch.float32) if key == "step" else parameters[name]
+        is_alike = (tensor.dtype, tensor.shape) == (like.dtype, like.shape)
+        if is_fused and key in _FUSED_KEYS and not (mark or is_alike):
+            # A fused kernel checks neither, and would write out of bounds.
+            raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
         device = "cpu" if key == "step" and not on_device else parameters[name].device
         value = tensor.item() if mark else tensor.to(device, copy=True)
         optimizer.state[parameters[name]][key] = value
+
+
+def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
+    """Return the first name that no state of the model has with that type and shape, or None.
+
+    Call it on another member's tensors before anything computes with them.
+    """
+    specs = {spec.name: spec for spec in layout.all_tensors}
+    for name, tensor in snapshot.items():
+        parts = _NAME.fullmatch(name)
+        spec = specs.get(parts["tensor"]) if parts else None
+        if not (parts and spec and _fits(parts["kind"], tensor, spec)):
+            return name
+    return None
+
+
+def _fits(kind: str | None, tensor: Tensor, spec: TensorSpec) -> bool:
+    shape = tuple(tensor.shape)
+    if (kind == "buffer") == (spec.kind == "parameter"):
+        return False
+    if kind in ("residual", "momentum"):
+        return (tensor.dtype, shape) == (torch.float32, (spec.size,))
+    if kind is not None:
+        return (tensor.dtype, shape) == (spec.torch_dtype, spec.shape)
+    # An optimizer may flatten, factor or precondition. Other shapes could broadcast to a product
+    # that exhausts the memory, which would look like the auditor's own failure.
+    is_part = len(shape) == len(spec.shape) and all(map(int.__le__, shape, spec.shape))
+    return is_part or len(shape) < 2 or tensor.numel() == spec.size or shape == (shape[0],) * 2
 
 
 def has_nan(snapshot: Snapshot) -> bool:

@@ -1,0 +1,84 @@
+"""Fuzz audit openings, together with the replays that consume them."""
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from audit_tasks import Plain
+from forged_openings import EDITS, SETTINGS, Forger, bundle, empty_tensor, forger
+from torchbft.protocols.round.audit.interface import Duty
+from torchbft.pytorch.audit.bundle import read_sections
+
+seeded = settings(max_examples=30, derandomize=True, database=None)
+every_setting = pytest.mark.parametrize("name", SETTINGS)
+edits = st.tuples(st.integers(0, 2), st.integers(0, 40), st.integers(0, len(EDITS) - 1))
+
+
+@every_setting
+def test_the_unchanged_opening_passes(name):
+    assert not forger(name).check(*forger(name).forged([]))
+
+
+@every_setting
+@seeded
+@given(st.lists(edits, min_size=1, max_size=3))
+def test_no_committed_tensor_stops_a_judge(name, changes):
+    forger(name).check_made_up(changes)
+
+
+@pytest.mark.parametrize("name", ["tolerance", "exact"])
+@seeded
+@given(st.integers(0, 2**20), st.binary(min_size=1, max_size=4))
+def test_no_changed_bytes_stop_a_judge(name, at, junk):
+    one = forger(name)
+    at %= len(one.honest)
+    data = one.honest[:at] + junk + one.honest[at + len(junk) :]
+    one.check(one.claim, data, data)
+
+
+@pytest.mark.parametrize("name", ["tolerance", "exact"])
+@pytest.mark.parametrize("shape", [[0], [0, 2**62, 4], [2**62, 0, 2**62]])
+def test_an_empty_tensor_of_any_shape_fails_its_sender(name, shape):
+    one = forger(name)
+    data = bundle([empty_tensor(shape), *read_sections(memoryview(one.honest))[1:]])
+    assert one.check(one.claim, data, data)
+
+
+def test_a_carry_that_the_exact_optimizer_rejects_fails_its_sender():
+    one = forger("exact")
+    doubled = [(0, at, 0) for at, name in enumerate(sorted(one.snapshots[0])) if "exp" in name]
+    claim, short, full = one.forged(doubled)
+    assert one.judge(short, claim, Duty.REPLAY).is_failure
+    assert one.check(claim, short, full)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_local"),
+    [
+        (MemoryError(), True),
+        (OSError(5, "Input/output error"), True),
+        (torch.cuda.OutOfMemoryError("CUDA out of memory"), True),
+        (RuntimeError("CUDA error: an illegal memory access was encountered"), True),
+        (lambda: torch.empty(2**60, dtype=torch.uint8), True),
+        (KeyError("out of memory"), False),
+        (RuntimeError("no state named 'CUDA error'"), False),
+    ],
+)
+def test_only_a_local_cause_excuses_the_sender(error, is_local):
+    class Failing(Plain):
+        fails = False
+
+        def loss(self, model, batch, rng):
+            if Failing.fails:
+                raise error() if callable(error) else error
+            return super().loss(model, batch, rng)
+
+    one = Forger(Failing, {})
+    claim, short, _ = one.forged([])
+    Failing.fails = True
+    if is_local:
+        with pytest.raises((MemoryError, OSError, RuntimeError)):
+            one.judge(short, claim, Duty.REPLAY)
+    else:
+        assert one.judge(short, claim, Duty.REPLAY).is_failure
