@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.protocols.credit.rows import AccountRow
 from torchbft.protocols.credit.summary import summarize_accounts
 from torchbft.sim.round.credit import CreditHarness
@@ -18,9 +18,11 @@ from torchbft.sim.round.harness import simulated_run
 NAMES = ("a", "b", "c", "d")
 
 
-def staked_run(rounds: int, names: tuple[str, ...] = NAMES, **stake: Any) -> RunSpec:
+def staked_run(
+    rounds: int, names: tuple[str, ...] = NAMES, *, version: int = LATEST_VERSION, **stake: Any
+) -> RunSpec:
     """Return a run with stake, in which a probation takes two rounds."""
-    run = simulated_run(names, rounds=rounds, version=2)
+    run = simulated_run(names, rounds=rounds, version=version)
     run = replace(run, credit=Credit(probation_rounds=2), stake=Stake(**stake))
     run = replace(run, chain=Chain(chain_id=1)) if run.stake.on_chain else run
     run.check()

@@ -26,7 +26,7 @@ from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.incentives import default_tables
+from torchbft.primitives.incentives import Stake, default_tables
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 GRACE_SECONDS = 15.0
 """Time that slower peers get after the first one finishes. It is shorter than the time for which
 a finished node keeps serving them (``node.shutdown.LINGER_SECONDS``)."""
+LOCAL_SILENCE_LIMIT = 60.0
+"""``stake.silence_limit`` of a run on one machine, whose end should not wait a day for a peer."""
 POLL_SECONDS = 0.1
 
 
@@ -244,6 +246,8 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
         rl=plan.rl,
         **default_tables(credit=plan.credit, stake=plan.stake),
     )
+    if run.stake and run.is_exact:
+        run = msgspec.structs.replace(run, stake=Stake(silence_limit=LOCAL_SILENCE_LIMIT))
     return with_gossip(run, plan.gossip) if plan.gossip else with_codec_preset(run)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from pathlib import Path
 
@@ -12,7 +13,11 @@ from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.audit import interface as io
 from torchbft.protocols.round.audit.queries import audits, settings_of, standing
+from torchbft.protocols.round.audit.records import Stage
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob, max_opening_bytes
+
+POLL_SECONDS = 1.0
+"""How often the progress of a download is reported."""
 
 
 class AuditService:
@@ -31,6 +36,7 @@ class AuditService:
         self._written: dict[int, bytes] = {}
         """This member's latest opening for each audit, which may not be on the ledger yet."""
         self._pruned = -1
+        self._poll: asyncio.TimerHandle | None = None
 
     def on_plan(self, plan: io.AuditPlan) -> None:
         """Start the new work of a plan, and cancel what it no longer lists."""
@@ -56,6 +62,19 @@ class AuditService:
         self._tasks = set(plan.tasks)
         for task in plan.tasks:
             self._submit(task)
+        if self._poll is None and plan.openings:
+            self._poll = asyncio.get_running_loop().call_later(POLL_SECONDS, self._report_progress)
+
+    def _report_progress(self) -> None:
+        """Report how far each download is, since the timeouts follow the bytes."""
+        node, plan = self._node, self._plan
+        assert plan is not None, "a plan started the timer"
+        missing = [x for x in plan.openings if (x.root, x.length) not in self._reported]
+        later = asyncio.get_running_loop().call_later
+        self._poll = later(POLL_SECONDS, self._report_progress) if missing else None
+        for opening in missing:
+            if received := node.data.received(opening.root, opening.length):
+                node.effects.feed(io.OpeningProgress(opening.root, opening.length, received))
 
     def on_stored(self, root: bytes) -> None:
         """Take note of a completed download, which may be an opening."""
@@ -81,7 +100,9 @@ class AuditService:
 
     def _obtain(self, opening: io.WantedOpening, number: Round) -> None:
         node, root, path = self._node, opening.root, self._files.path("openings", opening.root)
-        steps, has_states = node.run.training.inner_steps, not settings_of(node.state).exact
+        disputed = (x.opening_root for x in audits(node.state).cases if x.stage != Stage.REPLAY)
+        has_states = root in disputed and not settings_of(node.state).exact
+        steps = node.run.training.inner_steps
         limit = max_opening_bytes(node.model.current().layout, steps, has_states=has_states)
 
         def store() -> None:

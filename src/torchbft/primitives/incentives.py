@@ -19,7 +19,10 @@ MAX_BALANCES = 256
 MAX_POOL = 2**59
 SCORING_DELAY = 2
 """An update is rated at most this many rounds after its own."""
+DEFAULT_SILENCE_LIMIT = 86_400.0
+"""It is part of the genesis of runs that do not set ``silence_limit``, so it never changes."""
 
+_Silence = Annotated[float, msgspec.Meta(ge=1.0, le=30 * 86_400.0)]
 _Amount = Annotated[int, msgspec.Meta(ge=1, le=MAX_AMOUNT)]
 _Rounds = Annotated[int, msgspec.Meta(ge=1, le=4096)]
 _Identity = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -68,6 +71,10 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """Units enter only as deposits in the run's contract, so nobody starts with any."""
     addresses: dict[Name, _Address] = {}
     """With ``on_chain``, each member's chain address by name. Every validator needs one."""
+    silence_limit: _Silence | msgspec.UnsetType = msgspec.UNSET
+    """With exact audits, the seconds after which a member that does not answer one is slashed. An
+    honest member that is offline for that long can be too. By default a day. Needs ``version = 3``.
+    """
 
 
 def default_tables(*, credit: bool, stake: bool) -> dict[str, Any]:
@@ -105,6 +112,9 @@ def _stake_error(run: RunSpec, stake: Stake, credit: Credit) -> ConfigError | No
         return _invalid(
             what, "raise it, or nobody can complete a probation", code="probation-limit"
         )
+    if stake.silence_limit and run.version < 3:
+        what = f"stake.silence_limit needs version = 3, got {run.version}"
+        return _invalid(what, "remove it, or set version = 3", code="needs-version-3")
     if stake.on_chain and stake.balances:
         what = "stake.balances would create units that no deposit backs"
         return _invalid(what, "remove it, or set on_chain = false", code="balances-on-chain")

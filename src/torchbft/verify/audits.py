@@ -36,6 +36,8 @@ class AuditLog:
         self.closed.append(audit := _verified(case, event.outcome))
         if is_proven or event.outcome == AuditOutcome.FAILED:
             reason = f"{len(case.failed_by)} replays contradict {audit.disputed}"
+            if not case.is_refuted:
+                reason = "a quorum attested that it was silent for stake.silence_limit"
             fault = str(Fault.FAILED_AUDIT)
             self._faults.append(LedgerFault(case.member, fault, case.round, is_proven, reason))
 

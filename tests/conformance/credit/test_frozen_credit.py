@@ -25,8 +25,9 @@ FROZEN = {
 
 def generated() -> dict[str, object]:
     addresses = {name: "0x" + (name.encode() * 20).hex() for name in NAMES}
-    run = staked_run(3, admission="stake", balances={"ab" * 32: 7})
-    on_chain = create_application(staked_run(3, on_chain=True, addresses=addresses)).state
+    run = staked_run(3, version=2, admission="stake", balances={"ab" * 32: 7})
+    on_chain = staked_run(3, version=2, on_chain=True, addresses=addresses)
+    on_chain = create_application(on_chain).state
     header, claim = (WIRE_VERSION, bytes(32), 0, 1, "a"), application_of(run, "e", b"e" * 20)
     reveal = m.ScoreReveal(*header, b"s" * 32, scores.encode_scores([1000, -4000, 0]))
     updates = (PayloadRef("a", b"p" * 32, 9, bytes(32)), PayloadRef("b", b"q" * 32, 9, bytes(32)))

@@ -25,10 +25,10 @@ from torchbft.protocols.credit.records import (
     CreditState,
     ScoreSheet,
 )
-from torchbft.protocols.credit.staking import newcomer_names
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round.audit.events import AuditClosed
 from torchbft.protocols.round.changes import Admit
+from torchbft.protocols.round.jury import jury_of
 from torchbft.protocols.round.kinds import Step
 from torchbft.protocols.round.messages import ScoreTimeout
 from torchbft.protocols.round.outcomes import delivered
@@ -114,13 +114,13 @@ def _start_at_bottom(state: LedgerState, names: Iterable[str]) -> LedgerState:
 def _open_sheet(state: LedgerState, number: int) -> LedgerState:
     decided = state.round_of(number)
     assert decided is not None, "a round that was just decided is current or previous"
-    newcomers = newcomer_names(state)
+    jury = jury_of(state, decided)
     sheet = ScoreSheet(
         number,
         state.signed.root if state.signed is not None else b"",
         tuple(sorted(item.author for item in delivered(decided))),
-        tuple(member.name for member in decided.contributors if member.name not in newcomers),
-        decided.f,
+        jury.members,
+        jury.f,
     )
     return _put_sheet(state, number, sheet)
 

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from torchbft.primitives.incentives import DEFAULT_SILENCE_LIMIT
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Bytes32, Bytes64, Count, Name, Wire
 from torchbft.protocols.credit.accounts import Books
@@ -41,24 +42,38 @@ class StakeSettings(Wire, frozen=True, tag="stake"):
     addresses: tuple[tuple[Name, Address], ...] = ()
 
 
-def credit_features(run: RunSpec) -> tuple[CreditSettings | StakeSettings, ...]:
+class SilenceSettings(Wire, frozen=True, tag="silence"):
+    """``stake.silence_limit``. Only version 3 runs with stake and exact audits have it."""
+
+    seconds: float
+
+
+def credit_features(run: RunSpec) -> tuple[CreditSettings | StakeSettings | SilenceSettings, ...]:
     """Return the ledger settings of a run's ``[credit]`` and ``[stake]`` tables."""
     credit, stake = run.scoring, run.stake
     if credit is None:
         return ()
     if stake is msgspec.UNSET:
         return (CreditSettings(credit.probation_rounds),)
-    return CreditSettings(credit.probation_rounds), StakeSettings(
-        stake.minimum,
-        stake.reward,
-        stake.admission == "stake",
-        stake.unbonding_rounds,
-        stake.reporter_percent,
-        stake.probation_limit,
-        stake.on_chain,
-        tuple(sorted((bytes.fromhex(key), units) for key, units in stake.balances.items())),
-        tuple(sorted((name, bytes.fromhex(text[2:])) for name, text in stake.addresses.items())),
+    settings = (
+        CreditSettings(credit.probation_rounds),
+        StakeSettings(
+            stake.minimum,
+            stake.reward,
+            stake.admission == "stake",
+            stake.unbonding_rounds,
+            stake.reporter_percent,
+            stake.probation_limit,
+            stake.on_chain,
+            tuple(sorted((bytes.fromhex(key), units) for key, units in stake.balances.items())),
+            tuple(
+                sorted((name, bytes.fromhex(text[2:])) for name, text in stake.addresses.items())
+            ),
+        ),
     )
+    if run.version < 3 or not run.is_exact:
+        return settings
+    return *settings, SilenceSettings(float(stake.silence_limit or DEFAULT_SILENCE_LIMIT))
 
 
 # --- Credit ---------------------------------------------------------------------------------------

@@ -1,9 +1,9 @@
 """The ledger's rules for stake: what each event of a block does to the accounts.
 
 - Upon a rated round, pay its reward into escrow, in proportion to credit.
-- Upon a conviction, slash. Nothing else does: not a score, an absence or a tolerance audit.
+- Upon a conviction, slash. Nothing else does: not a score, a missed round or a tolerance audit.
 - Upon a removal, unbond the member's stake.
-- Upon a signed root, release what is due, unless an audit of its owner is unanswered.
+- Upon a signed root, release what is due, unless an audit of its owner is unanswered or overdue.
 - Upon the end of the run, release all escrow and unbonding under the same condition.
 
 See ``docs/protocol/credit.md``.
@@ -104,7 +104,7 @@ def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
 
 
 def _release(state: LedgerState, now: int) -> LedgerState:
-    silent = set(audits.unanswered(state))
+    silent = {*audits.unanswered(state), *audits.overdue(state)}
     frozen = {
         member.identity
         for member in state.members
@@ -132,6 +132,7 @@ def _awaits_audits(state: LedgerState, name: str) -> bool:
     if audits.on_probation(state, name) or name in audits.suspended(state):
         return True
     is_audited = any(case.member == name for case in audits.audits(state).cases)
+    is_audited = is_audited or name in audits.marks(state).repeats
     return is_audited and audits.standing(state, name).passed < settings.probation
 
 
@@ -165,7 +166,7 @@ def _review_leavers(state: LedgerState) -> LedgerState:
     if not leavers:
         return state
     seated = {member.name for member in state.members if not member.left and not member.convicted}
-    claims = (*known.undrawn, *(case.claim for case in known.cases if not case.is_silent))
+    claims = (*known.undrawn, *(x.claim for x in known.cases if audits.is_pending(state, x)))
     kept = tuple(leaver for leaver in leavers if leaver.name in seated)
     for leaver in kept:
         if not any(claim.member == leaver.name and claim.round < leaver.since for claim in claims):

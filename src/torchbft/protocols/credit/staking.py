@@ -18,6 +18,7 @@ from torchbft.protocols.credit.records import Leaver, Newcomer, StakeSettings, S
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.changes import Admit, Remove
 from torchbft.protocols.round.events import Event
+from torchbft.protocols.round.jury import newcomer_names as newcomer_names
 from torchbft.protocols.round.membership import change_error
 from torchbft.protocols.round.state import LedgerState, extension, feature, with_extension
 
@@ -48,12 +49,6 @@ def identity_of(state: LedgerState, name: str) -> bytes:
     member = state.member(name)
     assert member is not None, f"{name} was never a member"
     return member.identity
-
-
-def newcomer_names(state: LedgerState) -> frozenset[str]:
-    """Return the members admitted by stake that have not completed their first probation."""
-    keys = {one.admit.identity for one in extension(state, StakeState).newcomers}
-    return frozenset(member.name for member in state.members if member.identity in keys)
 
 
 def leaver_names(state: LedgerState) -> list[str]:

@@ -39,9 +39,7 @@ def conviction_report(event: Convicted) -> ReportFault:
     """Return the report for a convicted member."""
     evidence = event.evidence
     fault, number = Fault(evidence.fault), Round(evidence.round)
-    reason = (
-        "a replay contradicts its transcript" if fault == Fault.FAILED_AUDIT else "signed twice"
-    )
+    reason = "failed an exact audit" if fault == Fault.FAILED_AUDIT else "signed twice"
     return ReportFault(event.peer, number, fault, True, reason, evidence)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from torchbft.protocols.round.interface import PayloadRejected, PayloadStored
 from torchbft.protocols.round.messages import ABSTAIN_SLOT, ParsedTx, PayloadStatus
 from torchbft.protocols.round.state import MAX_TXS_PER_SLOT, LedgerState, PayloadRef
@@ -53,16 +55,18 @@ class ArrivalLog:
         """Return when something first arrived, or None if it has not."""
         return self._times.get((number, kind), {}).get(author)
 
-    def delays(self, number: int, kind: str, start: float) -> list[float]:
+    def delays(
+        self, number: int, kind: str, start: float, without: Container[str] = ()
+    ) -> list[float]:
         """Return the seconds from ``start`` to each arrival of a kind, 0 for earlier ones."""
-        times = self._times.get((number, kind), {}).values()
-        return [at - start if at > start else 0.0 for at in times]
+        times = self._times.get((number, kind), {}).items()
+        return [at - start if at > start else 0.0 for name, at in times if name not in without]
 
-    def commitments(self, number: int) -> dict[str, float]:
+    def commitments(self, number: int, without: Container[str] = ()) -> dict[str, float]:
         """Return when each commitment of a round arrived, by author. Abstentions are left out."""
         abstained = self._times.get((number, ABSTAIN_SLOT), {})
         times = self._times.get((number, "commit"), {})
-        return {author: at for author, at in times.items() if author not in abstained}
+        return {x: at for x, at in times.items() if x not in abstained and x not in without}
 
     def txs(self, number: int, kind: str, author: str) -> tuple[bytes, ...]:
         """Return the transactions held for a slot."""

@@ -7,8 +7,9 @@ from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.arrivals import ArrivalLog
+from torchbft.protocols.round.jury import jury_of
 from torchbft.protocols.round.signed_log import SignedLog
-from torchbft.protocols.round.state import RoundPhase, RoundState
+from torchbft.protocols.round.state import Jury, LedgerState, RoundPhase, RoundState
 from torchbft.protocols.round.timeouts import AdaptiveTimeouts
 
 
@@ -37,6 +38,7 @@ class RoundContext:
         self.head_start: tuple[int, float] | None = None
         self.deadline: float | None = None
         self._requested: set[tuple[str, int, str]] = set()
+        self._jury: tuple[LedgerState, int, Jury] | None = None
 
     def header(self, number: int) -> tuple[int, bytes, int, int, str]:
         """Return the leading fields of this peer's statements for a round."""
@@ -52,6 +54,21 @@ class RoundContext:
         """Return whether this peer trains in a round."""
         member = current.member(self.me) if current is not None else None
         return member is not None and member.contributor
+
+    def jury(self, known: RoundState) -> Jury:
+        """Return the jury of the current or the previous round."""
+        state = self.application.state
+        if self._jury is None or self._jury[0] is not state or self._jury[1] != known.number:
+            self._jury = state, known.number, jury_of(state, known)
+        return self._jury[2]
+
+    def delays(self, known: RoundState, kind: str, start: float) -> list[float]:
+        """Return the delays of the jury's arrivals. Other members must not move a timeout."""
+        return self.arrivals.delays(known.number, kind, start, self.jury(known).uncounted)
+
+    def commitments(self, known: RoundState) -> dict[str, float]:
+        """Return when the commitment of each member of the jury arrived."""
+        return self.arrivals.commitments(known.number, self.jury(known).uncounted)
 
     def start_phase(self, now: float) -> None:
         """Start the current phase's timeout. A commit window counts from the start of training."""

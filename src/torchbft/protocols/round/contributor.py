@@ -69,7 +69,7 @@ class Contributor:
             if is_late and is_spare and ctx.once("train", current.number):
                 self._skipped = current.number
         is_out = root is None or self._skipped == current.number
-        if not is_out or len(ctx.arrivals.commitments(current.number)) < current.m_min:
+        if not is_out or len(ctx.commitments(current)) < current.m_min:
             return []
         return self.on_abstained(io.Abstained(Round(current.number), "catching up"), state, now)
 

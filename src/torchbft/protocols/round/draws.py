@@ -15,6 +15,7 @@ from torchbft.primitives.ids import Round
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.jury import counted
 from torchbft.protocols.round.queries import matching_reveals
 from torchbft.protocols.round.state import LedgerState, SecretHashes, extension, with_extension
 
@@ -67,10 +68,11 @@ def follow_secrets(
 
 def _bound_hashes(state: LedgerState) -> SecretHashes:
     earlier = matching_reveals(state.previous) if state.previous is not None else {}
+    bound = counted(state, earlier)
     hashes = tuple(
         (name, reveal.audit_hash)
         for name, reveal in sorted(matching_reveals(state.current).items())
-        if name in earlier
+        if name in bound
         and earlier[name].share_commit
         == m.share_commit(m.beacon_hash(reveal.beacon_secret), reveal.audit_hash)
     )

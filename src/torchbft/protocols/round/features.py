@@ -35,6 +35,7 @@ class FeatureRules:
         is_busy: Returns whether the run must not finish yet.
         uncounted: Returns the contributors that do not count towards n, and so raise neither f nor
             ``m_min``. Their updates are never aggregated.
+        open_rounds: Returns the rounds whose juries still have something to decide.
     """
 
     on_events: Callable[[LedgerState, Sequence[Event]], Step]
@@ -42,13 +43,17 @@ class FeatureRules:
     outcome: ContributionOutcome = ContributionOutcome.SUSPENDED
     is_busy: Callable[[LedgerState], bool] = lambda state: False
     uncounted: Callable[[LedgerState], Set[str]] = lambda state: frozenset()
+    open_rounds: Callable[[LedgerState], Set[int]] = lambda state: frozenset()
 
 
 RULES: Mapping[type[Feature], FeatureRules] = {
     AuditSettings: FeatureRules(
-        on_events=audit_selection.on_events, left_out=audits.suspended, is_busy=audits.is_busy
+        on_events=audit_selection.on_events,
+        left_out=audits.left_out,
+        is_busy=audits.is_busy,
+        open_rounds=audits.open_rounds,
     ),
-    RolloutSettings: FeatureRules(on_events=rollouts.on_events),
+    RolloutSettings: FeatureRules(on_events=rollouts.on_events, open_rounds=rollouts.open_rounds),
     CreditSettings: FeatureRules(
         on_events=rating.on_events,
         left_out=sheets.left_out,
@@ -106,3 +111,8 @@ def is_busy(state: LedgerState) -> bool:
 def uncounted(state: LedgerState) -> set[str]:
     """Return the contributors that f does not account for."""
     return {name for rules in _enabled(state) for name in rules.uncounted(state)}
+
+
+def open_rounds(state: LedgerState) -> set[int]:
+    """Return the rounds about which a feature has yet to decide something."""
+    return {number for rules in _enabled(state) for number in rules.open_rounds(state)}

@@ -9,7 +9,7 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.round.assignment import Assignment
-from torchbft.protocols.round.audit.interface import AuditDone, OpeningChecked
+from torchbft.protocols.round.audit.interface import AuditDone, OpeningChecked, OpeningProgress
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.events import Event
 from torchbft.protocols.round.state import LedgerSummary, PayloadRef
@@ -140,6 +140,7 @@ Input = (
     | Tick
     | AuditDone
     | OpeningChecked
+    | OpeningProgress
 )
 
 

@@ -40,7 +40,7 @@ from torchbft.protocols.round import messages as m
 from torchbft.protocols.round import progress
 from torchbft.protocols.round.accusations import EvidenceReporter, conviction_report, fault_reports
 from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.audit.interface import AuditDone, OpeningChecked
+from torchbft.protocols.round.audit.interface import AuditDone, OpeningChecked, OpeningProgress
 from torchbft.protocols.round.audit.role import AuditRole
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.contributor import Contributor
@@ -157,7 +157,7 @@ class RoundMachine:
                 return ctx.log.sign(m.VoidVote(*ctx.header(event.round), reason))
             case io.SetProposals():
                 self._proposals.replace(event.changes)
-            case AuditDone() | OpeningChecked():
+            case AuditDone() | OpeningChecked() | OpeningProgress():
                 self._audits.on_input(event)
             case io.KeyAdded():
                 self._keys.add(event.key)
@@ -185,8 +185,9 @@ class RoundMachine:
         ctx.arrivals.record_tx(parsed, tx, now)
         if is_first or parsed.slot not in ("commit", m.ABSTAIN_SLOT):
             return is_first
-        count = len(ctx.arrivals.delays(parsed.statement.round, "commit", now))
-        return count in (current.f + 1, current.contributor_quorum)
+        jury = ctx.jury(current)
+        count = len(ctx.arrivals.delays(parsed.statement.round, "commit", now, jury.uncounted))
+        return count in (jury.f + 1, jury.quorum)
 
     def _observe_ledger(self, events: Sequence[ev.Event], now: float) -> None:
         self._ctx.arrivals.record_ledger(self._ctx.application.state, now)

@@ -21,6 +21,7 @@ from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
 from torchbft.protocols.credit.bridge import address_error
 from torchbft.protocols.round.changes import Admit, Change, Remove, describe_change, is_certified
+from torchbft.protocols.round.jury import newcomer_names
 from torchbft.protocols.round.messages import MembershipVote
 from torchbft.protocols.round.progress import stop_count
 from torchbft.protocols.round.rollouts.records import RolloutSettings
@@ -149,6 +150,10 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
         return error
     if not any(m.validator and not m.convicted for m in new.members):
         return "no validator would be left"
+    if version > 2 and isinstance(change, Remove):
+        newcomers = newcomer_names(state)
+        if change.name not in newcomers:  # they cannot stand in for the member that leaves
+            contributors -= sum(m.contributor and m.name in newcomers for m in members)
     if not contributors:
         return "no contributor would be left"
     return bounds(state.genesis, contributors).error or new

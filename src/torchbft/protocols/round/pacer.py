@@ -110,8 +110,8 @@ class Pacer:
     def _update_target(
         self, state: LedgerState, settings: PaceSettings, number: int, start: float
     ) -> None:
-        known, arrived = state.round_of(number), self._ctx.arrivals.commitments(number)
-        if known is None or len(arrived) <= known.f:
+        known = state.round_of(number)
+        if known is None or len(arrived := self._ctx.commitments(known)) <= known.f:
             return
         most, steps = full_steps(state.genesis, settings), steps_of(state.genesis, known)
         times = (
@@ -121,7 +121,7 @@ class Pacer:
 
     def _is_overdue(self, state: LedgerState, attempt: _Attempt, now: float) -> bool:
         current = state.current
-        count = len(self._ctx.arrivals.commitments(current.number))
+        count = len(self._ctx.commitments(current))
         if self._target is None or count <= current.f:
             return False
         factor = GIVE_UP if count >= current.m_min else GIVE_UP_IF_NEEDED

@@ -8,6 +8,7 @@ voted to stop. See ``docs/protocol/round.md``, "Ending a run".
 from __future__ import annotations
 
 from torchbft.primitives.telemetry import VoteCount
+from torchbft.protocols.round.jury import counted
 from torchbft.protocols.round.messages import STOP_SLOT
 from torchbft.protocols.round.state import (
     CountedRounds,
@@ -60,9 +61,9 @@ def stop_count(state: LedgerState) -> VoteCount | None:
     voters, current = stop_voters(state), state.current
     if not voters or state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED):
         return None
-    missing = tuple(seat.name for seat in current.contributors if seat.name not in voters)
-    votes = len(current.contributors) - len(missing)
-    return VoteCount("stop the run early", votes, current.contributor_quorum, missing)
+    names = counted(state, (seat.name for seat in current.contributors))
+    missing, needed = tuple(sorted(names.difference(voters))), max(len(names) - current.f, 1)
+    return VoteCount("stop the run early", len(names) - len(missing), needed, missing)
 
 
 def has_stop_quorum(state: LedgerState) -> bool:

@@ -9,11 +9,13 @@ from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.credit.records import StakeSettings
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.interface import Halt, Waiting
+from torchbft.protocols.round.jury import jury_of
 from torchbft.protocols.round.queries import committed_authors, valid_timeout_voters
 from torchbft.protocols.round.root_certifier import RootCertifier
-from torchbft.protocols.round.state import LedgerState, RoundPhase, RoundState
+from torchbft.protocols.round.state import LedgerState, RoundPhase, RoundState, feature
 from torchbft.protocols.round.window_voter import WINDOWS, WindowVoter
 
 FIRST_NOTICE = 3.0
@@ -139,9 +141,13 @@ def convictions_error(state: LedgerState) -> str | None:
     can be trusted.
     """
     convicted = {member.name for member in state.members if member.convicted}
-    for known in state.rounds:
+    stake = feature(state, StakeSettings)
+    if state.genesis.version < 3 and stake is not None and stake.is_open:
+        # Without juries, only this shows that a convicted member was still on its first probation.
+        convicted -= {x.name for x in state.members if x.since and not (x.credit or x.validator)}
+    for known in state.rounds if convicted else ():
         names = sorted(member.name for member in known.members if member.name in convicted)
-        contributors = sum(member.name in convicted for member in known.contributors)
+        contributors = len(convicted.intersection(jury_of(state, known).members))
         if known.power(convicted) > known.voting.f or contributors > known.f:
             return (
                 f"{', '.join(names)} of {len(known.members)} members in round {known.number}"

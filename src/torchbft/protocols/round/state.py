@@ -27,12 +27,13 @@ from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
 from torchbft.protocols.credit.records import (
     CreditSettings,
     CreditState,
+    SilenceSettings,
     StakeSettings,
     StakeState,
     credit_features,
 )
 from torchbft.protocols.round.assignment import Assignment, Cursor, genesis_beacon, pass_key
-from torchbft.protocols.round.audit.records import AuditSettings, AuditState
+from torchbft.protocols.round.audit.records import AuditMarks, AuditSettings, AuditState
 from torchbft.protocols.round.changes import Change
 from torchbft.protocols.round.messages import Statement, decode_bitmap, parse
 from torchbft.protocols.round.pace_records import Paces, PaceSettings
@@ -187,7 +188,7 @@ class RoundState(Wire, frozen=True):
         agreed: Set when the round is decided.
         members_before: The member records before the decision, to roll back if votes void it.
         banned: Members convicted while this round was current. Nobody waits for them.
-        proven_faulty: How many contributors transferable evidence excluded from ``accepted``.
+        proven_faulty: How many of the jury transferable evidence excluded from ``accepted``.
     """
 
     number: Count
@@ -383,7 +384,14 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-Feature = AuditSettings | CreditSettings | StakeSettings | PaceSettings | RolloutSettings
+Feature = (
+    AuditSettings
+    | CreditSettings
+    | StakeSettings
+    | SilenceSettings
+    | PaceSettings
+    | RolloutSettings
+)
 """The settings of an optional feature. To add one, see ``features``."""
 
 _F = TypeVar("_F", bound=Feature)
@@ -524,11 +532,38 @@ class SecretHashes(Wire, frozen=True, tag="secrets"):
     hashes: tuple[tuple[Name, bytes], ...] = ()
 
 
+class Jury(Wire, frozen=True):
+    """The contributors that count in the rounds from ``since`` on. See ``jury``.
+
+    Attributes:
+        f: How many of ``members`` may be Byzantine.
+        uncounted: The other contributors, of which any number may be.
+    """
+
+    since: Count
+    members: tuple[Name, ...]
+    f: Count
+    uncounted: tuple[Name, ...] = ()
+
+    @property
+    def quorum(self) -> int:
+        """The number of members, n - f, that can be relied on to take part."""
+        return max(len(self.members) - self.f, 1)
+
+
+class Juries(Wire, frozen=True, tag="juries"):
+    """The juries that still have something to decide, oldest first."""
+
+    held: tuple[Jury, ...] = ()
+
+
 Extension = (
     CountedRounds
+    | Juries
     | StopVoters
     | SecretHashes
     | AuditState
+    | AuditMarks
     | CreditState
     | StakeState
     | RolloutState

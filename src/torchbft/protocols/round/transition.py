@@ -34,6 +34,7 @@ from torchbft.protocols.round import features, liveness, membership, progress
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.assignment import Assignment, assign_samples, mix_beacon
 from torchbft.protocols.round.convictions import convict
+from torchbft.protocols.round.jury import counted, freeze_jury, jury_of
 from torchbft.protocols.round.kinds import CarryOver, EvidenceChecks, Step, kind_of
 from torchbft.protocols.round.outcomes import TRANSFERABLE, equivocation, is_attested, outcomes
 from torchbft.protocols.round.pace_records import PaceSettings
@@ -196,14 +197,15 @@ def _try_close_commits(state: LedgerState) -> Step | None:
         return None
     usable, abstained = committed_authors(current), abstainers(current)
     answered = current.timely_authors("commit").union(abstained, current.banned)
-    training = {member.name for member in current.contributors} - answered
-    if abstained and len(usable) + len(training) < current.m_min:
+    training = counted(state, (member.name for member in current.contributors)) - answered
+    count, excused = len(counted(state, usable)), len(counted(state, abstained))
+    if excused and count + len(training) < current.m_min:
         return _void_for_abstentions(state, len(abstained))
-    is_complete = set(current.expected) <= answered and len(usable) >= current.m_min
+    is_complete = set(current.expected) <= answered and count >= current.m_min
     if not (is_complete or _has_timed_out(current, "commit")):
         return None
-    if len(usable) < current.m_min:
-        return _void_for_shortage(state, len(usable), "commitments")
+    if count < current.m_min:
+        return _void_for_shortage(state, count, "commitments")
     state = replace(state, phase=RoundPhase.REVEAL, current=replace(current, reached_reveal=True))
     authors = tuple(PeerId(name) for name in sorted(usable))
     return state, [ev.CommitmentsClosed(Round(current.number), authors)]
@@ -215,12 +217,13 @@ def _try_close_reveals(state: LedgerState) -> Step | None:
     present = current.timely_authors("open") & committed
     awaited = committed.intersection(current.expected).difference(current.banned)
     usable = {name: r for name, r in matching_reveals(current).items() if name in present}
-    is_complete = committed <= present or (awaited <= present and len(usable) >= current.m_min)
+    count = len(counted(state, usable))
+    is_complete = committed <= present or (awaited <= present and count >= current.m_min)
     if not (is_complete or _has_timed_out(current, "open")):
         return None
     state = _mix_beacon_secrets(state, usable)
-    if len(usable) < current.m_min:
-        return _void_for_shortage(state, len(usable), "openings")
+    if count < current.m_min:
+        return _void_for_shortage(state, count, "openings")
     revealed = tuple(
         PayloadRef(name, reveal.payload_root, reveal.payload_length, reveal.trace_root)
         for name, reveal in sorted(usable.items())
@@ -232,10 +235,11 @@ def _try_close_reveals(state: LedgerState) -> Step | None:
 def _mix_beacon_secrets(state: LedgerState, reveals: dict[str, m.Reveal]) -> LedgerState:
     """Derive the beacon of the round after next from the last round's committed secrets."""
     earlier = matching_reveals(state.previous) if state.previous is not None else {}
+    bound = counted(state, earlier)
     secrets = [
         (name, reveal.beacon_secret)
         for name, reveal in reveals.items()
-        if name in earlier
+        if name in bound
         and len(reveal.beacon_secret) == len(reveal.audit_hash) == 32
         and earlier[name].share_commit
         == m.share_commit(m.beacon_hash(reveal.beacon_secret), reveal.audit_hash)
@@ -254,7 +258,7 @@ def _try_decide(state: LedgerState) -> Step | None:
         for item in current.revealed
         if item.author not in excluded and is_attested(current, item.author, m.PayloadStatus.HELD)
     )
-    uncounted = features.uncounted(state)
+    uncounted = jury_of(state, current).uncounted
     accepted = tuple(item for item in held if item.author not in uncounted)
     if len(accepted) < current.m_min:
         return _void_for_shortage(state, len(accepted), "payloads held")
@@ -298,12 +302,13 @@ def _decide(
     state, changes = _apply_changes(progress.count_round(state, 1))
     results = outcomes(current, attested=True, fixed=True, records=members_before)
     results = tuple(features.with_cause(state, result) for result in results)
+    proven = (outcome.peer for outcome in results if outcome.proof == TRANSFERABLE)
     current = replace(
         current,
         verdict=RoundVerdict.DECIDED,
         agreed=ledger_summary(state),
         members_before=members_before,
-        proven_faulty=sum(outcome.proof == TRANSFERABLE for outcome in results),
+        proven_faulty=len(counted(state, proven)),
     )
     state, more = _continue_run(replace(state, current=current), RoundPhase.ROOT)
     return state, [ev.RoundDecided(Round(current.number), accepted, results), *changes, *more]
@@ -411,15 +416,17 @@ def _freeze_round(
     slots: tuple[Slot, ...],
     before_last: RoundState | None,
 ) -> tuple[LedgerState, RoundState]:
-    """Fix a new round's thresholds, expected members and samples."""
+    """Fix a new round's jury, thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
-    bounds = membership.feasible_bounds(state.genesis, len(set(names) - features.uncounted(state)))
+    uncounted = features.uncounted(state)
+    bounds = membership.feasible_bounds(state.genesis, len(set(names) - uncounted))
     records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)
-    return state, RoundState(
+    opened = RoundState(
         number, state.epoch, members, bounds.f, bounds.m_min, expected, assignments, slots
     )
+    return freeze_jury(state, opened, uncounted, features.open_rounds(state)), opened
 
 
 def _assign(

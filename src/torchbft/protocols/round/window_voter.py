@@ -94,7 +94,8 @@ class WindowVoter:
         if not ctx.is_validator(current) or ctx.log.get(number, "attest") is not None:
             return effects
         at = ctx.phase_start + self.predicted_timeout(state, ctx.phase_start)
-        too_few = list(status.values()).count(m.PayloadStatus.HELD) < current.m_min
+        held = [status.get(name) for name in ctx.jury(current).members].count(m.PayloadStatus.HELD)
+        too_few = held < current.m_min
         if any(too_few or x.author in current.expected for x in missing) and ctx.wait_until(
             at, now
         ):
@@ -110,20 +111,20 @@ class WindowVoter:
         kind = "payload" if phase == RoundPhase.ATTEST else WINDOWS.get(phase)
         if kind is None or start is None or known is None or known.verdict == RoundVerdict.VOID:
             return
-        delays = ctx.arrivals.delays(number, kind, start)
-        ctx.timeouts.observe(phase, delays, known.contributor_quorum, now - start)
+        delays = ctx.delays(known, kind, start)
+        ctx.timeouts.observe(phase, delays, ctx.jury(known).quorum, now - start)
 
     def predicted_timeout(self, state: LedgerState, start: float) -> float:
         """Return the timeout of the current commit, reveal or attest phase, in seconds."""
         ctx, current = self._ctx, state.current
-        delays = ctx.arrivals.delays(current.number, WINDOWS.get(state.phase, "payload"), start)
+        delays = ctx.delays(current, WINDOWS.get(state.phase, "payload"), start)
         # Nothing is revealed before the attest phase. A rejected payload's size adds no time.
         size = sum(
             item.payload_length
             for item in current.revealed
             if ctx.arrivals.status(current.number, item) != m.PayloadStatus.MALFORMED
         )
-        quorum = current.contributor_quorum
+        quorum = ctx.jury(current).quorum
         return ctx.timeouts.timeout(state.phase, size=size, arrivals=delays, quorum=quorum)
 
     def closes_at(self, state: LedgerState, start: float) -> float | None:
@@ -138,12 +139,12 @@ class WindowVoter:
         Whatever f members do, that arrival comes no earlier than the first honest one and no later
         than the (f + 1)-th honest one.
         """
-        arrivals, quorum = self._ctx.arrivals, current.contributor_quorum
-        delays = sorted(arrivals.delays(current.number, "commit", start))
+        ctx = self._ctx
+        delays, quorum = sorted(ctx.delays(current, "commit", start)), ctx.jury(current).quorum
         if len(delays) <= current.f:
             return self._allowance_without_arrivals(current, start)
-        allowance = self._ctx.timeouts.factor * delays[current.f]
-        commitments = len(delays) - len(arrivals.delays(current.number, m.ABSTAIN_SLOT, start))
+        allowance = ctx.timeouts.factor * delays[current.f]
+        commitments = len(delays) - len(ctx.delays(current, m.ABSTAIN_SLOT, start))
         if len(delays) < quorum or commitments < current.m_min:
             return allowance
         return min(allowance, STRAGGLER_FACTOR * delays[quorum - 1])

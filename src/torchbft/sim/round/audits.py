@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import Audit, RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, Audit, RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.audit import commitments
@@ -22,14 +22,17 @@ from torchbft.protocols.round.events import FeatureEvent
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 OPENING_BYTES = 200_000
+POLL_SECONDS = 1.0
 
 _STATES, _CARRY = sha256("sim/states"), sha256("sim/carry")
 _WITNESS = commitments.encode_witness([2.0, 1.5, 1.25, 1.125])
 
 
-def audited_run(names: Iterable[str], *, rounds: int, seed: int = 0, **audit: Any) -> RunSpec:
+def audited_run(
+    names: Iterable[str], *, rounds: int, seed: int = 0, version: int = LATEST_VERSION, **audit: Any
+) -> RunSpec:
     """Return a simulated run with these ``[audit]`` settings. ``seed`` changes every secret."""
-    run = simulated_run(names, rounds=rounds, version=2)
+    run = simulated_run(names, rounds=rounds, version=version)
     return replace(run, seed=seed.to_bytes(32, "big").hex(), audit=Audit(**audit))
 
 
@@ -71,7 +74,8 @@ class AuditHarness(RoundHarness):
     def violations(self) -> list[str]:
         """Also report every failed audit of a round in which the member did not cheat."""
         failed = self.closed(AuditOutcome.FAILED, AuditOutcome.CONVICTED)
-        framed = (event.case for event in failed if not self._cheats(event.case.claim))
+        refuted = (event.case for event in failed if event.case.is_refuted)
+        framed = (case for case in refuted if not self._cheats(case.claim))
         found = [
             f"{case.member} failed an audit of its honest round {case.round}" for case in framed
         ]
@@ -81,10 +85,16 @@ class AuditHarness(RoundHarness):
         self, peer: PeerId, effect: Effect, now: float
     ) -> Iterable[tuple[float, object]]:
         if isinstance(effect, io.AuditPlan):
+            life, before = self.cluster.nodes[peer].life, self._plans.get(peer, effect)
+            self._started -= {(peer, life, x) for x in before.tasks if x not in effect.tasks}
             self._plans[peer] = effect
             self._carry_out(peer, effect)
             return ()
-        if isinstance(effect, BlockCommitted) and effect.height > self._height:
+        if (
+            isinstance(effect, BlockCommitted)
+            and peer in self.honest
+            and effect.height > self._height
+        ):
             self._height = effect.height
             self.events += (event for event in effect.events if isinstance(event, FeatureEvent))
         return super()._on_effect(peer, effect, now)
@@ -95,6 +105,9 @@ class AuditHarness(RoundHarness):
             if not self.plane.has(peer, opening.root):
                 wanted = partial(self._wants, peer, opening.root)
                 self.plane.fetch(peer, opening.root, opening.length, opening.holders, wanted)
+                if (watch := (peer, life, ("progress", opening.root))) not in self._started:
+                    self._started.add(watch)
+                    self._report_progress(peer, opening)
             elif (key := (peer, life, opening.root)) not in self._started:
                 self._started.add(key)
                 self.cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, True))
@@ -103,6 +116,15 @@ class AuditHarness(RoundHarness):
                 self._started.add((peer, life, task))
                 seconds = 0.0 if task.duty == io.Duty.ANSWER else self.trainer.seconds
                 self.cluster.call_later(peer, seconds, partial(self._finish, peer, task))
+
+    def _report_progress(self, peer: PeerId, opening: io.WantedOpening) -> None:
+        root = opening.root
+        if self._wants(peer, root) and not self.plane.has(peer, root):
+            later = partial(self.cluster.call_later, peer)
+            later(POLL_SECONDS, partial(self._report_progress, peer, opening))
+            if received := self.plane.received(peer, root):
+                progress = io.OpeningProgress(root, opening.length, received)
+                later(0.0, partial(self.cluster.feed, peer, progress))
 
     def _wants(self, peer: PeerId, root: bytes) -> bool:
         return any(opening.root == root for opening in self._plans[peer].openings)

@@ -43,6 +43,7 @@ from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.application import RoundApplication
 from torchbft.protocols.round.changes import Admit, Change, Rotate
 from torchbft.protocols.round.events import RevealsClosed
+from torchbft.protocols.round.jury import counted
 from torchbft.protocols.round.messages import ParsedTx
 from torchbft.protocols.round.pacing import sample_count
 from torchbft.protocols.round.state import PayloadRef
@@ -419,6 +420,9 @@ class RoundHarness(ClusterObserver):
         """Show an honest peer's effect to the checkers and listeners."""
         if isinstance(effect, BlockCommitted):
             self.history.record(effect.height, effect.events)
+            self.ending.uncounted = set(self.names) - counted(
+                self.application(peer).state, self.names
+            )
         for checker in self.checkers:
             checker.on_effect(peer, effect)
         match effect:

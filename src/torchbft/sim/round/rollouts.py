@@ -12,14 +12,14 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.rl import Rl
-from torchbft.primitives.runspec import RunSpec, Task
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, Task
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.events import FeatureEvent
 from torchbft.protocols.round.interface import StartTraining
 from torchbft.protocols.round.rollouts import interface as io
+from torchbft.protocols.round.rollouts import queries
 from torchbft.protocols.round.rollouts.events import TicketClosed, TicketOutcome
-from torchbft.protocols.round.rollouts.queries import version
 from torchbft.protocols.round.rollouts.records import Finding, Order
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.sim.round.model import START_ROOT
@@ -27,10 +27,12 @@ from torchbft.sim.round.model import START_ROOT
 BATCH_BYTES = 10_000
 
 
-def rollout_run(learners: int, workers: int, *, rounds: int, **rl: Any) -> RunSpec:
+def rollout_run(
+    learners: int, workers: int, *, rounds: int, version: int = LATEST_VERSION, **rl: Any
+) -> RunSpec:
     """Return a run of validating learners ``l0``, ``l1``, ... and workers ``w0``, ``w1``, ..."""
     names = [*(f"l{index}" for index in range(learners)), *(f"w{i}" for i in range(workers))]
-    run = simulated_run(names, rounds=rounds, version=2, validators=learners)
+    run = simulated_run(names, rounds=rounds, version=version, validators=learners)
     members = tuple(
         replace(member, contributor=member.validator, rollouts=not member.validator)
         for member in run.members
@@ -90,12 +92,14 @@ class RolloutHarness(RoundHarness):
         self, peer: PeerId, effect: Effect, now: float
     ) -> Iterable[tuple[float, object]]:
         if isinstance(effect, io.RolloutPlan):
+            if (before := self._plans.get(peer, effect).order) != effect.order:
+                self._started.discard((peer, self.cluster.nodes[peer].life, before))
             self._plans[peer] = effect
             self._carry_out(peer)
             return ()
         if isinstance(effect, StartTraining):
             orders = [self._orders[number] for number in self._plans[peer].training]
-            self.trained.append((peer, version(self.application(peer).state), orders))
+            self.trained.append((peer, queries.version(self.application(peer).state), orders))
         if isinstance(effect, BlockCommitted) and effect.height > self._height:
             self._height = effect.height
             self.events += (event for event in effect.events if isinstance(event, FeatureEvent))

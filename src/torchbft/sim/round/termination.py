@@ -80,6 +80,8 @@ class EndsAsAgreed(Checker):
         self._decided: set[int] = set()
         self.dropped: int | None = None
         """The round that was open when the run was stopped."""
+        self.uncounted: Collection[str] = ()
+        """The contributors whose votes do not count. The harness keeps it current."""
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         """Track the rounds, and check each stop and each finish."""
@@ -96,6 +98,7 @@ class EndsAsAgreed(Checker):
     def _check_stop(self, number: int) -> None:
         self.dropped = number
         names = [member.name for member in self._members(number) if member.contributor]
+        names = [name for name in names if name not in self.uncounted]
         votes = sum(name in self._may_vote for name in names)
         if self._version == 1 or votes < FaultModel(len(names)).quorum:
             self.violations.append(f"stopped in round {number} by at most {votes} of {len(names)}")

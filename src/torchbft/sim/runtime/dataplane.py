@@ -38,6 +38,8 @@ class _BlobStore:
     blobs: dict[bytes, int] = field(default_factory=dict)
     """The length of each blob in bytes. Contents are not simulated."""
     fetches: dict[bytes, _Fetch] = field(default_factory=dict)
+    arriving: dict[bytes, tuple[float, float, int]] = field(default_factory=dict)
+    """For each blob on its way: when it was sent, when its last byte arrives, and its length."""
 
 
 class SimulatedDataPlane:
@@ -69,6 +71,11 @@ class SimulatedDataPlane:
     def length(self, peer: PeerId, root: bytes) -> int:
         """Return the size in bytes of a blob that a peer stores."""
         return self._stores[peer].blobs[root]
+
+    def received(self, peer: PeerId, root: bytes) -> int:
+        """Return how many bytes of a blob that is on its way have reached a peer."""
+        sent, due, length = self._stores[peer].arriving.get(root, (0.0, 1.0, 0))
+        return int(length * min((self._cluster.clock.now - sent) / (due - sent), 1.0))
 
     def put(self, peer: PeerId, root: bytes, length: int) -> None:
         """Store a blob durably."""
@@ -137,6 +144,7 @@ class SimulatedDataPlane:
         clock, network = self._cluster.clock, self._cluster.network
         length = self.length(sender, root)
         for at in network.arrivals(sender, to, length, clock.now)[:1]:
+            self._stores[to].arriving.setdefault(root, (clock.now, at, length))
             clock.at(at, partial(self._on_arrival, to, root, length))
 
     def _on_arrival(self, to: PeerId, root: bytes, length: int) -> None:
@@ -145,6 +153,7 @@ class SimulatedDataPlane:
         clock.at(at, partial(self._store, to, root, length))
 
     def _store(self, to: PeerId, root: bytes, length: int) -> None:
+        self._stores[to].arriving.pop(root, None)
         if self._cluster.is_up(to):
             self.put(to, root, length)
             self._on_stored(to, root)

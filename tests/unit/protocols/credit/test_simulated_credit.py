@@ -169,8 +169,9 @@ def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:
     assert accounts_of(harness)["e"].balance >= MINIMUM
 
 
-def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates() -> None:
-    run = staked_run(9, admission="stake", balances=funds("e"))
+@pytest.mark.parametrize(("version", "reason"), [(2, "payloads held"), (3, "abstained")])
+def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates(version, reason) -> None:
+    run = staked_run(9, version=version, admission="stake", balances=funds("e"))
     harness = CreditHarness(run, lambda name, _: name != "e", joiners=["e"])
     play(harness, in_round(harness, 0))
     harness.order("a", Seat(application_of(run, "e"), sponsored=False))
@@ -183,7 +184,7 @@ def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates() -> None:
     for name in "ab":
         harness.cluster.feed(name, Abstained(number, "no update"))
     play(harness, in_round(harness, number + 1))
-    assert "payloads held" in harness.sets.void[number]
+    assert reason in harness.sets.void[number]
 
 
 def test_stake_that_is_about_to_unbond_buys_no_second_seat() -> None:

@@ -3,9 +3,12 @@
 - Upon the auditor's report of a match, ask the member for its witness. Upon an equal one, the audit
   is passed. Upon another, ask a second auditor.
 - Upon a report of a mismatch, ask the member for its transcript, and the auditor for a wrong step.
-- Upon a named step, ask 2f + 1 contributors to replay it. Upon f + 1 failures, suspend the member,
-  or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
-- Upon a quorum of timeouts that blame the member, suspend it until it answers.
+  If that auditor's last accusation was not upheld, ask a second auditor first.
+- Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
+  member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
+- Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
+  needs nothing from the member, let the panel decide without it.
+- Upon a second such quorum, which takes ``stake.silence_limit``, convict the member.
 - Upon more than f timeouts that do not, replace the auditor or widen the panel.
 
 See ``docs/protocol/audits.md``.
@@ -29,18 +32,27 @@ from torchbft.protocols.round.audit.events import (
 )
 from torchbft.protocols.round.audit.queries import (
     audits,
+    can_forfeit,
     candidates,
     case_of,
+    distrusted,
     eligible,
+    marks,
     settings_of,
+    standing,
+    with_marks,
     with_standings,
 )
 from torchbft.protocols.round.audit.records import Case, Stage, Standing
 from torchbft.protocols.round.convictions import convict
+from torchbft.protocols.round.jury import judges_of
 from torchbft.protocols.round.state import LedgerState, find_slot, with_extension
 
 MIN_AUDITORS = 3
 """An audit expires once this many auditors, and more than f, have been replaced."""
+
+MAX_DOUBLINGS = 6
+"""How often an accuser's rest can double, which it does each time that it is flagged."""
 
 _Step = tuple[LedgerState, list[ev.Event]]
 _STALE = "the audit is closed or has moved on"
@@ -98,7 +110,8 @@ def timeout_error(vote: m.AuditTimeout, state: LedgerState) -> str | None:
         return "already on the ledger"
     needs_opening = case.needs_opening(settings_of(state))
     if vote.is_silent:
-        owes = (needs_opening or case.stage == Stage.CONFIRM) and not case.is_silent
+        is_open = not case.is_silent or can_forfeit(state, case)
+        owes = (needs_opening or case.stage == Stage.CONFIRM) and is_open
         return None if owes else f"{case.member} owes no answer, or is suspended for it already"
     owes = case.stage == Stage.CONFIRM or (needs_opening and not case.opening_root)
     return f"{case.member} has not answered" if owes else None
@@ -121,10 +134,24 @@ def apply_verdict(verdict: m.AuditVerdict, state: LedgerState) -> _Step:
         state = _count(state, verdict.step if stopped_early else case.claim.steps)
         if not has_failed:
             return _close(state, case, AuditOutcome.PASSED)
-        f = state.current.f
-        panel = tuple(sorted(candidates(state, case)[: 2 * f + 1]))
-        return _move(state, case, stage=Stage.PANEL, step=verdict.step, panel=panel, needed=f + 1)
+        return _call_panel(state, case, verdict.step)
     return _after_replay(_count(state, case.claim.steps), case, verdict)
+
+
+def _call_panel(state: LedgerState, case: Case, step: int) -> _Step:
+    f = judges_of(state, case.round).f
+    panel = tuple(sorted(candidates(state, case)[: 2 * f + 1]))
+    return _move(state, case, stage=Stage.PANEL, step=step, panel=panel, needed=f + 1)
+
+
+def _accuse(state: LedgerState, case: Case) -> _Step:
+    """Open a dispute, which is expensive for the member. Each auditor can do so only rarely."""
+    if case.auditor in distrusted(state) and not case.replaced and candidates(state, case)[1:]:
+        return _replace_auditor(state, case)
+    rest = settings_of(state).window << min(standing(state, case.auditor).flagged, MAX_DOUBLINGS)
+    accusers = dict(marks(state).accusers) | {case.auditor: state.current.number + rest}
+    state = with_marks(state, accusers=accusers.items())
+    return _move(state, case, stage=Stage.DISPUTE, opening_root=b"", opening_length=0)
 
 
 def _after_replay(state: LedgerState, case: Case, verdict: m.AuditVerdict) -> _Step:
@@ -133,7 +160,7 @@ def _after_replay(state: LedgerState, case: Case, verdict: m.AuditVerdict) -> _S
     if case.doubted and contradicts:
         state, flags = _flag(state, case.doubted, case, "lazy-audit")
     if verdict.finding == "fail":
-        step = _move(state, case, stage=Stage.DISPUTE, opening_root=b"", opening_length=0)
+        step = _accuse(state, case)
     elif case.doubted:  # the witness is public by now, so it would confirm nothing
         step = _close(state, case, AuditOutcome.PASSED)
     else:
@@ -185,21 +212,34 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
     current, record = state.current, state.member(case.member)
     if record is not None and record.convicted:
         return _close(state, case, AuditOutcome.DROPPED)
-    if case.stage == Stage.PANEL and len(case.failed_by) >= case.needed:
+    if case.is_refuted:
         return _fail(state, case)
     if case.stage == Stage.PANEL and len(case.passed_by) >= case.needed:
         state, flags = _flag(state, case.auditor, case, "false-accusation")
         state, closed = _close(state, case, AuditOutcome.CLEARED)
         return state, [*flags, *closed]
+    is_attested = bool(case.silent_by) and current.is_quorum(set(case.silent_by))
+    if is_attested and case.is_silent and can_forfeit(state, case):
+        return _fail(state, case)
     if current.member(case.member) is None:  # it can no longer answer, and leaving ends no silence
         return None if case.is_silent else _close(state, case, AuditOutcome.DROPPED)
     if case.held_by and current.power(set(case.held_by)) > current.voting.f:
         return (_widen_panel if case.stage == Stage.PANEL else _replace_auditor)(state, case)
-    if not case.is_silent and case.silent_by and current.is_quorum(set(case.silent_by)):
-        case = replace(case, is_silent=True)
-        return _put(state, case), [AuditUnanswered(case)]
+    if is_attested and not case.is_silent:
+        return _after_silence(state, case)
     is_idle = case.is_silent or case.stage in (Stage.CONFIRM, Stage.PANEL)
     return None if is_idle or case.auditor in able else _replace_auditor(state, case)
+
+
+def _after_silence(state: LedgerState, case: Case) -> _Step:
+    settings, is_accused = settings_of(state), case.stage in (Stage.DISPUTE, Stage.PANEL)
+    if state.genesis.version > 2 and is_accused and settings.exact and not settings.carries:
+        bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
+        return _call_panel(state, replace(bare, failed_by=(), passed_by=()), case.claim.steps + 1)
+    case = replace(case, is_silent=True)
+    if can_forfeit(state, case):  # the votes of the next turn convict
+        return _move(state, case, is_silent=True)[0], [AuditUnanswered(case)]
+    return _put(state, case), [AuditUnanswered(case)]
 
 
 def _fail(state: LedgerState, case: Case) -> _Step:
@@ -213,6 +253,8 @@ def _fail(state: LedgerState, case: Case) -> _Step:
     if not settings.exact:
         fields = {"owed": settings.probation, "rests_until": state.current.number + settings.window}
     state = with_standings(state, [name], lambda one: replace(one, failed=one.failed + 1, **fields))
+    upheld = (one for one in marks(state).accusers if one[0] != case.auditor)
+    state = with_marks(state, accusers=upheld)
     proofs = [Evidence(Fault.FAILED_AUDIT, name, case.round, (digest,))] if settings.exact else []
     state, convicted = convict(state, proofs)
     return state, [*events, *convicted]
@@ -221,7 +263,7 @@ def _fail(state: LedgerState, case: Case) -> _Step:
 def _replace_auditor(state: LedgerState, case: Case) -> _Step:
     replaced = (*case.replaced, case.auditor)
     others = [name for name in candidates(state, case) if name not in replaced]
-    if not others or len(replaced) >= max(MIN_AUDITORS, state.current.f + 1):
+    if not others or len(replaced) >= max(MIN_AUDITORS, judges_of(state, case.round).f + 1):
         return _close(state, case, AuditOutcome.EXPIRED)
     return _move(state, case, auditor=others[0], replaced=replaced)
 
@@ -244,6 +286,8 @@ def _close(state: LedgerState, case: Case, outcome: AuditOutcome) -> _Step:
 
     if outcome in (AuditOutcome.PASSED, AuditOutcome.CLEARED):
         state = with_standings(state, [case.member], passed)
+    elif outcome == AuditOutcome.EXPIRED:
+        state = with_marks(state, repeats={*marks(state).repeats, case.member})
     others = tuple(one for one in audits(state).cases if one.number != case.number)
     state = with_extension(state, replace(audits(state), cases=others))
     return state, [AuditClosed(case, outcome)]

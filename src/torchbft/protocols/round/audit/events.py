@@ -18,9 +18,10 @@ class AuditOutcome(StrEnum):
     FAILED = "failed"
     """f + 1 replays exceeded the tolerance. The member is suspended."""
     CONVICTED = "convicted"
-    """f + 1 replays in exact arithmetic differed. The member loses its place."""
+    """f + 1 replays in exact arithmetic differed, or the member was silent for
+    ``stake.silence_limit``. It loses its place."""
     EXPIRED = "expired"
-    """The auditors did not finish. Nothing is held against the member."""
+    """The auditors did not finish. The member's next update is audited instead."""
     DROPPED = "dropped"
     """The member has left, or another verdict has overtaken this one."""
 

@@ -87,6 +87,15 @@ class AuditDone:
 
 
 @dataclass(frozen=True, slots=True)
+class OpeningProgress:
+    """Input: this many bytes of an opening have arrived. Report it about once a second."""
+
+    root: bytes
+    length: int
+    received: int
+
+
+@dataclass(frozen=True, slots=True)
 class OpeningChecked:
     """Input: an opening is stored and served, or is too large to be fetched."""
 

@@ -3,18 +3,48 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from msgspec.structs import replace
 
 from torchbft.primitives.digests import sha256
-from torchbft.protocols.credit.staking import newcomer_names
-from torchbft.protocols.round.audit.records import AuditSettings, AuditState, Case, Standing
+from torchbft.protocols.credit.records import SilenceSettings
+from torchbft.protocols.round.audit.records import (
+    AuditMarks,
+    AuditSettings,
+    AuditState,
+    Case,
+    Stage,
+    Standing,
+)
+from torchbft.protocols.round.jury import judges_of
 from torchbft.protocols.round.state import LedgerState, extension, feature, with_extension
+
+OVERDUE_WINDOWS = 4
+"""How many audit windows an audit may stay open before a member that nobody accuses is overdue.
+An honest auditor's queue can be that long at a high rate."""
 
 
 def audits(state: LedgerState) -> AuditState:
     """Return the audit state."""
     return extension(state, AuditState)
+
+
+def marks(state: LedgerState) -> AuditMarks:
+    """Return the marks. Before version 3 there are none."""
+    return extension(state, AuditMarks)
+
+
+def with_marks(state: LedgerState, **fields: Iterable[Any]) -> LedgerState:
+    """Return the state with these marks replaced. Before version 3 that has no effect."""
+    new = replace(marks(state), **{key: tuple(sorted(value)) for key, value in fields.items()})
+    is_kept = state.genesis.version > 2 and new != marks(state)
+    return with_extension(state, new) if is_kept else state
+
+
+def distrusted(state: LedgerState) -> set[str]:
+    """Return the auditors whose report of a mismatch needs a second auditor's."""
+    return {name for name, until in marks(state).accusers if state.current.number < until}
 
 
 def settings_of(state: LedgerState) -> AuditSettings:
@@ -55,6 +85,42 @@ def suspended(state: LedgerState) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*failed, *unanswered(state))))
 
 
+def overdue(state: LedgerState) -> list[str]:
+    """Return the members whose audit has waited for their data for too many rounds.
+
+    A slow transfer extends an audit's timeouts, so those do not bound how long a cheater counts.
+    """
+    settings, found = feature(state, AuditSettings), []
+    for case in audits(state).cases if settings and state.genesis.version > 2 else ():
+        assert settings is not None
+        allowed = settings.window * (OVERDUE_WINDOWS if case.stage == Stage.REPLAY else 1)
+        is_old = state.current.number > case.round + allowed
+        if case.is_in_absentia or (is_old and case.needs_opening(settings)):
+            found.append(case.member)
+    return found
+
+
+def left_out(state: LedgerState) -> tuple[str, ...]:
+    """Return the members whose updates are not aggregated: the suspended, and then the overdue."""
+    return tuple(dict.fromkeys((*suspended(state), *overdue(state))))
+
+
+def can_forfeit(state: LedgerState, case: Case) -> bool:
+    """Return whether a long silence in this audit convicts. A match needs no defence."""
+    return feature(state, SilenceSettings) is not None and case.stage != Stage.CONFIRM
+
+
+def is_pending(state: LedgerState, case: Case) -> bool:
+    """Return whether an audit is sure to end, whether or not its member answers."""
+    is_seated = state.current.member(case.member) is not None
+    return not case.is_silent or (is_seated and can_forfeit(state, case))
+
+
+def open_rounds(state: LedgerState) -> set[int]:
+    """Return the rounds that are being audited, or may still be."""
+    return {one.round for one in audits(state).cases} | {x.round for x in audits(state).undrawn}
+
+
 def has_open_audit(state: LedgerState, name: str) -> bool:
     """Return whether an update of a member is being audited, or may still be drawn."""
     known = audits(state)
@@ -70,8 +136,8 @@ def on_probation(state: LedgerState, name: str) -> bool:
 
 
 def is_busy(state: LedgerState) -> bool:
-    """Return whether an audit can still end. An unanswered one does not hold up the run."""
-    return any(not case.is_silent for case in audits(state).cases)
+    """Return whether the end of the run must wait for an audit."""
+    return any(is_pending(state, case) for case in audits(state).cases)
 
 
 def rank(seed: bytes, name: str) -> bytes:
@@ -89,7 +155,6 @@ def candidates(state: LedgerState, case: Case) -> list[str]:
     """Return who may judge a case, in random order. Those least likely to do so come last."""
     seed = sha256("audit/candidates", state.beacons[0], case.claim.digest())
     unlikely = {m.name for m in state.members if m.absent or m.since > case.round}
-    unlikely.update(suspended(state))
-    barred = {case.member, *newcomer_names(state)}  # f does not account for those newcomers
-    names = (name for name in eligible(state) if name not in barred)
+    unlikely.update(suspended(state), distrusted(state))
+    names = set(judges_of(state, case.round).members).intersection(eligible(state)) - {case.member}
     return sorted(names, key=lambda name: (name in unlikely, rank(seed, name)))

@@ -92,7 +92,7 @@ class Stage(StrEnum):
     DISPUTE = "dispute"
     """The member's transcript, and the step of it that the auditor objects to."""
     PANEL = "panel"
-    """The panel's replays of that step."""
+    """The panel's replays of that step, or of the whole round if the member does not answer."""
 
 
 class Case(Wire, frozen=True):
@@ -149,7 +149,19 @@ class Case(Wire, frozen=True):
 
     def needs_opening(self, settings: AuditSettings) -> bool:
         """Return whether this stage works on data that the member must serve."""
-        return settings.carries if self.stage == Stage.REPLAY else self.stage != Stage.CONFIRM
+        if self.stage == Stage.PANEL:
+            return not self.is_in_absentia
+        return settings.carries if self.stage == Stage.REPLAY else self.stage == Stage.DISPUTE
+
+    @property
+    def is_in_absentia(self) -> bool:
+        """Whether the panel replays the whole round, because the member has not answered."""
+        return self.stage == Stage.PANEL and not self.opening_root
+
+    @property
+    def is_refuted(self) -> bool:
+        """Whether f + 1 replays contradict the claim."""
+        return self.stage == Stage.PANEL and len(self.failed_by) >= self.needed
 
 
 class Standing(Wire, frozen=True):
@@ -194,3 +206,16 @@ class AuditState(Wire, frozen=True, tag="audit"):
     trained_steps: Count = 0
     replayed_steps: Count = 0
     opened_bytes: Count = 0
+
+
+class AuditMarks(Wire, frozen=True, tag="audit-marks"):
+    """What earlier audits mean for later ones, from version 3 on. Both are sorted by name.
+
+    Attributes:
+        repeats: The members whose last audit expired. Their next update is audited.
+        accusers: The auditors whose last accusation has not been upheld, each with the first round
+            in which it can open a dispute alone again.
+    """
+
+    repeats: tuple[Name, ...] = ()
+    accusers: tuple[tuple[Name, Count], ...] = ()

@@ -12,6 +12,7 @@ from collections import deque
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.credit.records import SilenceSettings
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.audit.cases import awaited_judges, timeout_error
 from torchbft.protocols.round.audit.interface import (
@@ -21,12 +22,14 @@ from torchbft.protocols.round.audit.interface import (
     AuditTask,
     Duty,
     OpeningChecked,
+    OpeningProgress,
     WantedOpening,
 )
-from torchbft.protocols.round.audit.queries import audits
+from torchbft.protocols.round.audit.queries import audits, is_pending, settings_of
 from torchbft.protocols.round.audit.records import AuditSettings, Case, Stage
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.interface import Waiting
+from torchbft.protocols.round.retries import Backoff
 from torchbft.protocols.round.state import LedgerState, RoundPhase, feature
 from torchbft.protocols.round.timeouts import SLOWEST_LINK
 
@@ -49,7 +52,10 @@ class AuditRole:
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
         self._results: dict[tuple[int, Duty], AuditResult | None] = {}
+        self._retries: dict[tuple[int, Duty], Backoff] = {}
         self._stored: dict[tuple[bytes, int], bool] = {}
+        self._received: dict[tuple[bytes, int], int] = {}
+        self._stored_at: dict[tuple[bytes, int], float] = {}
         self._turns: dict[tuple[int, int], float] = {}
         """When each open audit's current turn began."""
         self._plan: AuditPlan | None = None
@@ -57,12 +63,15 @@ class AuditRole:
         self._durations: deque[float] = deque(maxlen=4)
         self._notice_at: float | None = None
 
-    def on_input(self, event: AuditDone | OpeningChecked) -> None:
+    def on_input(self, event: AuditDone | OpeningChecked | OpeningProgress) -> None:
         """Note the host's answer to a plan."""
         if isinstance(event, AuditDone):
             self._results[event.task.case, event.task.duty] = event.result
-        else:
+        elif isinstance(event, OpeningChecked):
             self._stored[event.root, event.length] = event.is_stored
+            self._received[event.root, event.length] = event.length * event.is_stored
+        elif event.received > self._received.get((event.root, event.length), 0):
+            self._received[event.root, event.length] = event.received
 
     def step(self, state: LedgerState, now: float) -> list[Effect]:
         """Sign what is ready, and give the host the remaining work."""
@@ -78,13 +87,12 @@ class AuditRole:
             is_party = self._ctx.me in (case.member, case.auditor, *case.panel)
             if case.opening_root and (is_party or is_late or case.opening in self._stored):
                 openings.append(self._wanted(state, case, is_late))
-            if task is not None and (case.number, task.duty) in self._results:
+            if task is not None and self._has_result(case, task.duty, now):
                 effects += self._sign(state, self._statement(state, case, task.duty))
             elif task is not None and (not task.opening_root or self._stored.get(case.opening)):
                 tasks.append(task)
-            size = case.opening_length * self._stored.get(case.opening, True)  # unless oversized
-            if is_late and self._is_late(case, patience + 2 * size / SLOWEST_LINK, now):
-                effects += self._vote_timeout(state, case, settings)
+            if is_late and not self._ctx.wait_until(self._due(state, case, patience), now):
+                effects += self._vote_timeout(state, case)
         plan = AuditPlan(state.current.number + is_over, tuple(tasks), tuple(openings))
         if plan != self._plan:
             self._plan = plan
@@ -101,7 +109,23 @@ class AuditRole:
         self._turns = {(c.number, c.turn): self._turns.get((c.number, c.turn), now) for c in cases}
         numbers, roots = {case.number for case in cases}, {case.opening for case in cases}
         self._results = {key: one for key, one in self._results.items() if key[0] in numbers}
+        self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
         self._stored = {root: one for root, one in self._stored.items() if root in roots}
+        self._received = {root: one for root, one in self._received.items() if root in roots}
+        held = (root for root, is_stored in self._stored.items() if is_stored)
+        self._stored_at = {root: self._stored_at.get(root, now) for root in held}
+
+    def _has_result(self, case: Case, duty: Duty, now: float) -> bool:
+        """Return whether a task has ended. One that failed, and has no substitute, runs again."""
+        key = case.number, duty
+        if key not in self._results:
+            return False
+        if self._results[key] is not None or _is_replaceable(case, duty):
+            return True
+        if not self._retries.setdefault(key, Backoff()).is_due(self._ctx, now):
+            return True
+        del self._results[key]
+        return False
 
     def _task(self, case: Case, settings: AuditSettings) -> AuditTask | None:
         """Return what the case waits for this peer to do."""
@@ -113,7 +137,7 @@ class AuditRole:
             return AuditTask(case.number, duty, case.claim) if self._ctx.me == case.member else None
         if self._ctx.me not in awaited_judges(case):
             return None
-        duty = _JUDGE_DUTIES[Stage(case.stage)]
+        duty = Duty.REPLAY if case.is_in_absentia else _JUDGE_DUTIES[Stage(case.stage)]
         return AuditTask(
             case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx
         )
@@ -129,9 +153,8 @@ class AuditRole:
     def _statement(self, state: LedgerState, case: Case, duty: Duty) -> m.Statement | None:
         head, found = self._ctx.header(state.current.number), self._results[case.number, duty]
         if found is None:
-            is_auditor = duty in (Duty.REPLAY, Duty.LOCATE)
             unable = m.AuditVerdict(*head, case.number, case.turn, "unable", 0, b"")
-            return unable if is_auditor else None
+            return unable if _is_replaceable(case, duty) else None
         if duty == Duty.ANSWER:
             return m.AuditAnswer(
                 *head, case.number, found.states_root, found.witness, found.carry_root
@@ -163,13 +186,26 @@ class AuditRole:
         due = self._turns[case.number, case.turn] + seconds
         return due < math.inf and not self._ctx.wait_until(due, now)
 
-    def _vote_timeout(
-        self, state: LedgerState, case: Case, settings: AuditSettings
-    ) -> list[Effect]:
-        lacks_opening = case.needs_opening(settings) and not self._stored.get(case.opening)
-        is_silent = case.stage == Stage.CONFIRM or lacks_opening
+    def _lacks_answer(self, state: LedgerState, case: Case) -> bool:
+        if case.needs_opening(settings_of(state)):
+            return not self._stored.get(case.opening)
+        return case.stage == Stage.CONFIRM
+
+    def _due(self, state: LedgerState, case: Case, patience: float) -> float:
+        """Return when the turn times out. Only bytes that have arrived extend it.
+
+        The judges get half the timeout after the opening arrives, so that a member cannot have an
+        honest one replaced by serving it at the last moment.
+        """
+        start, silence = self._turns[case.number, case.turn], feature(state, SilenceSettings)
+        if silence is not None and case.is_silent and self._lacks_answer(state, case):
+            patience = max(patience, silence.seconds)
+        due = start + patience + 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
+        return max(due, self._stored_at.get(case.opening, start) + patience / 2)
+
+    def _vote_timeout(self, state: LedgerState, case: Case) -> list[Effect]:
         head = self._ctx.header(state.current.number)
-        vote = m.AuditTimeout(*head, case.number, case.turn, is_silent)
+        vote = m.AuditTimeout(*head, case.number, case.turn, self._lacks_answer(state, case))
         return [] if timeout_error(vote, state) else self._sign(state, vote)
 
     def _report_waiting(
@@ -183,8 +219,17 @@ class AuditRole:
         self._notice_at = now + NOTICE_SECONDS
         self._ctx.wake_at(self._notice_at)
         awaited: set[str] = set()
-        for case in (case for case in cases if not case.is_silent):
+        pending = [case for case in cases if is_pending(state, case)]
+        for case in pending:
             has_opened = case.opening_root or not case.needs_opening(settings)
-            awaited.update((awaited_judges(case) if has_opened else []) or [case.member])
-        whom = tuple(PeerId(name) for name in sorted(awaited))
-        return [Waiting(Round(state.current.number), "audits", whom, None)] if whom else []
+            is_judged = has_opened and not case.is_silent
+            awaited.update((awaited_judges(case) if is_judged else []) or [case.member])
+        whom, until = tuple(PeerId(name) for name in sorted(awaited)), None
+        if pending and all(case.is_silent for case in pending):
+            until = max(self._due(state, case, 0.0) for case in pending)
+        return [Waiting(Round(state.current.number), "audits", whom, until)] if whom else []
+
+
+def _is_replaceable(case: Case, duty: Duty) -> bool:
+    """Return whether a duty is the auditor's, who can leave it to another."""
+    return duty in (Duty.REPLAY, Duty.LOCATE) and case.stage != Stage.PANEL

@@ -14,20 +14,22 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from torchbft.primitives.ids import Round
-from torchbft.protocols.credit.staking import newcomer_names
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round.audit.cases import tally
 from torchbft.protocols.round.audit.queries import (
     audits,
     eligible,
+    marks,
     rank,
     settings_of,
     suspended,
     unanswered,
+    with_marks,
     with_standings,
 )
 from torchbft.protocols.round.audit.records import RATE_SCALE, Case, Claim, Standing
 from torchbft.protocols.round.draws import SecretsOpened, draw
+from torchbft.protocols.round.jury import judges_of
 from torchbft.protocols.round.kinds import Step
 from torchbft.protocols.round.outcomes import delivered
 from torchbft.protocols.round.state import LedgerState, RoundPhase, RoundState, with_extension
@@ -105,7 +107,7 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
     claims = {claim.member: claim for claim in known.undrawn}
     load = Counter(case.auditor for case in known.cases if not case.is_silent)
     free = {name for name in eligible(state) if name in claims and load[name] < MAX_OPEN_AUDITS}
-    free -= {*suspended(state), *newcomer_names(state)}
+    free = free.intersection(judges_of(state, opened.round).members).difference(suspended(state))
     standings = {name: Standing(name) for name in claims} | {s.name: s for s in known.standings}
     exempt = _exempt(state, standings, opened.round)
     names = list(claims)
@@ -116,12 +118,9 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
         and (member := drawn_member(secret, opened.root, auditor, names, settings.rate))
     ]
     is_full, drawn = is_last or settings.rate == RATE_SCALE, {member for member, _ in pairs}
-    forced = [
-        name
-        for name in names
-        if name not in drawn
-        and (is_full or standings[name].owed or standings[name].updates < settings.probation)
-    ]
+    due = {x.name for x in standings.values() if x.owed or x.updates < settings.probation}
+    due.update(marks(state).repeats)
+    forced = [name for name in names if name not in drawn and (is_full or name in due)]
     pairs += _ring(forced, free, opened.seed)
     kept = (pair for pair in sorted(pairs) if pair[0] not in exempt)
     cases = tuple(Case(known.opened + i, claims[m], auditor) for i, (m, auditor) in enumerate(kept))
@@ -132,7 +131,8 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
         opened=known.opened + len(cases),
         trained_steps=known.trained_steps + sum(claim.steps for claim in claims.values()),
     )
-    state = with_extension(state, known)
+    repeats = set(marks(state).repeats).difference(case.member for case in cases)
+    state = with_marks(with_extension(state, known), repeats=repeats)
     return with_standings(state, names, lambda one: replace(one, updates=one.updates + 1))
 
 

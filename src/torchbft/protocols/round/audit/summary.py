@@ -9,7 +9,7 @@ from torchbft.protocols.round.audit.events import (
     AuditOutcome,
     AuditUnanswered,
 )
-from torchbft.protocols.round.audit.queries import audits, suspended
+from torchbft.protocols.round.audit.queries import audits, left_out
 from torchbft.protocols.round.audit.records import RATE_SCALE, AuditSettings
 from torchbft.protocols.round.state import LedgerState, feature
 
@@ -35,13 +35,13 @@ def summarize(state: LedgerState) -> AuditSummary | None:
     """Return the audits so far, or None if the run has none."""
     if (settings := feature(state, AuditSettings)) is None:
         return None
-    known, left_out = audits(state), suspended(state)
+    known, excluded = audits(state), left_out(state)
     rate, n = settings.rate / RATE_SCALE, len(state.current.contributors)
     chance = draw_chance(rate, n)
     members = []
     for one in known.standings:
         status = "probation" if one.updates < settings.probation else "ok"
-        if one.name in left_out:
+        if one.name in excluded:
             status = "convicted" if one.conviction else "suspended" if one.owed else "silent"
         members.append(
             MemberAudited(
@@ -83,6 +83,8 @@ def audit_notice(event: object) -> str:
     if not isinstance(event, AuditClosed):
         return ""
     case, subject = event.case, f"the audit of round {event.case.round}"
+    if event.outcome == AuditOutcome.CONVICTED and not case.is_refuted:
+        return f"{case.member} left {subject} unanswered for too long, and is convicted"
     if event.outcome in (AuditOutcome.FAILED, AuditOutcome.CONVICTED):
         result = "suspended" if event.outcome == AuditOutcome.FAILED else "convicted"
         wrong = describe_step(case.step, case.claim.steps)

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import encode
-from torchbft.protocols.credit.staking import newcomer_names
 from torchbft.protocols.round import events as ev
 from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.jury import judges_of, jury_of
 from torchbft.protocols.round.progress import rounds_used
 from torchbft.protocols.round.rollouts import queries as q
 from torchbft.protocols.round.rollouts.events import TicketClosed, TicketOutcome
@@ -74,9 +74,13 @@ def _put_batch(state: LedgerState, batch: AnnouncedBatch) -> LedgerState:
 
 
 def judges(state: LedgerState) -> list[str]:
-    """Return the learners whose verdicts count. Members that bought a seat wait out a probation."""
-    newcomers = newcomer_names(state)
-    return [member.name for member in state.current.contributors if member.name not in newcomers]
+    """Return the learners that judge the batches of the current round."""
+    return list(jury_of(state, state.current).members)
+
+
+def open_rounds(state: LedgerState) -> set[int]:
+    """Return the rounds whose batches are still being judged."""
+    return {batch.round for batch in _rollouts(state).batches if batch.learner}
 
 
 def workers(state: LedgerState) -> list[str]:
@@ -115,7 +119,7 @@ def verdict_error(verdict: m.RolloutVerdict, state: LedgerState) -> str | None:
     batch, author = _batch(state, verdict.ticket), verdict.author
     if batch is None or not batch.learner:
         return f"batch {verdict.ticket} takes no verdicts"
-    if author not in judges(state):
+    if author not in judges_of(state, batch.round).members:
         return f"{author} does not judge rollouts"
     is_repeated = verdict.finding == "unavailable" and author in batch.missed_by
     is_judged = is_repeated or batch.is_judged_by(author)
@@ -160,17 +164,18 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> _Step:
 def _outcome(state: LedgerState, batch: AnnouncedBatch) -> TicketOutcome | None:
     """Return how a batch ends now, or None if it stays open."""
     current, is_finished = state.current, state.phase == RoundPhase.FINISHED
-    if len(batch.rejected_by) > current.f:
+    jury = judges_of(state, batch.round if batch.learner else current.number)
+    if len(batch.rejected_by) > jury.f:
         return TicketOutcome.FAILED
     # Not f + 1: one honest learner with a slow link must not complete a false accusation.
-    if len(batch.rejected_by) + len(batch.missed_by) >= len(judges(state)) - current.f:
+    if len(batch.rejected_by) + len(batch.missed_by) >= len(jury.members) - jury.f:
         return TicketOutcome.WITHHELD
     is_barred = batch.worker not in workers(state)
     if not batch.learner:
         is_stale = batch.order.policy not in q.policies(state)
         return TicketOutcome.UNUSED if is_stale or is_barred or is_finished else None
     is_trusted = batch.learner in batch.passed_by and not q.is_disputed(state, batch)
-    if is_trusted or len(batch.passed_by) > current.f:
+    if is_trusted or len(batch.passed_by) > jury.f:
         is_over = batch.round < current.number or current.verdict != RoundVerdict.PENDING
         return TicketOutcome.PASSED if is_over or is_finished else None
     is_late = current.number > batch.round + REVIEW_ROUNDS
@@ -187,7 +192,8 @@ def _close(
     if outcome == TicketOutcome.PASSED:
         paid = current.number - (current.verdict == RoundVerdict.PENDING)
         state = _update(state, earned=(*known.earned, (max(paid, 0), batch.worker)))
-        for name, _ in batch.rejected_by if len(batch.passed_by) > current.f else ():
+        is_contradicted = len(batch.passed_by) > judges_of(state, batch.round).f
+        for name, _ in batch.rejected_by if is_contradicted else ():
             state = _update_standing(state, name, "contradicted", ignored_until=now + rounds)
     elif outcome != TicketOutcome.UNUSED and batch.worker not in q.suspended(state):
         findings = Counter(finding for _, finding in batch.rejected_by)

@@ -12,6 +12,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round import messages as m
 from torchbft.protocols.round.context import RoundContext
 from torchbft.protocols.round.interface import StateAdvanced, Waiting
+from torchbft.protocols.round.retries import Backoff
 from torchbft.protocols.round.rollouts import interface as io
 from torchbft.protocols.round.rollouts import queries as q
 from torchbft.protocols.round.rollouts.ledger import verdict_error
@@ -41,6 +42,7 @@ class RolloutRole:
         """The policies that this peer has held since it started."""
         self._order: Order | None = None
         self._generated: io.Generated | None = None
+        self._retry = Backoff()
         self._stored: set[bytes] = set()
         self._findings: dict[int, Finding | None] = {}
         self._seen: dict[int, float] = {}
@@ -75,7 +77,7 @@ class RolloutRole:
         self._seen = {batch.number: self._seen.get(batch.number, now) for batch in batches}
         self._findings = {k: v for k, v in self._findings.items() if k in self._seen}
         self._stored &= {batch.root for batch in batches}
-        effects, due = self._work(state), list[AnnouncedBatch]()
+        effects, due = self._work(state, now), list[AnnouncedBatch]()
         if is_learner := self._ctx.is_contributor(state.current):
             due, learned = self._learn(state, batches, now)
             effects += learned
@@ -109,7 +111,7 @@ class RolloutRole:
 
     # --- Worker -----------------------------------------------------------------------------------
 
-    def _work(self, state: LedgerState) -> list[Effect]:
+    def _work(self, state: LedgerState, now: float) -> list[Effect]:
         """Keep an order until its ticket closes or its policy is too stale, then announce it."""
         ctx, order = self._ctx, self._order
         is_over = state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED)
@@ -122,8 +124,11 @@ class RolloutRole:
         if order is None or order.ticket != ticket or order.policy not in usable or has_failed:
             self._order, self._generated = newest, self._generated if newest == order else None
         made = self._generated
+        if made is not None and not made.root and self._retry.is_due(ctx, now):
+            self._generated = None
         if made is None or not made.root:
             return []
+        self._retry = Backoff()
         policy, head = made.order.policy, ctx.header(state.current.number)
         place = (made.order.ticket.number, policy.version, policy.root, made.root, made.length)
         return self._sign(state, m.RolloutsMade(*head, *place))

@@ -1,0 +1,218 @@
+"""Stalling an audit does not pay, accusing is not free, and local failures are tried again."""
+
+import pytest
+from msgspec.structs import replace
+
+from credit_runs import accounts_of, staked_run
+from torchbft import attacks
+from torchbft.attacks.cheats.auditing import AuditAgent
+from torchbft.attacks.protocol.byzantine_peer import peer_builder
+from torchbft.primitives.runspec import Audit, Training
+from torchbft.protocols.round.audit import interface as io
+from torchbft.protocols.round.audit import queries
+from torchbft.protocols.round.audit.events import AuditUnanswered
+from torchbft.protocols.round.interface import Waiting
+from torchbft.protocols.round.rollouts.interface import Generated
+from torchbft.sim.round.audits import AuditHarness, audited_run
+from torchbft.sim.round.credit import CreditHarness
+from torchbft.sim.round.rollouts import RolloutHarness, rollout_run
+
+both_versions = pytest.mark.parametrize("version", [2, 3])
+OPENINGS = (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL)
+HUGE = 60 * 10**9
+LIMIT = 500.0
+
+
+class Staked(CreditHarness, AuditHarness):
+    pass
+
+
+def agent(name, results):
+    kind = type("Skipping", (AuditAgent,), {"name": "skipping", "results": results})
+    return {name: peer_builder(kind, seed=b"s", attackers=[name])}
+
+
+def by_d(claim):
+    return claim.member == "d"
+
+
+def finish(harness, seconds=600.0):
+    harness.start()
+    assert harness.cluster.run(seconds, lambda: set("abc") <= harness.finished), harness.halted
+    return harness
+
+
+def exact_and_staked(version=3, inner_state="reset", **stake):
+    run = staked_run(4, version=version, **stake)
+    training = Training(rounds=4, inner_state=inner_state)
+    return replace(run, training=training, audit=Audit(rate=1.0, exact=True, timeout=3.0))
+
+
+def silences(harness):
+    return [event.case.member for event in harness.events if isinstance(event, AuditUnanswered)]
+
+
+class HugeOpenings(AuditHarness):
+    """d announces a huge opening. With a ``rate``, that many bytes of it arrive per second."""
+
+    rate = 0
+
+    def _finish(self, peer, task):
+        if peer != "d" or task.duty not in OPENINGS:
+            return super()._finish(peer, task)
+        result = io.AuditResult(opening_root=task.case.to_bytes(32, "big"), opening_length=HUGE)
+        self.plane.received = lambda peer, root: int(self.rate * self.cluster.clock.now)
+        return self.cluster.feed(peer, io.AuditDone(task, result))
+
+
+def with_huge_openings(version, rate):
+    settings = {"rate": 1e-6, "probation": 1, "timeout": 3.0, "window": 4}
+    run = audited_run("abcd", rounds=22, version=version, **settings)
+    harness = HugeOpenings(run, by_d, byzantine=agent("d", {}))
+    harness.rate = rate
+    harness.start()
+    assert harness.cluster.run(60.0, lambda: 21 in harness.sets.decided)
+    return harness
+
+
+@both_versions
+def test_an_announced_length_buys_no_time(version):
+    harness = with_huge_openings(version, rate=0)
+    assert silences(harness) == ["d"]
+    assert "d" not in harness.sets.decided[21]
+    finish(harness)
+
+
+@both_versions
+def test_arriving_bytes_delay_a_suspension_but_not_the_exclusion(version):
+    harness = with_huge_openings(version, rate=10**6)
+    assert silences(harness) == []
+    counted = [number for number, names in harness.sets.decided.items() if "d" in names]
+    assert max(counted) == (4 if version == 3 else 21)
+
+
+@both_versions
+def test_a_cheater_that_ignores_an_exact_dispute_is_convicted_without_it(version):
+    byzantine = agent("d", {io.Duty.OPEN_ALL: None})
+    harness = finish(Staked(exact_and_staked(version), cheats=by_d, byzantine=byzantine))
+    assert (accounts_of(harness)["d"].slashed >= 10_000) == (version == 3)
+
+
+def test_an_honest_member_that_is_down_is_cleared_without_it():
+    class Down(Staked):
+        def _finish(self, peer, task):
+            if peer != "c" or task.duty not in OPENINGS:
+                super()._finish(peer, task)
+
+    accuser = peer_builder(attacks.get("false_accuser"), seed=b"s", attackers="d")
+    harness = finish(Down(exact_and_staked(), byzantine={"d": accuser}))
+    assert any(event.case.is_in_absentia for event in harness.closed("cleared"))
+    assert harness.violations() == []
+
+
+def test_a_member_that_never_opens_its_carry_is_slashed_at_the_limit():
+    run = exact_and_staked(inner_state="keep", silence_limit=LIMIT)
+    harness, waits = Staked(run, cheats=by_d, byzantine=agent("d", dict.fromkeys(OPENINGS))), []
+    harness.listeners.append(lambda _, x: waits.append(x) if isinstance(x, Waiting) else None)
+    harness.start()
+    harness.cluster.run(LIMIT)
+    assert (accounts_of(harness)["d"].slashed, harness.finished) == (0, set())
+    assert (waits[-1].phase, waits[-1].for_whom) == ("audits", ("d",))
+    assert LIMIT < waits[-1].until < LIMIT + 60
+    finish(harness, 60.0)
+    assert accounts_of(harness)["d"].slashed >= 10_000
+    (verdict,) = harness.closed("convicted")
+    assert not verdict.case.is_refuted
+
+
+def test_an_outage_below_the_limit_costs_no_stake():
+    harness = Staked(exact_and_staked(inner_state="keep", silence_limit=LIMIT))
+    harness.stalled.add("d")
+    harness.start()
+    harness.cluster.run(0.9 * LIMIT)
+    assert "d" in silences(harness)
+    harness.resume("d")
+    finish(harness)
+    assert harness.violations() == []
+    assert accounts_of(harness)["d"].status == "active"
+
+
+def test_leaving_does_not_end_a_silence():
+    run = exact_and_staked(inner_state="keep", silence_limit=LIMIT, names=tuple("abcde"))
+    members = tuple(replace(x, validator=x.name != "d") for x in run.members)
+    run = replace(run, members=members, training=Training(rounds=24, inner_state="keep"))
+    harness = Staked(run, cheats=by_d, byzantine=agent("d", dict.fromkeys(OPENINGS)))
+    harness.start()
+    assert harness.cluster.run(60.0, lambda: 1 in harness.sets.decided)
+    harness.order("d", 0)
+    assert accounts_of(finish(harness, 2 * LIMIT))["d"].slashed >= 10_000
+
+
+@both_versions
+@pytest.mark.parametrize("duty", [io.Duty.ANSWER, io.Duty.OPEN_ALL, io.Duty.JUDGE])
+def test_a_task_that_fails_locally_is_tried_again(version, duty):
+    failures = {}
+
+    class Flaky(AuditHarness):
+        def _finish(self, peer, task):
+            if task.duty == duty and failures.setdefault((peer, task), 0) < 2:
+                failures[peer, task] += 1
+                return self.cluster.feed(peer, io.AuditDone(task, None))
+            return super()._finish(peer, task)
+
+    accuser = peer_builder(attacks.get("false_accuser"), seed=b"s", attackers="d")
+    run = audited_run("abcd", rounds=1, version=version, rate=1.0)
+    harness = finish(Flaky(run, byzantine={"d": accuser}))
+    assert set(failures.values()) == {2}
+    assert (silences(harness), len(harness.closed("passed", "cleared"))) == ([], 4)
+
+
+def test_a_generation_that_fails_locally_is_tried_again():
+    failed = set()
+
+    class Flaky(RolloutHarness):
+        def _generated(self, peer, order):
+            if peer in failed:
+                return super()._generated(peer, order)
+            failed.add(peer)
+            self._generating.discard((peer, self.cluster.nodes[peer].life))
+            return self.cluster.feed(peer, Generated(order))
+
+    harness = Flaky(rollout_run(4, 1, rounds=1))
+    harness.start()
+    assert harness.cluster.run(60.0, lambda: "l0" in harness.finished)
+
+
+@both_versions
+def test_an_expired_audit_is_followed_by_another(version):
+    class Unable(AuditHarness):
+        def _finish(self, peer, task):
+            if (task.claim.member, task.claim.round) == ("d", 0):
+                return self.cluster.feed(peer, io.AuditDone(task, None))
+            return super()._finish(peer, task)
+
+    run = audited_run("abcd", rounds=7, version=version, rate=1e-6, probation=1)
+    harness = finish(Unable(run, by_d))
+    assert [event.case.round for event in harness.closed("expired")] == [0]
+    assert (harness.closed("failed")[0].case.round < 6) == (version == 3)
+    assert queries.marks(harness.application("a").state).repeats == ()
+
+
+@both_versions
+@pytest.mark.parametrize("withdraws", [False, True])
+def test_a_false_accuser_opens_one_dispute_per_window(version, withdraws):
+    disputes = []
+
+    class Counting(AuditHarness):
+        def _finish(self, peer, task):
+            disputes.extend([task.case] * (task.duty == io.Duty.OPEN_ALL))
+            super()._finish(peer, task)
+
+    results = {
+        io.Duty.REPLAY: io.AuditResult(True),
+        io.Duty.LOCATE: io.AuditResult(not withdraws, 1),
+    }
+    run = audited_run("abcd", rounds=6, version=version, rate=1.0)
+    harness = finish(Counting(run, byzantine=agent("d", results)))
+    assert len(disputes) == 1 if version == 3 else len(disputes) >= 6
+    assert harness.violations() == []
