@@ -23,10 +23,13 @@ A gossip run has no ledger to verify before its last round, so ``gossip-finished
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from stored_runs import resume
+from torchbft.cli.doctor import run_checks
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
+from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.pytorch.task import exact_version
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run import verify
@@ -68,6 +71,28 @@ def test_run_replays_to_its_last_signed_root(stored_run, name):
 def test_commands_read_a_stored_run(stored_run, capsys, name, command):
     assert main([command, str(stored_run(name)), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("name", "named"),
+    [
+        ("audited-staked-stopped", ["raises f", "slowly sends", "keeps its stake"]),
+        ("rollouts-stopped", ["suspend honest workers"]),
+        ("mask-overlap-stopped", []),
+    ],
+)
+def test_the_weaknesses_of_a_stored_runs_settings_are_named(stored_run, capsys, name, named):
+    directory = stored_run(name)
+    run = load_run(directory / "run.toml")
+    weaknesses = known_weaknesses(run)
+    assert all(part in text for part, text in zip(named, weaknesses, strict=True))
+    assert known_weaknesses(replace(run, version=3)) == []
+    assert main(["verify", str(directory), "--json"]) == 0
+    shown = capsys.readouterr()
+    assert json.loads(shown.out)["weaknesses"] == weaknesses
+    assert all(text in shown.err for text in weaknesses)
+    warnings = [x.detail for x in run_checks(directory / "run.toml") if x.state == "warn"]
+    assert set(weaknesses) <= set(warnings)
 
 
 def test_interrupted_gossip_keeps_its_signatures_and_models(stored_run):

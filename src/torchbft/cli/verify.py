@@ -51,6 +51,8 @@ def verify(
     print_problems(verdict)
     for note in filter(None, (verdict.left_out, verdict.unchecked)):
         print_status(f"note: {note}")
+    for weakness in verdict.weaknesses:
+        print_status(f"warning: {weakness}")
     counts = ", ".join(f"{count:,} {name}" for name, count in verdict.checked.items())
     if not verdict.ok and counts:
         print_status(f"checks that passed: {counts}")
@@ -64,6 +66,7 @@ def verify(
         "not_replayed": verdict.not_replayed,
         "pruned": verdict.pruned,
         "unchecked": verdict.unchecked,
+        "weaknesses": verdict.weaknesses,
         "model": verdict.model,
         "signed_round": last.round if last else None,
         "signed_root": last.root if last else "",

@@ -16,6 +16,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
+from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.pytorch.tasks import names
 
 NEEDS_MORE_MEMBERS = (
@@ -260,7 +261,7 @@ def repin_command(run: RunSpec) -> str:
 
 
 def run_warnings(run: RunSpec) -> list[str]:
-    """Return the settings that allow the run to start, but are probably mistakes."""
+    """Return the settings that allow the run to start, but are probably mistakes or are weak."""
     warnings, count = [], len(run.contributors)
     members = [m for m in run.members if m.validator or not m.is_behind_nat]
     local = [m.name for m in members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
@@ -283,4 +284,4 @@ def run_warnings(run: RunSpec) -> list[str]:
             f' contributors, and this run has {count}; set rule = "{LARGE_RUN_RULE}" under'
             " [aggregation] and sign again"
         )
-    return warnings
+    return warnings + known_weaknesses(run)

@@ -33,6 +33,7 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
@@ -154,6 +155,8 @@ class Swarm:
         self._sampler: RoundBatchSampler | None = None
         is_first = share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
+        for weakness in known_weaknesses(run) if is_first else ():
+            self._notices.once(weakness)
         with ExitStack() as on_failure:
             if not callable(link):
                 on_failure.callback(link.leave)

@@ -181,6 +181,7 @@ class Verdict:
         settlements: The settlements for the contract, in a run on a chain.
         rollouts: The workers' records and the staleness, in reinforcement learning.
         unchecked: What cannot be verified in this kind of run. Empty unless it is a gossip run.
+        weaknesses: The guarantees that the run lacks because its run file has an older version.
     """
 
     checked: dict[str, int]
@@ -199,6 +200,7 @@ class Verdict:
     settlements: tuple[Settlement, ...] = ()
     unchecked: str = ""
     rollouts: VerifiedRollouts | None = None
+    weaknesses: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:

@@ -39,6 +39,7 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.protocols.credit.summary import summarize_accounts
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.state import RoundPhase
@@ -176,6 +177,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         settlements=tuple(replay.credit.settlements),
         unchecked=UNCHECKED if run.is_gossip else "",
         rollouts=replay.rollouts.result(replay.application.state),
+        weaknesses=tuple(known_weaknesses(run)),
     )
 
 

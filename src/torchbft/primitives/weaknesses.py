@@ -1,0 +1,46 @@
+"""The guarantees that a run lacks because its run file has an older version.
+
+The ledger's rules are part of a run's signed history, so a fix to them applies only to new runs.
+"""
+
+from __future__ import annotations
+
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+
+
+def known_weaknesses(run: RunSpec) -> list[str]:
+    """Return a sentence for each weakness that applies to a run's version and settings."""
+    if run.version >= 3:
+        return []
+    stake = run.stake or None
+    weaknesses = (
+        (
+            stake and stake.admission == "stake",
+            "a newcomer admitted by stake can lower the f of the aggregation rule during its"
+            " probation, so that one attacker can set the model",
+        ),
+        (
+            run.audit,
+            "f members can make an honest one fail an audit during which an admission raises f",
+        ),
+        (
+            run.audit,
+            "a cheater stays in the aggregate for as long as it slowly sends an audit's opening, an"
+            " expired audit is not repeated, and false accusations cost nothing",
+        ),
+        (
+            stake and run.is_exact,
+            "a cheater that never answers an exact audit keeps its stake",
+        ),
+        (
+            run.rl,
+            "one learner's rejections can suspend honest workers once a removal lowers f",
+        ),
+        (
+            stake and stake.on_chain,
+            "the contract lets a convicted member report itself, and so recover part of its stake",
+        ),
+    )
+    found = (what for applies, what in weaknesses if applies)
+    remedy = f"a new run of version {LATEST_VERSION} fixes that"
+    return [f"this run has version {run.version}, in which {what}; {remedy}" for what in found]
