@@ -147,8 +147,8 @@ class PbftCluster(ClusterObserver):
             for checker in self.checkers:
                 checker.on_message(peer, value)
 
-    def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
-        """Pass each block that an honest validator persists to the checkers."""
+    def on_durable(self, peer: PeerId, log: str, record: bytes) -> None:
+        """Pass each block that an honest validator has made durable to the checkers."""
         if log == "blocks" and peer not in self.attackers:
             finalized = decode_finalized(record)
             for checker in self.checkers:

@@ -51,7 +51,11 @@ class Checker:
         """Observe an honest peer starting or restarting."""
 
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
-        """Observe an honest peer persisting a finalized block."""
+        """Observe a finalized block becoming durable at an honest peer.
+
+        Before that, a crash can erase it together with the peer's own unsent vote for it. It then
+        never had a quorum, and another block may take its height.
+        """
 
     def on_statement(self, peer: PeerId, statement: ParsedTx) -> None:
         """Observe an honest peer persisting a round statement, its own or one that it relays."""

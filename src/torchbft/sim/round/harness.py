@@ -348,15 +348,16 @@ class RoundHarness(ClusterObserver):
         known = self.application(name).state.round_of(number)
         return known is not None and known.reached_reveal
 
-    def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
-        """Show the checkers each block and statement that an honest peer persists."""
-        if peer in self.byzantine:
-            return
-        if log == "blocks":
+    def on_durable(self, peer: PeerId, log: str, record: bytes) -> None:
+        """Show the checkers each block that an honest peer has made durable."""
+        if log == "blocks" and peer not in self.byzantine:
             finalized = decode_finalized(record)
             for checker in self.checkers:
                 checker.on_block(peer, finalized)
-        elif log == "statements":
+
+    def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
+        """Show the checkers each statement that an honest peer persists."""
+        if log == "statements" and peer not in self.byzantine:
             message = peer_message(TRANSACTION + record)
             if isinstance(message, ParsedTx):
                 for checker in self.checkers:

@@ -55,6 +55,9 @@ class ClusterObserver:
     def on_record(self, peer: PeerId, log: str, record: bytes) -> None:
         """Observe a write to a peer's log. A crash may still lose it."""
 
+    def on_durable(self, peer: PeerId, log: str, record: bytes) -> None:
+        """Observe a record once it is synced or has survived a crash."""
+
     def on_receive(self, peer: PeerId, event: Received) -> None:
         """Observe a message just before a running peer handles it."""
 
@@ -166,7 +169,8 @@ class Cluster:
         if node.machine is not None:
             self._add_to_trace(peer, b"crash")
             node.machine, node.tick_at = None, None
-            node.disk.crash(self._random)
+            for log, record in node.disk.crash(self._random):
+                self._watcher.on_durable(peer, log, record)
             self.on_crash(peer)
 
     def crash_in(self, peer: PeerId, effects: int) -> None:
@@ -228,7 +232,8 @@ class Cluster:
                 self._watcher.on_record(node.name, effect.log, effect.record)
                 continue
             if node.disk.dirty:
-                node.disk.sync()
+                for log, record in node.disk.sync():
+                    self._watcher.on_durable(node.name, log, record)
                 delay += self._sync_seconds
             self._apply(node, effect, delay)
             if node.machine is None:  # the effect's handler stopped the peer

@@ -36,6 +36,11 @@ def test_clusters_of_other_sizes_are_safe_and_live(peers: int, byzantine: int) -
     assert result.liveness_failures == []
 
 
+@pytest.mark.parametrize("seed", [0, 1, 4, 8])
+def test_a_block_that_a_crash_erased_before_its_sync_is_not_a_fork(seed: int) -> None:
+    assert run(seed, 1, 0).safety_violations == []
+
+
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     """The subprocess uses another hash seed, so set order must not affect the trace."""
@@ -86,6 +91,15 @@ def test_a_weakened_quorum_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "bad certificate" in found
 
 
+def test_losing_a_synced_block_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def crash(disk: Disk, random: Random) -> list:
+        disk.__init__()
+        return []
+
+    monkeypatch.setattr(Disk, "crash", crash)
+    assert "another block" in violations([4], peers=1, byzantine=0)
+
+
 def forgetting_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "restore", lambda state, recorded, me: None)
 
@@ -112,7 +126,7 @@ def sending_before_persisting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def skipping_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Disk, "sync", lambda self: None)
+    monkeypatch.setattr(Disk, "sync", lambda self: [])
 
 
 def losing_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
