@@ -96,6 +96,7 @@ class Oracle:
         self.convicted: set[str] = set()
         self.history: list[OracleRound] = []
         self.early: list[tuple[Item, str]] = []
+        self.early_encodings: list[object] = []
         self.inactive: dict[str, int] = {}
         self.inactive_count: dict[str, int] = {}
         self.recovered: dict[str, int] = {}
@@ -129,7 +130,21 @@ class Oracle:
                 return False
         items = self.early if round_ is None else round_.items
         same = [i for i, _ in items if i[:2] == (kind, author)]
+        if round_ is None:
+            return len(same) < 2 and self.early_encoding(item) not in self.early_encodings
         return len(same) < 2 and item not in same
+
+    def early_encoding(self, item: Item) -> object:
+        """Return what identifies a statement for the next round.
+
+        Bitmaps and statuses name members by position, and a conviction shifts the positions. The
+        same names can then be another statement, and other names the same one.
+        """
+        kind, author, _, content = item
+        names = sorted(self.active(self.members))
+        if kind.startswith("close-"):
+            return kind, author, {names.index(name) for name in content}, (len(names) + 7) // 8
+        return (kind, author, [content.get(name) for name in names]) if kind == "attest" else item
 
     def round_(self, number: int) -> OracleRound | None:
         return next((p for p in self.history if p.number == number), None)
@@ -206,6 +221,7 @@ class Oracle:
         round_ = self.round_(number)
         if round_ is None:
             self.early.append((item, "early"))
+            self.early_encodings.append(self.early_encoding(item))
             return
         when = round_.phase if round_ is self.now else "over"
         round_.items.append((item, "over" if when in ("root", "finished") else when))
@@ -377,7 +393,7 @@ class Oracle:
             round_.phase = "ready"
         elif self.history:
             round_.items = [entry for entry in self.early if self.kept(entry[0], round_)]
-        self.early = []
+        self.early, self.early_encodings = [], []
         self.history.append(round_)
 
     def kept(self, item: Item, round_: OracleRound) -> bool:

@@ -18,7 +18,7 @@ from round_oracle import Item, Oracle
 from round_world import World
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import transition
+from torchbft.protocols.round import transition, validation
 from torchbft.protocols.round.changes import Change, Remove, Rotate
 from torchbft.protocols.round.kinds import KINDS
 from torchbft.protocols.round.messages import PayloadStatus, VoidVote
@@ -271,6 +271,14 @@ def test_the_transition_function_agrees_with_the_oracle_for_any_seed(
     play(*setting, seed)
 
 
+def test_an_early_vote_is_a_new_statement_after_a_conviction_shifts_its_bitmap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    play(7, 5, 2506, blocks=15)
+    monkeypatch.setattr(Oracle, "early_encoding", lambda self, item: item)  # compare by names
+    assert _differs((7, 5), range(2506, 2507))
+
+
 def test_the_random_ledgers_reach_every_kind_of_event() -> None:
     """The generator produces decided and void rounds, convictions and inactive members."""
     found: set[str] = set()
@@ -366,6 +374,9 @@ MUTANTS = {
     "every reveal matches": _patch("matching_reveals", _all_reveals),
     "one holder suffices": _patch("is_attested", lambda *a: bool(attestations_with_status(*a))),
     "nothing is late": _patch_kinds(*KINDS, is_late=lambda statement, state: False),
+    "duplicates are valid": lambda patch: patch.setattr(
+        validation, "slot_conflict", lambda *_: None
+    ),
     "nobody is convicted": _patch("_convict", lambda state: (state, [])),
     "no change passes": _patch("_tally_changes", lambda state: (state, [])),
     "no epoch ends": _patch("_apply_changes", lambda state: (state, [])),
