@@ -14,7 +14,8 @@ no peer had when it was killed. In that mode the engine, the node or both are ki
 third kill targets the next proposer.
 
 By default more than f peers can be down at once, so a restarted peer also waits for the others. Set
-``--apart`` to a few seconds to measure the recovery of a single peer.
+``--apart`` to a few seconds to measure the recovery of a single peer. Killing stops once a peer has
+finished, so a short run reports fewer kills than it was asked for.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ from torchbft.verify.run import verify
 GAP_SECONDS = (0.05, 1.2)
 """Range of the uniform delay between kills: from part of a block to several blocks."""
 RUN_SECONDS = 900.0
+CATCH_UP_SECONDS = 120.0
+"""Extra time for a peer that was killed just before the others finished."""
 SIGNED = "signed.log"
 """A file in the run's directory with every signature that a signer released, by key and slot."""
 
@@ -96,9 +99,9 @@ class Killer:
         return self._local.run.validator_faults.quorum - 1
 
     def _kill(self, running: Supervisor) -> None:
-        names = [n for n in self._local.names if read_peer_phase(self._local, n) != "finished"]
-        if not names:
-            self.remaining = 0
+        names = self._local.names
+        if any(read_peer_phase(self._local, name) == "finished" for name in names):
+            self.remaining = 0  # or they would all hit the last peer, faster than it can restart
             return
         leader = self._leader(names)
         name = self._choose(names, leader)
@@ -276,6 +279,7 @@ def run(
     with scratch_directory() as directory:
         plan = SwarmPlan(out=directory / "run", peers=peers, rounds=rounds, seed=seed, kind=kind)
         local = create_local_run(plan)
+        local.evaluation_seconds = CATCH_UP_SECONDS
         killer = (EngineKiller if kind == "cometbft" else Killer)(local, kills, seed, apart)
         status, _ = run_swarm(local, local.names, seconds=RUN_SECONDS, quiet=True, tick=killer.tick)
         view, verdict = load_run_view(local.plan.out), verify(local.plan.out)
