@@ -77,6 +77,14 @@ def test_interrupted_gossip_keeps_its_signatures_and_models(stored_run):
     assert main(["status", str(directory)]) == 0
 
 
+@pytest.mark.parametrize("command", ["verify", "report"])
+def test_commands_say_how_far_interrupted_gossip_has_come(stored_run, capsys, command):
+    directory = stored_run("gossip-stopped")
+    assert len(verify(directory).problems) == 1
+    assert main([command, str(directory)]) == 1
+    assert "4 of 8 rounds" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("features")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
@@ -13,6 +14,7 @@ from torchbft.primitives.runspec import Gossip, RunSpec
 from torchbft.protocols.gossip import messages as m
 from torchbft.verify.findings import Findings, LedgerFault
 from torchbft.verify.logs import log_records
+from torchbft.verify.run_directory import member_name
 
 UNCHECKED = (
     "this is a gossip run.\n"
@@ -20,6 +22,22 @@ UNCHECKED = (
     "  Not checked: that a member trained, mixed as agreed, or closed with its gossiped model.\n"
     "  Two models for one step are found only if the logs here hold both"
 )
+
+
+def describe_unclosed(run: RunSpec, folders: Sequence[Path]) -> str:
+    """Return how far a run without a finalized block has come, and how to finish it."""
+    steps, reached = cast(Gossip, run.gossip).steps, [0]
+    for folder in folders:
+        for record in log_records(folder / f"{m.LOG}.log", Findings()):
+            with suppress(DecodeError):  # ``check_gossip`` reports damage
+                found = getattr(m.decode_record(record.data), "statement", None)
+                if isinstance(found, m.Announcement) and found.author == member_name(folder):
+                    reached.append(found.step // steps + 1)
+    return (
+        "the closing round of this gossip run has not begun, so no model is signed yet: the members"
+        f" here have trained up to {max(reached)} of {run.training.rounds} rounds; if they have"
+        " stopped, resume the run with torchbft join at each member"
+    )
 
 
 def check_gossip(run: RunSpec, folders: Sequence[Path], findings: Findings) -> list[LedgerFault]:

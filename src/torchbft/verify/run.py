@@ -54,7 +54,7 @@ from torchbft.verify.findings import (
     Verdict,
     VerifiedRound,
 )
-from torchbft.verify.gossip import UNCHECKED, check_gossip
+from torchbft.verify.gossip import UNCHECKED, check_gossip, describe_unclosed
 from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
 from torchbft.verify.run_directory import check_files, member_directories
@@ -137,13 +137,16 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     if isinstance(chain, PbftChain):
         logs = (folder / "votes.log" for folder in folders)
         chain.convict([tc for log in logs for tc in check_votes(log, run, chain.sets, findings)])
-    if not chain.places:
+    is_unclosed = run.is_gossip and not chain.places
+    if is_unclosed:
+        findings.problem(str(run_dir / "peers"), describe_unclosed(run, folders))
+    elif not chain.places:
         findings.problem(str(run_dir / "peers"), "no log holds a finalized block")
     payloads: dict[bytes, Path] = {}
     for folder in holders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)
     models = ModelReplay(run, pipeline, payloads, holders, findings, unchecked=saved)
-    if with_models:
+    if with_models and not is_unclosed:
         models.load_start([path for folder in folders for path in _start_states(folder)])
     replay = LedgerReplay(run, models, findings)
     replay.replay(chain)
@@ -174,7 +177,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         audits=replay.audits.result(replay.application.state),
         accounts=summarize_accounts(replay.application.state),
         settlements=tuple(replay.credit.settlements),
-        unchecked=UNCHECKED if run.is_gossip else "",
+        unchecked=UNCHECKED if run.is_gossip and not is_unclosed else "",
         rollouts=replay.rollouts.result(replay.application.state),
     )
 
