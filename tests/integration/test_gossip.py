@@ -13,6 +13,7 @@ from torchbft.cli.demo import install_attack
 from torchbft.cli.local import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
 from torchbft.cli.main import main
 from torchbft.cli.outcome import assess_run
+from torchbft.node.gossip.host import STARVED
 from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives.runspec import Gossip, Task, Timing, dump_run
@@ -32,9 +33,9 @@ PATIENT = Timing(commit_floor=30.0, open_floor=30.0, attest_floor=30.0)
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
-def create(plan, **changes):
+def create(plan, timing=PATIENT, **changes):
     local = create_local_run(plan)
-    local.run = replace(local.run, timing=PATIENT, signatures=(), **changes)
+    local.run = replace(local.run, timing=timing, signatures=(), **changes)
     for name, keys in local.keys.items():
         local.run = local.run.signed(name, keys.identity)
     (plan.out / "run.toml").write_text(dump_run(local.run))
@@ -92,6 +93,26 @@ def test_a_compressed_run_survives_an_attacker_and_a_crash(tmp_path, capsys):
     log.append(log[1][:-1] + bytes([log[1][-1] ^ 1]))
     log.close()
     assert ["gossip.log" in problem.where for problem in verify(out).problems] == [True]
+
+
+def test_members_that_a_crashed_hub_left_without_neighbours_sign_one_root(tmp_path):
+    hub, edges = "peer-1", (("peer-1", "peer-2"), ("peer-1", "peer-3"), ("peer-1", "peer-4"))
+    gossip = Gossip(topology="edges", edges=(*edges, ("peer-3", "peer-4")))
+    plan = SwarmPlan(out=tmp_path / "run", peers=4, rounds=5, gossip=gossip)
+    local = create(plan, replace(PATIENT, commit_floor=2.0))
+    honest = local.without([hub])
+
+    def crash_hub(supervisor):
+        supervisor.peers[hub].is_abandoned = True
+        supervisor.kill(hub)
+
+    status, _ = run_swarm(local, honest, seconds=SECONDS, quiet=True, tick=crash_hub)
+    verdict, view = verify(local.plan.out), load_run_view(local.plan.out)
+    assert (status, verdict.problems) == ("finished", ())
+    assert {view.peers[name].ended.root for name in honest} == {verdict.last_signed.root}
+    assert verdict.rounds[0].void, "peer-2 is starved, and abstains until it is needed"
+    trace = (local.peer_directory("peer-2") / "trace.jsonl").read_text()
+    assert STARVED in trace
 
 
 @pytest.mark.parametrize(

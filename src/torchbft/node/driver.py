@@ -65,7 +65,7 @@ from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
 from torchbft.protocols.credit.interface import ScoreUpdates, StakeOrderEnded
-from torchbft.protocols.gossip.messages import GOSSIP
+from torchbft.protocols.gossip.messages import CLOSING, GOSSIP
 from torchbft.protocols.round import interface as rounds
 from torchbft.protocols.round.audit.interface import AuditPlan
 from torchbft.protocols.round.rollouts.interface import RolloutPlan
@@ -341,7 +341,9 @@ class PeerHost:
             self._fingerprints.on_message(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
-        elif kind != GOSSIP or not self._run.is_gossip:  # a neighbour may still be gossiping
+        elif self._run.is_gossip and kind == GOSSIP:
+            self._node.control.send(sender, CLOSING)
+        elif not (self._run.is_gossip and kind == CLOSING):
             self._effects.receive(sender, message)
 
     def _on_peer(self, peer: PeerId, connected: bool) -> None:

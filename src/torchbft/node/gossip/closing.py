@@ -30,13 +30,17 @@ class ClosingResult:
     closed: ipc.CloseRound | None
 
 
-def contribute(link: ipc.IpcEndpoint, start: AgreedState, replica: Replica | None) -> ClosingResult:
+def contribute(
+    link: ipc.IpcEndpoint, start: AgreedState, replica: Replica, from_round: int = 0
+) -> ClosingResult:
     """Submit a member's model, again after a void round, and block until the run has ended.
 
     Args:
         link: The trainer's end of the socket to the node.
         start: The state before the first gossip round.
-        replica: The member's model, or None to abstain.
+        replica: The member's model.
+        from_round: Abstain in earlier rounds. A starved member does so once: its model would spoil
+            the mean, but after f crashes the round is void without it.
     """
     state, closed = start, None
     with suppress(HaltError):  # the node has exited
@@ -46,9 +50,9 @@ def contribute(link: ipc.IpcEndpoint, start: AgreedState, replica: Replica | Non
             if delivery.blobs and (data := delivery.view()).nbytes:
                 state = AgreedState.decode(data, initial_values=start.initial_values, trusted=True)
             match message:
-                case ipc.OpenRound() if replica is None:
-                    link.send(ipc.Abstain(message.round, "took no part in gossip"))
-                case ipc.OpenRound() if replica is not None:
+                case ipc.OpenRound() if message.round < from_round:
+                    link.send(ipc.Abstain(message.round, "too few neighbours to mix with"))
+                case ipc.OpenRound():
                     update = replica.closing_update(state)
                     link.send(ipc.SubmitUpdate(message.round, bytes(32), 0.0), update)
                 case ipc.CloseRound():

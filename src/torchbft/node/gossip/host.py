@@ -1,6 +1,6 @@
 """The node of a gossip run. To the trainer it looks like any other node.
 
-It connects only to the member's neighbours, and drives a ``GossipMachine`` with an ``EffectLoop``.
+It stays connected to the member's neighbours, and drives a ``GossipMachine`` in an ``EffectLoop``.
 After the last step it gives up the port and the peer directory to an ordinary node in the same
 process, which runs the closing round, and passes that round's result on to the trainer.
 """
@@ -8,6 +8,7 @@ process, which runs the closing round, and passes that round's result on to the 
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import socket
 import time
@@ -66,11 +67,23 @@ if TYPE_CHECKING:
 
 MODEL_FILE = "gossip.safetensors"
 """The member's own model after its latest round, and in the end the agreed one."""
+STARVED = (
+    "this member had too few neighbours to mix with in the last rounds; it abstains from the"
+    " closing round, and contributes its model only if that round is void"
+)
 
 BuildGossip = Callable[
     [io.GossipConfig, PeerId, SigningKey, io.ModelInfo, Sequence[bytes], int], GossipMachine
 ]
 """The signature of ``GossipMachine``."""
+
+
+class _GraphEndpoint(Endpoint):
+    """Its contacts marked ``validator`` are the graph's neighbours, which share the CPU budget."""
+
+    def is_neighbour(self, peer: PeerId) -> bool:
+        """Return whether to stay connected to a member. The others connect on demand."""
+        return peer in self.roster and self.roster[peer].validator
 
 
 class GossipHost:
@@ -187,11 +200,12 @@ class GossipHost:
 
     async def _connect(self, stack: AsyncExitStack) -> ControlChannel:
         run, me, recorder = self._run, self._me, self._trace.recorder
-        members = map(run.member, (me, *self._config.topology.neighbours[me]))
+        near, key = self._config.topology.neighbours[me], self._keys.identity
         roster = {
-            PeerId(m.name): Contact(m.host, m.port, bytes.fromhex(m.identity)) for m in members
+            PeerId(m.name): Contact(m.host, m.port, bytes.fromhex(m.identity), m.name in near)
+            for m in run.members
         }
-        endpoint = Endpoint(me, self._keys.identity, roster, run_id=run.run_id, meter=self._meter)
+        endpoint = _GraphEndpoint(me, key, roster, run_id=run.run_id, meter=self._meter)
         stack.push_async_callback(endpoint.close)
         control: ControlChannel = ControlChannel(
             endpoint,
@@ -342,6 +356,9 @@ class GossipHost:
                 self._closing_link, self._node_link = ipc.endpoint_pair()
                 how = f"was {STOPPED_EARLY}" if outcome.early else "is over"
                 self._trace.recorder.notice(f"gossip {how}; going on to the closing round")
+                if not outcome.has_mixed:
+                    self._trace.recorder.notice(STARVED, logging.WARNING)
+                    self._warnings.append(STARVED)
             self._outcome.set_result(outcome)
 
     def _stop(self, reason: str, status: str = "stopped", code: int = 0, cause: str = "") -> None:
@@ -378,8 +395,8 @@ class GossipHost:
     async def _report_closing(self, over: io.GossipOver) -> None:
         """Contribute this member's model, and give the trainer the final one."""
         assert self._closing_link is not None
-        replica = self._replica if over.has_mixed else None
-        result = await asyncio.to_thread(contribute, self._closing_link, self._start, replica)
+        link, first = self._closing_link, 0 if over.has_mixed else self._config.rounds
+        result = await asyncio.to_thread(contribute, link, self._start, self._replica, first)
         end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
         status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))
         if status == "finished":

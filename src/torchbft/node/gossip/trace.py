@@ -22,6 +22,12 @@ from torchbft.protocols.gossip import interface as io
 
 SKETCH_VALUES = 32
 """With this many, one distance has a standard error of 1/8. A mean over members has less."""
+WAITS = {
+    "ready": ("ready", "to start"),
+    "gossip": ("gossip", "to send a model"),
+    "drain": ("gossip", "to finish training before the closing round"),
+}
+"""For each phase of the machine that waits: the phase in the status file, and what is awaited."""
 
 
 def sketch(values_D: Tensor, seed: bytes) -> tuple[float, ...]:
@@ -62,9 +68,10 @@ class GossipTrace:
 
     def waiting(self, effect: io.GossipWaiting) -> None:
         """Report a long wait."""
-        text = f"round {effect.round}, {effect.phase}: waiting for {', '.join(effect.for_whom)}"
+        phase, what = WAITS[effect.phase]
+        text = f"round {effect.round}, {phase}: waiting for {', '.join(effect.for_whom)} {what}"
         self.recorder.notice(text, logging.INFO, effect.for_whom)
-        self.recorder.update_status(force=True, phase=effect.phase, waiting_for=effect.for_whom)
+        self.recorder.update_status(force=True, phase=phase, waiting_for=effect.for_whom)
 
     def fault(self, effect: io.NeighbourFault) -> bool:
         """Record a fault. Log it too, and return True, if it is the peer's first of its kind."""

@@ -32,7 +32,10 @@ class GossipConfig:
     Attributes:
         keys: Each member's public voting key.
         byzantine: How many of a member's neighbours may be Byzantine.
-        quorum: The votes that start or stop the run. With 0, each member starts at once.
+        quorum: The votes that start or stop the run. With 0, each member starts at once,
+            and hears only from its neighbours.
+        m_min: How many members the closing round needs, by default n − f.
+        powers: The voting power of each validator of the closing round.
     """
 
     run_id: bytes
@@ -43,6 +46,8 @@ class GossipConfig:
     rounds: int
     quorum: int
     timing: Timing = field(default_factory=Timing)
+    m_min: int = 0
+    powers: Mapping[PeerId, int] = field(default_factory=dict)
 
     @staticmethod
     def from_run(run: RunSpec) -> GossipConfig:
@@ -56,6 +61,8 @@ class GossipConfig:
             run.training.rounds,
             run.contributor_faults.quorum,
             run.timing,
+            run.m_min,
+            {PeerId(member.name): member.power for member in run.validators},
         )
 
 
@@ -219,7 +226,7 @@ class NeighbourFault:
 
 @dataclass(frozen=True, slots=True)
 class GossipWaiting:
-    """Report a long wait. ``phase`` is ``ready`` or ``gossip``."""
+    """Report a long wait. ``phase`` is ``ready``, ``gossip``, or after the last step ``drain``."""
 
     round: int
     phase: str
@@ -232,7 +239,8 @@ class GossipOver:
 
     Attributes:
         early: The members voted to stop.
-        has_mixed: This member has taken part in gossip, so its model is worth contributing.
+        has_mixed: This member has mixed until near the end. If not, it was *starved*, and its model
+            is outdated or trained on its own data alone.
     """
 
     early: bool

@@ -10,23 +10,33 @@ With b the bound on Byzantine neighbours:
   ignored from then on.
 - Upon holding the models of all expected neighbours, or at a timeout, mix. An asynchronous member
   (after Lian et al. 2018, with a bound on staleness) mixes at once. A member that hears from at
-  most b neighbours waits, as it is cut off.
+  most b neighbours is cut off, and waits unless it hears from n − f members.
 - Upon finding b + 1 neighbours far ahead, adopt their average and skip to their round.
-- Upon the last step, n − f ``stop`` votes, or b + 1 neighbours that are done, serve the neighbours
-  until they are done too, and go on to the closing round.
+- Upon the last step, n − f ``stop`` votes, or b + 1 neighbours that are done, be *done*: train no
+  more, and serve the neighbours.
+- Upon being done and knowing that n − f members are, go on to the closing round.
+- Upon finding more than f validators in the closing round, follow them at once. One of them is
+  honest, so n − f members were done. The last two rules amplify as in Bracha's broadcast (1987).
+
+f faults can cut a sparse graph. A member that waits for a quorum therefore also exchanges
+heartbeats and votes, but never models, with the members that are not its neighbours.
 
 ``docs/protocol/gossip.md`` has the details.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import get_args
 
+from msgspec.structs import replace
+
 from torchbft.primitives.effects import Effect, Persist, Received, Send
 from torchbft.primitives.errors import DecodeError, HaltError
 from torchbft.primitives.evidence import Fault
+from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
@@ -43,6 +53,8 @@ SILENCE_SECONDS = 10.0
 FIRST_NOTICE, MAX_NOTICE_GAP = 3.0, 600.0
 SLOWEST_LINK = 1_000_000.0
 """The lowest supported bandwidth in bytes per second, shared by all of a member's edges."""
+RECENT_ROUNDS = 2
+"""A model is starved if it was not mixed in this many last rounds, or in the run's last tenth."""
 WITNESSES = 2
 """How many common neighbours are shown each announcement."""
 OTHER_MODEL = "other-model"
@@ -74,7 +86,7 @@ class GossipMachine:
         step: The consensus step in progress, counted from the start of the run.
 
     Raises:
-        HaltError: From ``handle``, if most neighbours have another model.
+        HaltError: From ``handle``, if most neighbours and over f members have another model.
     """
 
     def __init__(
@@ -89,6 +101,12 @@ class GossipMachine:
         self._config, self._me, self._key, self._info = config, me, key, info
         self._steps, self._staleness = config.settings.steps, config.settings.staleness
         self.neighbours = {name: Neighbour(info.initial) for name in config.topology.neighbours[me]}
+        self._distant = {
+            name: Neighbour(info.initial, heard_at=-math.inf)
+            for name in (config.keys if config.quorum else ())
+            if name != me and name not in self.neighbours
+        }
+        self._others = self.neighbours | self._distant
         self._votes: dict[str, dict[PeerId, m.SignedStatement]] = {
             kind: {} for kind in get_args(m.VoteKind)
         }
@@ -113,13 +131,16 @@ class GossipMachine:
                 self._done = record
             case m.TwoModels():
                 self._convicted.add(accused := PeerId(record.first.statement.author))
-                if accused in self.neighbours:
-                    self.neighbours[accused].excluded = m.TWO_MODELS
+                if accused in self._others:
+                    self._others[accused].excluded = m.TWO_MODELS
             case m.SignedStatement(statement=m.GossipVote(kind=kind)):
                 self._votes[kind][self._me] = record
             case m.SignedStatement(statement=m.Announcement(author=self._me, step=step)):
                 self.step = max(self.step, (step // self._steps + 1) * self._steps)
                 self._has_signed = True
+            case m.SignedStatement(statement=m.Announcement(author=author, step=step)):
+                if neighbour := self.neighbours.get(PeerId(author)):
+                    neighbour.used = step
 
     @property
     def round(self) -> int:
@@ -129,8 +150,7 @@ class GossipMachine:
     def start(self, now: float) -> list[Effect]:
         """Return the first effects."""
         if self._done is not None:
-            self.phase = GossipPhase.OVER
-            return [io.GossipOver(self._done.early, self._has_signed)]
+            return [self._leave(self._done)]
         self._enter(GossipPhase.READY, now)
         # Neighbours get time to connect, but less after a restart, when the others are waiting.
         grace = CONTACT_SECONDS if self._has_signed else SILENCE_SECONDS - CONTACT_SECONDS
@@ -149,7 +169,7 @@ class GossipMachine:
             return []
         effects: list[Effect] = []
         match event:
-            case Received() if event.sender in self.neighbours:
+            case Received() if event.sender in self._others:
                 effects = self._on_message(event.sender, event.message, now)
             case io.LocalStepsDone() if (self.phase, event.round) == ("train", self.round):
                 timing = self._config.timing
@@ -174,7 +194,7 @@ class GossipMachine:
 
     def _send(self, message: m.GossipMessage, to: Iterable[PeerId]) -> list[Effect]:
         data = m.encode_message(message)
-        return [Send(name, data) for name in to if not self.neighbours[name].is_gone]
+        return [Send(name, data) for name in to if not self._others[name].is_gone]
 
     def _vote(self, kind: m.VoteKind) -> list[Effect]:
         signed = m.sign_statement(m.GossipVote(self._config.run_id, self._me, kind), self._key)
@@ -206,13 +226,24 @@ class GossipMachine:
                 known = int.from_bytes(getattr(theirs, kind), "little")
                 lacking = (vote for by, vote in votes.items() if not known >> index[by] & 1)
                 effects += [send for vote in lacking for send in self._send(vote, [name])]
+        # Between members that are not neighbours, ``waiting`` asks for a heartbeat in return.
+        is_asking = self._needs_distant_members(now)
+        askers = (name for name, theirs in self._owed.items() if theirs.waiting)
+        distant = self._distant if is_asking else [n for n in askers if n in self._distant]
         self._owed.clear()
-        return effects + self._send(beat, self.neighbours)
+        effects += self._send(beat, self.neighbours)
+        return effects + self._send(replace(beat, waiting=is_asking), distant)
+
+    def _needs_distant_members(self, now: float) -> bool:
+        """Return whether this member awaits a quorum that its neighbours may be unable to relay."""
+        if self.phase == GossipPhase.READY:
+            return now >= self._since + SILENCE_SECONDS
+        return bool(self._done or self._me in self._votes["stop"] or self._cut_off_from(now))
 
     # Receiving
 
     def _on_message(self, sender: PeerId, data: bytes, now: float) -> list[Effect]:
-        neighbour = self.neighbours[sender]
+        neighbour = self._others[sender]
         neighbour.heard_at = now
         if data[:1] != m.GOSSIP:  # a message of the closing round
             neighbour.is_done = neighbour.is_gone = True
@@ -238,18 +269,21 @@ class GossipMachine:
         return self._send(message, (name for name in self.neighbours if name != sender))
 
     def _on_heartbeat(self, sender: PeerId, beat: m.Heartbeat) -> list[Effect]:
-        neighbour, is_same = self.neighbours[sender], beat.origin == self._info.origin
+        neighbour, is_same = self._others[sender], beat.origin == self._info.origin
+        self._owed[sender] = beat
         if sender in self._convicted or (neighbour.excluded and not is_same):
             return []
         if is_same:  # it may have been restarted with the right model
             neighbour.excluded, neighbour.is_done = "", neighbour.is_done or beat.done
-            neighbour.is_waiting, self._owed[sender] = beat.waiting, beat
+            neighbour.is_waiting = beat.waiting
             return []
         neighbour.excluded, ours = OTHER_MODEL, self._info.origin
         same = (beat.origin[at : at + 8] == ours[at : at + 8] for at in range(0, len(ours), 8))
         what = next(part for part, is_equal in zip(io.ORIGIN, same, strict=True) if not is_equal)
-        differing = [name for name, each in self.neighbours.items() if each.excluded == OTHER_MODEL]
-        if 2 * len(differing) > len(self.neighbours):
+        differing = [name for name, each in self._others.items() if each.excluded == OTHER_MODEL]
+        near = sum(name in self.neighbours for name in differing)
+        is_credible = len(self._others) + 1 - len(differing) < self._config.quorum  # more than f
+        if 2 * near > len(self.neighbours) and (is_credible or not self._config.quorum):
             raise HaltError(
                 f"cannot average with {', '.join(differing)}: {sender} has another {what}",
                 where="gossip",
@@ -335,25 +369,45 @@ class GossipMachine:
         is_stopped = 0 < config.quorum <= len(self._votes["stop"])
         if phase in (GossipPhase.READY, GossipPhase.TRAIN):
             is_outrun = self._leading_round() >= config.rounds
-            if is_stopped or is_outrun or self.round >= config.rounds:
+            if is_stopped or is_outrun or self.round >= config.rounds or self._is_closing():
                 self._has_trained = False
                 return self._mix(config.rounds, catch_up=is_outrun and not is_stopped)
         if phase == GossipPhase.READY:
-            if self._has_signed or len(self._votes["ready"]) >= config.quorum:
+            ready = self._votes["ready"].keys() | {k for k, n in self._others.items() if n.is_done}
+            if self._has_signed or len(ready) >= config.quorum:
                 self._enter(GossipPhase.TRAIN, now)
                 return [io.TrainRound(self.round)]
-            return self._notice((n for n in config.keys if n not in self._votes["ready"]), now)
+            return self._notice((n for n in config.keys if n not in ready), now)
         if phase == GossipPhase.WAIT:
-            if is_stopped:
+            if is_stopped or self._is_closing():
                 return self._mix(config.rounds, catch_up=False)
             return self._try_mix(now)
-        if phase == GossipPhase.DRAIN:
-            busy = (n for n in self.neighbours.values() if not n.is_done and self._is_up(n, now))
-            if not any(busy) or now >= self._since + self._patience + self._transfer():
-                assert self._done is not None
-                self.phase = GossipPhase.OVER
-                return [io.GossipOver(self._done.early, self._has_signed)]
-        return []
+        return self._drain(now) if phase == GossipPhase.DRAIN else []
+
+    def _is_closing(self) -> bool:
+        """Return whether so many validators are in the closing round that one of them is honest."""
+        powers = self._config.powers
+        gone = sum(powers.get(name, 0) for name, other in self._others.items() if other.is_gone)
+        return gone > 0 and gone >= FaultModel(sum(powers.values())).one_honest
+
+    def _drain(self, now: float) -> list[Effect]:
+        """Wait until enough members are done, and for one timeout for the others that are up."""
+        awaited = [name for name, other in self._others.items() if not other.is_done]
+        if len(self._others) + 1 - len(awaited) >= self._config.m_min:
+            is_early = now < self._since + self._patience + self._transfer()
+            awaited = [n for n in awaited if is_early and self._is_up(self._others[n], now)]
+        if awaited and not self._is_closing():
+            return self._notice(awaited, now)
+        assert self._done is not None
+        return [Persist(m.LOG, encode(self._done)), self._leave(self._done)]
+
+    def _leave(self, done: m.GossipDone) -> io.GossipOver:
+        """End gossip, and judge whether b + 1 neighbours' models were mixed in recently."""
+        self.phase, config = GossipPhase.OVER, self._config
+        mixed = sorted(each.used for each in self.neighbours.values())[-1 - config.byzantine]
+        last = self.round if done.early else config.rounds - 1
+        slack = max(RECENT_ROUNDS, last // 10) + self._staleness
+        return io.GossipOver(done.early, self._has_signed and mixed // self._steps >= last - slack)
 
     def _is_up(self, neighbour: Neighbour, now: float, seconds: float = SILENCE_SECONDS) -> bool:
         return not neighbour.excluded and (neighbour.is_done or now < neighbour.heard_at + seconds)
@@ -382,11 +436,19 @@ class GossipMachine:
                 awaited.append(name)
         return awaited
 
-    def _try_mix(self, now: float) -> list[Effect]:
+    def _cut_off_from(self, now: float) -> list[PeerId]:
+        """Return the silent neighbours if at most b others are left, and otherwise none."""
         silent = [k for k, n in self.neighbours.items() if not self._is_up(n, now, CONTACT_SECONDS)]
-        is_cut_off = len(self.neighbours) - len(silent) <= self._config.byzantine
-        if awaited := self._awaited(now) or (silent if is_cut_off else []):
+        return silent if len(self.neighbours) - len(silent) <= self._config.byzantine else []
+
+    def _try_mix(self, now: float) -> list[Effect]:
+        if awaited := self._awaited(now):
             return self._notice(awaited, now)
+        if silent := self._cut_off_from(now):
+            # With a quorum in reach, the fault is the neighbours', and they may never be back.
+            reached = 1 + sum(self._is_up(n, now, CONTACT_SECONDS) for n in self._others.values())
+            if not 0 < self._config.m_min <= reached:
+                return self._notice(silent, now)
         effects: list[Effect] = []
         for name, neighbour in self.neighbours.items() if not self._staleness else ():
             is_missing = neighbour.settled < self.step and not neighbour.is_done
@@ -426,7 +488,7 @@ class GossipMachine:
             return [*effects, io.TrainRound(self.round)]
         self._done = m.GossipDone(0 < self._config.quorum <= len(self._votes["stop"]))
         self._enter(GossipPhase.DRAIN, now)
-        return [*effects, Persist(m.LOG, encode(self._done)), *self._heartbeat(now)]
+        return effects + self._heartbeat(now)
 
     def _notice(self, names: Iterable[PeerId], now: float) -> list[Effect]:
         """Report a wait at doubling intervals."""

@@ -13,6 +13,8 @@ from torchbft.primitives.wire import Bytes32, Bytes64, Count, Name, Wire, decode
 
 GOSSIP = b"G"
 """First byte of a gossip message on the control channel."""
+CLOSING = b"g"
+"""A closing node's answer to gossip. Any first byte but ``GOSSIP`` shows that it is closing."""
 LOG = "gossip"
 """The name of the log."""
 DOMAIN = "gossip/statement"
@@ -63,7 +65,8 @@ class Heartbeat(Wire, frozen=True, tag="heartbeat"):
         origin: A digest of the sender's model and graph, which neighbours must share.
         ready: The members whose ``ready`` vote the sender holds.
         stop: The same for ``stop`` votes.
-        waiting: The sender is waiting for its other neighbours.
+        waiting: The sender is waiting for its other neighbours. To a member that is not a
+            neighbour: it asks for a heartbeat in return.
         done: The sender has taken its last step.
     """
 
@@ -82,7 +85,7 @@ class TwoModels(Wire, frozen=True, tag="two-models"):
 
 
 class GossipDone(Wire, frozen=True, tag="done"):
-    """Log record: this member has taken its last step, ``early`` if that was after a vote."""
+    """Log record: this member has gone on to the closing round, ``early`` if after a vote."""
 
     early: bool
 

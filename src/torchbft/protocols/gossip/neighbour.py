@@ -15,7 +15,7 @@ MODELS_KEPT = 2
 
 @dataclass(slots=True)
 class Neighbour:
-    """The state of one edge.
+    """The state of one edge. Of a member that is not a neighbour, only the flags are used.
 
     Attributes:
         base: The newest valid model, to which the next delta applies.

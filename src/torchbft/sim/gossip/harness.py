@@ -1,5 +1,7 @@
 """Run ``GossipMachine`` and ``Replica`` on the simulated network, up to the closing round.
 
+Of that round, only the fact that its nodes send messages to all members is simulated.
+
 Shape suffixes: N members, D parameter values.
 """
 
@@ -15,14 +17,14 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.effects import Effect
+from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
-from torchbft.protocols.gossip.messages import LOG
+from torchbft.protocols.gossip.messages import CLOSING, LOG
 from torchbft.protocols.gossip.replica import FLOAT32, Replica
 from torchbft.protocols.gossip.topology import build_topology
 from torchbft.sim.runtime.cluster import Cluster, Records
@@ -78,6 +80,7 @@ class GossipWorld:
         self.keys = {
             n: SigningKey(sha256("sim/gossip", f"{seed}/{n}".encode())) for n in self.names
         }
+        quorum = FaultModel(members).quorum if votes else 0
         self.config = io.GossipConfig(
             run_id=sha256("sim/gossip", str(seed).encode()),
             settings=settings,
@@ -85,7 +88,9 @@ class GossipWorld:
             keys={name: key.public for name, key in self.keys.items()},
             byzantine=max(settings.byzantine, 0),
             rounds=rounds,
-            quorum=FaultModel(members).quorum if votes else 0,
+            quorum=quorum,
+            m_min=quorum,
+            powers=dict.fromkeys(self.names if votes else (), 1),
         )
         model = torch.nn.ParameterList([torch.zeros(size)])
         self.starts = dict.fromkeys(self.names, AgreedState.initial(model, version=2))
@@ -162,7 +167,16 @@ class GossipWorld:
                 self._request(name, effect, 2 * self.cluster.network.conditions.latency)
             case _:
                 self.effects[name].append(effect)
+                if isinstance(effect, io.GossipOver) and self.config.quorum:
+                    self._show_closing(name)
         return []
+
+    def _show_closing(self, name: PeerId) -> None:
+        network = self.cluster.network
+        for other in self.names:
+            if not network.is_partitioned(name, other):
+                self.cluster.feed(other, Received(name, CLOSING), RETRY_SECONDS)
+        self.cluster.call_later(name, 2 * RETRY_SECONDS, lambda: self._show_closing(name))
 
     def _request(self, name: PeerId, effect: io.FetchModel, delay: float) -> None:
         """Deliver a payload after a delay if its author can serve it then, and otherwise retry."""
