@@ -30,7 +30,7 @@ def test_the_formats_of_a_run_on_a_chain_are_frozen():
     settlement = local_chain.settlement_of(1, FOUNDERS, [(KEYS["a"], 3, 1, 2)])
     kept = signed_by(deployment, [settlement])
     found = {
-        "code": artifact()["bytecode"].encode(),
+        "code": artifact(2)["bytecode"].encode(),
         "address": deployment.address,
         "digest": deployment.digest(Checkpoint.of(settlement).header),
         "message": SignaturePool(deployment, "a", KEYS["a"], kept).messages()[0],

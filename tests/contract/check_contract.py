@@ -300,10 +300,35 @@ def test_only_two_checkpoints_with_one_number_and_one_signer_slash(contract):
         ((first, signature, second, sign(contract, second, B)), "different signers"),
         ((first, signature, second, sign(contract, second, A, chainId=999)), "different signers"),
         ((first, (0, 0, 27), second, (0, 0, 27)), "invalid signature"),
-        (conflict(contract, E), "unknown signer"),
+        (conflict(contract, E), "not a validator"),
     ]:
         with boa.reverts(reason):
             contract.slash(*arguments)
+
+
+def test_a_depositor_can_be_reported_only_once_it_has_been_a_validator(contract):
+    contract.deposit(b"", value=1000 * UNIT, sender=E)
+    with boa.reverts("not a validator"):
+        contract.slash(*conflict(contract, E))
+    anchor(contract, 1, validators=[*FOUNDERS, (E, 1)])
+    anchor(contract, 2, validators=FOUNDERS[:3], signers=(A, B, C, D))
+    for former in (D, E):
+        contract.slash(*conflict(contract, former), sender=REPORTER)
+    assert contract.reported_by(REPORTER) == [D, E]
+
+
+@pytest.mark.parametrize(("reports_first", "recovered"), [(True, 10 * PERCENT), (False, 0)])
+def test_a_convicted_validator_recovers_at_most_the_reporters_share(
+    contract, reports_first, recovered
+):
+    anchor(contract, 1, [(D, 1000, 0, 1000)])
+    if reports_first:
+        contract.slash(*conflict(contract, D), sender=D)
+    anchor(contract, 2, [(A, 0, 100, 0), (D, 1000, 0, 0)], FOUNDERS[:3], burned=900)
+    if not reports_first:
+        contract.slash(*conflict(contract, D), sender=D)
+    boa.env.time_travel(seconds=TIMEOUT)
+    assert (contract.bounty(D), contract.withdrawable(D)) == (recovered, 0)
 
 
 @pytest.mark.parametrize("ledger_lives", [True, False])

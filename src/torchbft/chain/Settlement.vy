@@ -130,6 +130,7 @@ validators_hash: bytes32
 quorum: uint256
 power: HashMap[address, uint256]
 signers: DynArray[address, MAX_VALIDATORS]
+was_validator: HashMap[address, bool]  # now or earlier
 
 message_count: uint256
 messages: public(HashMap[uint256, Message])
@@ -259,9 +260,10 @@ def anchor(
 @nonreentrant
 def slash(first: Header, first_signature: Signature, second: Header, second_signature: Signature):
     """
-    @notice Confiscate the account of whoever signed two different checkpoints with one number.
+    @notice Confiscate the account of a validator that signed two different checkpoints with one number.
     @dev The ledger may be slashing the same units, so they do not move here. The account is
-         blocked, and the ledger burns its stake when it takes the message.
+         blocked, and the ledger burns its stake when it takes the message. Others'
+         signatures harm nobody, and a convict would report its own to collect the bounty.
     """
     first_digest: bytes32 = self._digest(first)
     second_digest: bytes32 = self._digest(second)
@@ -269,7 +271,7 @@ def slash(first: Header, first_signature: Signature, second: Header, second_sign
     offender: address = self._recover(first_digest, first_signature)
     assert offender == self._recover(second_digest, second_signature), "different signers"
     assert self.reporter_of[offender] == empty(address), "already slashed"
-    assert self.deposited[offender] > 0 or self.power[offender] > 0, "unknown signer"
+    assert self.was_validator[offender], "not a validator"
     self.reporter_of[offender] = msg.sender
     self.bounties[offender] = self._balance(offender) * REPORTER_PERCENT // 100
     self.reported[msg.sender].append(offender)
@@ -407,6 +409,7 @@ def _set_validators(validators: DynArray[Validator, MAX_VALIDATORS]):
         assert convert(validator.signer, uint256) > previous, "validators not ascending"
         previous = convert(validator.signer, uint256)
         self.signers.append(validator.signer)
+        self.was_validator[validator.signer] = True
         self.power[validator.signer] = convert(validator.power, uint256)
         total += convert(validator.power, uint256)
     assert total > 0, "no voting power"

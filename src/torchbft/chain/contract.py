@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Literal, NamedTuple
 
 from eth_abi.abi import decode, encode
@@ -13,9 +13,10 @@ from eth_keys.datatypes import PrivateKey
 from eth_typing import HexStr
 from eth_utils.abi import function_abi_to_4byte_selector, get_abi_input_types, get_abi_output_types
 from web3 import HTTPProvider, Web3
-from web3.exceptions import ContractLogicError, TimeExhausted, Web3Exception
+from web3.exceptions import ContractLogicError, TimeExhausted, Web3Exception, Web3RPCError
+from web3.types import RPCEndpoint
 
-from torchbft.chain.encoding import FACTORY, Checkpoint, Deployment, artifact, split_signatures
+from torchbft.chain.encoding import FACTORY, Checkpoint, Deployment, split_signatures
 from torchbft.chain.wallet import check_rpc_url
 from torchbft.primitives.errors import INPUT_ERRORS, TorchbftError
 from torchbft.protocols.credit.bridge import ChainEvent
@@ -81,7 +82,8 @@ class Contract:
         provider = HTTPProvider(url, {"timeout": RPC_SECONDS}, exception_retry_configuration=None)
         provider.global_ccip_read_enabled = False  # or a reply could name another URL to fetch
         self.web3 = Web3(provider, middleware=[])
-        self._functions = {a["name"]: a for a in artifact()["abi"] if a["type"] == "function"}
+        self._functions = {a["name"]: a for a in deployment.abi if a["type"] == "function"}
+        self._finalized = 0
 
     def check_chain(self) -> None:
         """Check that the endpoint serves the chain that the run file names."""
@@ -142,14 +144,21 @@ class Contract:
         return {bytes.fromhex(address[2:]): power for address, power in self.read("validators")}
 
     def confirmed_events(self, first: int, limit: int) -> list[ChainEvent]:
-        """Return up to ``limit`` confirmed deposits and slashes, from index ``first`` on."""
+        """Return up to ``limit`` confirmed deposits and slashes, from index ``first`` on.
+
+        An event is confirmed once ``confirmations`` blocks follow it and, if the chain finalizes
+        blocks, its own is final. With no confirmations, for trials, it waits for neither.
+        """
+        confirmations = self.deployment.settings.confirmations
         with self._errors():
+            finalized = self._finalized_block() if confirmations else 0
             head = self.web3.eth.block_number
         status = ContractStatus(*self.read("status", block=head))
+        newest = min(status.block - confirmations, finalized or status.block)
         events: list[ChainEvent] = []
         for index in range(first, min(status.event_count, first + limit)):
             kind, address, amount, block, claim = self.read("messages", index, block=head)
-            if not 0 < block <= status.block - self.deployment.settings.confirmations:
+            if not 0 < block <= newest:
                 break  # 0 means that a reorg has just removed it
             sender = bytes.fromhex(address[2:])
             events.append(ChainEvent(index, EVENT_KINDS[kind], sender, amount, claim))
@@ -173,7 +182,7 @@ class Contract:
         tx: Any = {"from": sender, "to": checksum(call.to), "data": call.data, "value": call.value}
         with self._errors(sender):
             tx["gas"] = eth.estimate_gas(tx, "latest") * 5 // 4
-            if (base := eth.get_block("latest").get("baseFeePerGas")) is None:
+            if (base := self._block_field("latest", "baseFeePerGas")) is None:
                 tx["gasPrice"] = int(eth.gas_price * fee_factor)
             else:
                 tip = max(eth.max_priority_fee, 100)  # so that a factor makes a difference
@@ -202,6 +211,20 @@ class Contract:
             what, hint = f"transaction {sent} reverted", "see torchbft chain status"
             raise ChainError(what, where=self._host, hint=hint, code="reverted")
         return sent, receipt["gasUsed"]
+
+    def _block_field(self, tag: str, field: str) -> int | None:
+        """Read one number of a block. ``get_block`` rejects an ``extraData`` above 32 bytes."""
+        block = self.web3.manager.request_blocking(
+            RPCEndpoint("eth_getBlockByNumber"), [tag, False]
+        )
+        value = (block or {}).get(field)
+        return None if value is None else int(value, 16)
+
+    def _finalized_block(self) -> int:
+        """Return the last finalized block that the endpoint has named, or 0 if it never has."""
+        with suppress(Web3RPCError):  # the reply of a chain without finality
+            self._finalized = self._block_field("finalized", "number") or self._finalized
+        return self._finalized
 
     @contextmanager
     def _errors(self, sender: str = "") -> Iterator[None]:

@@ -20,7 +20,7 @@ from eth_utils.crypto import keccak
 from eth_utils.exceptions import ValidationError
 
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.protocols.credit.bridge import Settlement
 
 FACTORY = bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c")
@@ -80,9 +80,13 @@ class Checkpoint(NamedTuple):
 
 
 @cache
-def artifact() -> dict[str, Any]:
-    """Return the compiled contract, with the keys ``abi`` and ``bytecode``."""
-    compiled: dict[str, Any] = json.loads((files(__package__) / "Settlement.json").read_bytes())
+def artifact(version: int = LATEST_VERSION) -> dict[str, Any]:
+    """Return the contract of a run file version, with the keys ``abi`` and ``bytecode``.
+
+    The address commits to the code, so version 2 keeps the code that it was released with.
+    """
+    name = "Settlement.json" if version > 2 else "Settlement-v2.json"
+    compiled: dict[str, Any] = json.loads((files(__package__) / name).read_bytes())
     return compiled
 
 
@@ -95,6 +99,7 @@ class Deployment:
         minimum: The smallest deposit, in units.
         addresses: The addresses of the founders, by name.
         validators: The address and voting power of each founding validator, sorted.
+        abi: The contract's interface.
         init_code: The creation code with the constructor's arguments.
         address: Where the contract is once it has been deployed.
 
@@ -119,7 +124,8 @@ class Deployment:
             ["bytes32", *["uint256"] * 5, _VALIDATORS],
             [self.run_id, *numbers, stake.reporter_percent, self.validators],
         )
-        self.init_code = bytes.fromhex(artifact()["bytecode"][2:]) + arguments
+        self.abi = artifact(run.version)["abi"]
+        self.init_code = bytes.fromhex(artifact(run.version)["bytecode"][2:]) + arguments
         self.address = keccak(b"\xff" + FACTORY + self.run_id + keccak(self.init_code))[12:]
         names = map(keccak, (_DOMAIN_TYPE, b"torchbft", b"1"))
         self._domain = keccak(

@@ -22,7 +22,7 @@ class Chain(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     unit_wei: Annotated[int, msgspec.Meta(ge=1, le=2**62)] = 10**12
     """The value of one unit of stake in wei. By default a million units are one coin."""
     confirmations: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 96
-    """Blocks that must follow a deposit before it counts. No reorg may ever be deeper."""
+    """Blocks that must follow a deposit before it counts. Unless 0, it awaits finality too."""
     anchor_interval: _Seconds = 3600
     """Seconds between checkpoints. Changes of validators and the run's end are anchored at once."""
     timeout: _Seconds = 7 * 86_400
