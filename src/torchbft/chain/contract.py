@@ -12,6 +12,7 @@ from eth_account import Account
 from eth_keys.datatypes import PrivateKey
 from eth_typing import HexStr
 from eth_utils.abi import function_abi_to_4byte_selector, get_abi_input_types, get_abi_output_types
+from msgspec import MsgspecError
 from web3 import HTTPProvider, Web3
 from web3.exceptions import ContractLogicError, TimeExhausted, Web3Exception, Web3RPCError
 from web3.types import RPCEndpoint
@@ -19,6 +20,7 @@ from web3.types import RPCEndpoint
 from torchbft.chain.encoding import FACTORY, Checkpoint, Deployment, split_signatures
 from torchbft.chain.wallet import check_rpc_url
 from torchbft.primitives.errors import INPUT_ERRORS, TorchbftError
+from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.credit.bridge import ChainEvent
 
 RPC_SECONDS = 10.0
@@ -66,6 +68,12 @@ class ContractCall(NamedTuple):
     value: int = 0
 
 
+class _BoundedProvider(HTTPProvider):
+    @staticmethod
+    def decode_rpc_response(raw_response: bytes) -> Any:
+        return decode_json(raw_response)
+
+
 class Contract:
     """Reads a run's contract and sends transactions to it. Every request may raise ``ChainError``.
 
@@ -79,7 +87,9 @@ class Contract:
 
     def __init__(self, deployment: Deployment, url: str) -> None:
         self.deployment, self._host = deployment, check_rpc_url(url)
-        provider = HTTPProvider(url, {"timeout": RPC_SECONDS}, exception_retry_configuration=None)
+        provider = _BoundedProvider(
+            url, {"timeout": RPC_SECONDS}, exception_retry_configuration=None
+        )
         provider.global_ccip_read_enabled = False  # or a reply could name another URL to fetch
         self.web3 = Web3(provider, middleware=[])
         self._functions = {a["name"]: a for a in deployment.abi if a["type"] == "function"}
@@ -242,7 +252,7 @@ class Contract:
             answer = getattr(getattr(error, "response", None), "status_code", None)
             what = f"request failed ({f'HTTP {answer}' if answer else type(error).__name__})"
             raise ChainError(what, where=where, hint=hint, code="rpc-unreachable") from None
-        except (Web3Exception, DecodingError, *INPUT_ERRORS) as error:
+        except (Web3Exception, DecodingError, MsgspecError, *INPUT_ERRORS) as error:
             text = str(error)[:200]
             if sender and any(word in text.lower() for word in ("funds", "exceeds allowance")):
                 what, hint = f"{sender} cannot pay for this transaction", "send funds to it"

@@ -14,8 +14,10 @@ from urllib.parse import urlsplit
 
 from eth_account import Account
 from eth_keys.datatypes import PrivateKey
+from msgspec import MsgspecError
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, DecodeError
+from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.toml import read_text
 from torchbft.storage.fsync import replace_file
 
@@ -54,8 +56,8 @@ def load_key(path: Path) -> PrivateKey:
         raise ConfigError(error.what, where=str(path), hint=hint, code="no-chain-key") from None
     for password in dict.fromkeys((os.environ.get(PASSWORD_VARIABLE, ""), "")):
         try:
-            key = PrivateKey(bytes(Account.decrypt(text, password)))
-        except INPUT_ERRORS as error:
+            key = PrivateKey(bytes(Account.decrypt(decode_json(text), password)))
+        except (MsgspecError, *INPUT_ERRORS) as error:
             if "MAC mismatch" not in str(error):
                 what, hint = "not an Ethereum keystore file", "restore it from your backup"
                 raise ConfigError(what, where=str(path), hint=hint, code="key-invalid") from None

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from torchbft.primitives.errors import HaltError, TorchbftError
+from torchbft.primitives.nesting import decode_json
 from torchbft.storage.fsync import storage_error
 
 MIN_BACKOFF, MAX_BACKOFF = 0.1, 10.0
@@ -249,8 +250,8 @@ async def _read_lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
 def _parse_log_line(line: bytes) -> dict[str, Any] | None:
     """Return the fields of a structured log line, or None for any other line."""
     try:
-        fields = msgspec.json.decode(line, type=dict[str, Any])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+        fields = decode_json(line, dict[str, Any])
+    except msgspec.DecodeError:
         return None
     return fields if {"level", "_msg"} <= fields.keys() else None
 

@@ -28,6 +28,7 @@ from torchbft.inference.tensor_parallel.sharding import (
 )
 from torchbft.primitives.digests import blake3_digest, sha256
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, StorageError
+from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.allreduce.arithmetic import as_bytes
 
 HUB_NAME = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)?")
@@ -153,7 +154,7 @@ def _adapter_base(folder: Path) -> Path:
     require("peft")
     path = folder / "adapter_config.json"
     with library_errors(path):
-        base = msgspec.json.decode(path.read_bytes(), type=_AdapterConfig).base_model_name_or_path
+        base = decode_json(path.read_bytes(), _AdapterConfig).base_model_name_or_path
     if not base:
         raise _unusable("names no base model", path, "set base_model_name_or_path in it")
     check_model_directory(found := locate(base))
@@ -211,7 +212,7 @@ def weights_digest(files: list[Path]) -> bytes:
 def is_causal_lm(folder: Path) -> bool:
     """Return whether a ``transformers`` directory holds a model that generates text."""
     with library_errors(folder / "config.json"):
-        config = msgspec.json.decode((folder / "config.json").read_bytes(), type=dict[str, Any])
+        config = decode_json((folder / "config.json").read_bytes(), dict[str, Any])
         names = config.get("architectures") or ()
         return any(name.endswith(("ForCausalLM", "GPT2LMHeadModel")) for name in names)
 

@@ -29,7 +29,7 @@ PREFILL_TOKENS = 512
 Model = Callable[..., Any]
 
 
-class Sampling(msgspec.Struct, frozen=True):
+class Sampling(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How tokens are chosen. The fields are those of the OpenAI API; temperature 0 is greedy."""
 
     temperature: float = 0.0
@@ -40,7 +40,7 @@ class Sampling(msgspec.Struct, frozen=True):
     logit_bias: dict[int, float] = {}
 
 
-class Continuation(msgspec.Struct):
+class Continuation(msgspec.Struct, forbid_unknown_fields=True):
     """A text that is being generated.
 
     Attributes:

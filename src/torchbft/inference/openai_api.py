@@ -27,6 +27,7 @@ from torchbft.inference.models import LanguageModel, Served
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import HaltError, UserCodeError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.nesting import decode_json
 
 CHECK_RISK = 1e-6
 """Bounds the probability that an error above the tolerance passes Freivalds' check."""
@@ -155,7 +156,7 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 def parse(body: bytes, kind: type[_R]) -> _R:
     """Decode a request. A null is the same as an absent parameter. Raises RequestError."""
     try:
-        fields = msgspec.json.decode(body, type=Json)
+        fields = decode_json(body, Json)
         known = {field.name for field in msgspec.structs.fields(kind)}
         for name, value in fields.items():
             allowed = [(type(each), each) for each in (None, *NEUTRAL.get(name, ()))]
@@ -164,7 +165,7 @@ def parse(body: bytes, kind: type[_R]) -> _R:
                 raise _invalid("unsupported_parameter", message, name[:80])
         given = {name: fields[name] for name in known if fields.get(name) is not None}
         return msgspec.convert(given, kind, str_keys=True)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except msgspec.DecodeError as error:
         raise _invalid("invalid_value", str(error)[:400]) from None
 
 

@@ -21,6 +21,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.nesting import decode_json
 
 POOLED, PROMPT = 1, 2
 """Values in a token mask. The model attends to both, but pooling skips ``PROMPT``. 0 is padding."""
@@ -195,7 +196,7 @@ def _unusable(what: object, where: Path, hint: str = "") -> ConfigError:
 def _read(path: Path, type_: type[_T]) -> _T:
     """Decode a JSON file. A missing one counts as an empty object."""
     try:
-        return msgspec.json.decode(path.read_bytes() if path.exists() else b"{}", type=type_)
+        return decode_json(path.read_bytes() if path.exists() else b"{}", type_)
     except (OSError, msgspec.DecodeError) as error:
         raise _unusable(error, path) from None
 

@@ -42,7 +42,7 @@ OUTVOTED = "answered something else"
 _log = logging.getLogger(__name__)
 
 
-class Batch(msgspec.Struct):
+class Batch(msgspec.Struct, forbid_unknown_fields=True):
     """What the ranks compute next.
 
     Attributes:
@@ -72,7 +72,7 @@ def decode_batch(data: bytes) -> Batch:
     try:
         batch = msgspec.msgpack.decode(data, type=Batch)
         shape = torch.tensor(batch.tokens, dtype=torch.int64).shape
-    except (msgspec.DecodeError, RecursionError, RuntimeError, ValueError) as error:
+    except (msgspec.DecodeError, RuntimeError, ValueError) as error:
         raise HaltError(f"rank 0 sent an invalid batch: {error}", code="bad-batch") from None
     if not batch.rows:
         request_shape(*(shape[1:] if len(shape) == 3 and shape[0] == 2 else (0, 0)))

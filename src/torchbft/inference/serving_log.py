@@ -16,6 +16,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from torchbft.primitives.nesting import decode_json
+
 FILE = "serving.jsonl"
 MAX_BYTES = 8 << 20
 """A larger log is renamed to ``serving.jsonl.1``, which replaces the previous one."""
@@ -90,8 +92,8 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     events = []
     with path.open("rb") as file:
         for line in file.read(2 * MAX_BYTES).splitlines():
-            with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                events.append(msgspec.json.decode(line, type=ServingEvent))
+            with suppress(msgspec.DecodeError):
+                events.append(decode_json(line, ServingEvent))
     outliers = [event for event in events if event.event == "outlier"]
     return {
         "log": str(path),

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.wire import Count
 
 MAX_TIMESTAMP = 1e11
@@ -252,7 +253,6 @@ TraceRecord = (
     | Notice
     | RunEnded
 )
-_DECODER = msgspec.json.Decoder(TraceRecord)
 
 
 class TraceWriter:
@@ -276,7 +276,7 @@ def read_trace(path: Path) -> list[TraceRecord]:
     for line in path.read_bytes().split(b"\n") if path.exists() else []:
         try:
             if line:
-                records.append(_DECODER.decode(line))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+                records.append(decode_json(line, TraceRecord))
+        except msgspec.DecodeError:
             continue
     return records

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.nesting import check_depth
 from torchbft.primitives.spelling import choices_hint
 
 MAX_KEY_PARTS = 16
@@ -94,8 +95,6 @@ def decode_toml(text: str, type_: type[_T]) -> _T:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise DecodeError(f"not valid TOML: {error}"[:300], hint=_syntax_hint(syntax)) from None
-    except RecursionError:
-        raise DecodeError("arrays or tables are nested too deeply") from None
     except ValueError:  # Python limits the digits of an integer literal
         raise DecodeError("an integer has too many digits") from None
     return convert(document, type_)
@@ -107,6 +106,10 @@ def _check_structure(syntax: str) -> None:
         raise DecodeError(f"has more than {MAX_TABLES:,} tables, arrays and dots")
     if any(key.count(".") >= MAX_KEY_PARTS for key in re.split(r"[=,\n]", syntax)):
         raise DecodeError(f"a dotted key has more than {MAX_KEY_PARTS} parts")
+    try:
+        check_depth(syntax)
+    except msgspec.DecodeError as error:
+        raise DecodeError(str(error)) from None
 
 
 def _syntax_hint(syntax: str) -> str:

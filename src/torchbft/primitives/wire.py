@@ -1,7 +1,8 @@
 """The canonical, size-bounded encoding of everything that is signed or sent over the network.
 
 Values are MessagePack, through msgspec. Each has exactly one valid encoding: the decoder checks the
-type and its declared bounds, then re-encodes the result and compares the bytes.
+type and its declared bounds, then re-encodes the result and compares the bytes. The type also
+bounds the nesting, so it must not be recursive, contain ``Any`` or skip unknown fields.
 """
 
 from __future__ import annotations

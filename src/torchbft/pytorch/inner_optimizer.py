@@ -28,6 +28,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.nesting import decode_json
 from torchbft.pytorch import plateau
 from torchbft.pytorch.model_checks import unwrap_scheduler
 from torchbft.pytorch.optimizer_state import (
@@ -306,7 +307,7 @@ def _step_count(scheduler: LRScheduler) -> int:
 def _load_cadences(path: Path | None, count: int) -> list[int]:
     """Return the ``count`` cadences that an earlier process saved, or [] if there are none."""
     try:
-        known = msgspec.json.decode(path.read_bytes(), type=list[int]) if path else []
+        known = decode_json(path.read_bytes(), list[int]) if path else []
     except (OSError, msgspec.MsgspecError):
         return []
     return known if len(known) == count and all(0 <= steps < 1e6 for steps in known) else []

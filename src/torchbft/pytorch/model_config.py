@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
+from torchbft.primitives.nesting import decode_json
 
 MODEL_CONFIG = "model_config.json"
 MAX_CONFIG_BYTES = 1 << 26
@@ -78,7 +79,7 @@ def load_model_config(folder: Path) -> ModelConfig | None:
     with path.open("rb") as file:
         data = file.read(MAX_CONFIG_BYTES)
     try:
-        return msgspec.json.decode(data, type=ModelConfig)
+        return decode_json(data, ModelConfig)
     except (msgspec.DecodeError, *INPUT_ERRORS) as error:
         raise DecodeError(f"is not a model config: {error}", where=str(path)) from None
 

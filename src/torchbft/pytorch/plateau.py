@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import StorageError
+from torchbft.primitives.nesting import check_depth
 from torchbft.storage.fsync import replace_file
 
 PLATEAU_FILE = "plateau.json"
@@ -75,8 +76,9 @@ def save_plateaus(path: Path, inner_step: int, schedulers: Sequence[LRScheduler]
 def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateaus | None:
     """Read the file. Returns None if it is missing, damaged or written for other schedulers."""
     try:
-        saved = msgspec.convert(json.loads(path.read_bytes()), SavedPlateaus)
-    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        check_depth(text := path.read_text())  # decode_json rejects Infinity
+        saved = msgspec.convert(json.loads(text), SavedPlateaus)
+    except (OSError, ValueError, msgspec.MsgspecError):
         return None
     kinds = [type(scheduler).__name__ for scheduler in schedulers]
     return saved if kinds == [each.kind for each in saved.schedulers] else None

@@ -19,6 +19,7 @@ from torch import Tensor
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, StorageError
 from torchbft.primitives.filemap import map_file
+from torchbft.primitives.nesting import decode_json
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors import tensor_file
 from torchbft.tensors.state import values_digest
@@ -71,7 +72,7 @@ def decode_tensors(
     """
     try:
         tensors, metadata = tensor_file.decode(data)
-        header = msgspec.json.decode(metadata.get("header", ""), type=header_type)
+        header = decode_json(metadata.get("header", ""), header_type)
     except (msgspec.MsgspecError, *INPUT_ERRORS) as error:
         raise DecodeError(str(error)) from None
     if header.run_id != run_id:

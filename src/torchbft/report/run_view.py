@@ -20,6 +20,7 @@ import msgspec
 from torchbft.primitives.errors import PreconditionError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.telemetry import (
     VOTED_OUT,
@@ -58,7 +59,6 @@ MAX_READ_BYTES = 256 * 1024 * 1024
 """Limit per trace and refresh. 200 rounds take about 1 MiB."""
 
 _T = TypeVar("_T")
-_DECODER = msgspec.json.Decoder(TraceRecord)
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
@@ -607,7 +607,7 @@ class RunFollower:
 
     def _read_demo(self) -> None:
         try:
-            content = msgspec.json.decode((self.view.run_dir / "demo.json").read_bytes())
+            content = decode_json((self.view.run_dir / "demo.json").read_bytes())
         except (OSError, msgspec.DecodeError):
             return
         self.view.demo = content if isinstance(content, dict) else {}
@@ -625,15 +625,15 @@ class RunFollower:
         self.offsets[name] = self.offsets.get(name, 0) + len(data if is_overlong else complete)
         for line in complete.splitlines():
             try:
-                yield _DECODER.decode(line)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+                yield decode_json(line, TraceRecord)
+            except msgspec.DecodeError:
                 continue
 
 
 def read_status(path: Path) -> PeerStatus | None:
     """Read a node's ``status.json``. Return None if it is missing or malformed."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=PeerStatus)
+        return decode_json(path.read_bytes(), PeerStatus)
     except (OSError, msgspec.DecodeError):
         return None
 

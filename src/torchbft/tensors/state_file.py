@@ -24,6 +24,7 @@ from torch import Tensor
 
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, LocalPatterns
 from torchbft.tensors import tensor_file
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
@@ -154,9 +155,9 @@ def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
 
 
 def _header(text: str) -> StateHeader:
-    version = msgspec.json.decode(text, type=list[msgspec.Raw])[:1]
+    version = decode_json(text, list[msgspec.Raw])[:1]
     kind = _METADATA.get(b"".join(version), _Metadata)
-    metadata = msgspec.json.decode(text, type=kind)
+    metadata = decode_json(text, kind)
     if msgspec.json.encode(metadata).decode() != text:
         raise DecodeError("the metadata is not canonical")
     if metadata.version not in (1, 2, 3):

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.filemap import evict
+from torchbft.primitives.nesting import decode_json
 from torchbft.tensors.state_root import tensor_view
 
 MAX_HEADER_BYTES = 1 << 26
@@ -106,10 +107,10 @@ def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
     if not 2 <= size <= min(data.nbytes - 8, MAX_HEADER_BYTES):
         raise DecodeError(f"{data.nbytes} bytes are not a safetensors file")
     try:
-        header = msgspec.json.decode(data[8 : 8 + size], type=dict[str, msgspec.Raw])
-        metadata = msgspec.json.decode(header.pop(_METADATA, b"{}"), type=dict[str, str])
-        stored = {name: msgspec.json.decode(raw, type=_Stored) for name, raw in header.items()}
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        header = decode_json(data[8 : 8 + size], dict[str, msgspec.Raw])
+        metadata = decode_json(header.pop(_METADATA, b"{}"), dict[str, str])
+        stored = {name: decode_json(raw, _Stored) for name, raw in header.items()}
+    except msgspec.MsgspecError as error:
         raise DecodeError(f"invalid safetensors header: {error}") from None
     body, tensors, offset = data[8 + size :], {}, 0
     for name, entry in sorted(stored.items(), key=lambda item: item[1].data_offsets):

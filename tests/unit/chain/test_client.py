@@ -8,7 +8,8 @@ import pytest
 from web3.exceptions import Web3Exception
 
 from chain_runs import FOUNDERS, local_chain
-from torchbft.chain.contract import Contract
+from checks import raises
+from torchbft.chain.contract import ChainError, Contract
 from torchbft.chain.encoding import Deployment
 
 HEAD, UNKNOWN_TAG = 100, {"error": {"code": -32000, "message": "finalized block not found"}}
@@ -26,7 +27,7 @@ def endpoint():
             reply = {"jsonrpc": "2.0", "id": call["id"], **replies.get(key, {"result": "0x5208"})}
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(json.dumps(reply).encode())
+            self.wfile.write(replies.get("raw") or json.dumps(reply).encode())
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
@@ -84,3 +85,10 @@ def test_an_error_does_not_switch_finality_off(endpoint):
     contract = client(url)
     for replies["finalized"] in (block(40), UNKNOWN_TAG):
         assert len(contract.confirmed_events(0, HEAD)) == 40
+
+
+def test_a_deeply_nested_reply_is_an_error(endpoint):
+    url, replies = endpoint
+    replies["raw"] = b"[" * 1_000_000
+    with raises(ChainError, "rpc-error"):
+        client(url).check_chain()

@@ -17,11 +17,14 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from msgspec import MsgspecError
+
 from torchbft.cometbft.genesis import VOTING_POWER_SCALE
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.abci import CODE_OK, Misbehaviour, Snapshot, ValidatorUpdate
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import Height
+from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
@@ -385,6 +388,6 @@ def _normalize_genesis(genesis: pb.RequestInitChain) -> tuple[object, ...]:
 def _genesis_config_bytes(app_state: bytes) -> bytes:
     """Return the encoded ``GenesisConfig`` in ``app_state``, or empty bytes if there is none."""
     try:
-        return bytes.fromhex(json.loads(app_state)["genesis"])
-    except (ValueError, KeyError, TypeError, RecursionError):
+        return bytes.fromhex(decode_json(app_state)["genesis"])
+    except (ValueError, KeyError, TypeError, MsgspecError):
         return b""

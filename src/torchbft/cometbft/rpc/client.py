@@ -12,9 +12,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from msgspec import MsgspecError
+
 from torchbft.net.http import post_json
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.primitives.ids import Height
+from torchbft.primitives.nesting import decode_json
 
 MAX_RESPONSE_BYTES = 16 << 20
 """Enough for eight 1 MiB blocks in base64, with their evidence and commits of 64 signatures."""
@@ -110,7 +113,7 @@ class RpcClient:
         requests.append(_request("commit", {"height": str(last)}))
         body = await self._post(requests, where)
         with _parsing(where):
-            responses = json.loads(body)
+            responses = decode_json(body)
             if not isinstance(responses, list) or len(responses) != len(requests):
                 raise ValueError
             *blocks, commit = (_unwrap(response, where) for response in responses)
@@ -146,7 +149,7 @@ def parse_result(response: bytes, where: str) -> Any:
         {'height': '7'}
     """
     with _parsing(where):
-        return _unwrap(json.loads(response), where)
+        return _unwrap(decode_json(response), where)
 
 
 def _request(method: str, parameters: Mapping[str, Any]) -> dict[str, Any]:
@@ -167,7 +170,7 @@ def _parsing(where: str) -> Iterator[None]:
     """Turn the errors from picking apart unexpected JSON into an RpcError."""
     try:
         yield
-    except (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError):
+    except (KeyError, TypeError, ValueError, AttributeError, OverflowError, MsgspecError):
         raise RpcError(
             "malformed response", where=where, hint=_HINT, code="rpc-malformed"
         ) from None

@@ -17,6 +17,7 @@ from torchbft.cometbft.rpc.client import RpcError
 from torchbft.cometbft.sync.rpc_relay import MAX_PER_PEER, RelayedMethod, RpcRelay, internal_error
 from torchbft.net.http import LOOPBACK, HttpRequest, HttpResponse, HttpServer
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.nesting import decode_json
 
 MAX_REQUEST_BYTES = 4096
 """Limit on the head, and on the body. A request has a few hundred bytes."""
@@ -55,15 +56,15 @@ class RpcProxy:
         if not secrets.compare_digest(request.target, self._path):
             return HttpResponse(HTTPStatus.NOT_FOUND)
         try:
-            call = msgspec.json.decode(request.body, type=_JsonRpcCall)
+            call = decode_json(request.body, _JsonRpcCall)
         except msgspec.DecodeError:
             return HttpResponse(HTTPStatus.BAD_REQUEST)
         reply: dict[str, Any] = {"error": {"code": -32601, "message": "Method not found"}}
         if call.method in METHODS:
             reply, method = internal_error("no response"), cast(RelayedMethod, call.method)
-            with suppress(RpcError, msgspec.DecodeError, RecursionError):
+            with suppress(RpcError, msgspec.DecodeError):
                 body = await self._relay.request(self._peer, method, _height(call.params))
-                reply = msgspec.json.decode(body, type=dict[str, Any])
+                reply = decode_json(body, dict[str, Any])
         outcome: dict[str, Any] = {key: reply[key] for key in ("result", "error") if key in reply}
         response = {"jsonrpc": "2.0", "id": call.id, **outcome}
         return HttpResponse(HTTPStatus.OK, msgspec.json.encode(response))

@@ -229,6 +229,16 @@ class ChainRecord(Wire, frozen=True):
         return [one for one in self.evidence if isinstance(one, DuplicateVote)]
 
 
+class _ShallowRecord(ChainRecord, frozen=True):
+    """Bounds the nesting. msgspec skips the unknown fields of a dataclass, however deep."""
+
+    evidence: Annotated[  # type: ignore[assignment]
+        tuple[DuplicateVote | dict[str, int | bytes | tuple[int | AccusedValidator, ...]], ...],
+        msgspec.Meta(max_length=MAX_EVIDENCE),
+    ]
+
+
 def decode_record(data: bytes) -> ChainRecord:
     """Decode a log record or raise DecodeError. Memory use is bounded by the record's size."""
+    decode(data, _ShallowRecord, limit=MAX_RECORD_BYTES)
     return decode(data, ChainRecord, limit=MAX_RECORD_BYTES)

@@ -12,6 +12,7 @@ import numpy as np
 from torch import Tensor
 
 from torchbft.primitives.errors import ConfigError, PreconditionError, StorageError
+from torchbft.primitives.nesting import decode_json
 from torchbft.tensors.verification.distance import (
     ALPHA,
     cosine,
@@ -108,7 +109,7 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             ConfigError: The file is missing or invalid.
         """
         try:
-            return msgspec.json.decode(Path(path).read_bytes(), type=cls)
+            return decode_json(Path(path).read_bytes(), cls)
         except (OSError, msgspec.DecodeError, PreconditionError) as error:
             raise ConfigError(
                 f"cannot read a tolerance: {error}",
