@@ -26,6 +26,7 @@ from starlette.types import Receive, Scope, Send
 
 from torchbft.inference import openai_api as api
 from torchbft.inference.jobs import Job, JobQueue, RequestError, TextPiece
+from torchbft.net.origins import cross_site_error
 
 MAX_BODY_BYTES = 1 << 20
 
@@ -66,7 +67,7 @@ class InferenceApp:
     Args:
         offering: The model and the modes.
         jobs: Receives the requests.
-        api_key: The bearer token that every route requires, or None.
+        api_key: The bearer token that every route requires. If None, other web sites are rejected.
         is_exposed: It listens beyond loopback. Without a key, only embeddings and completions are
             then served, with a warning.
     """
@@ -115,7 +116,8 @@ class InferenceApp:
             message = "beyond loopback, this route is off unless the server has an --api-key"
             return RequestError(403, "api_key_required", message)
         if self._key is None:
-            return None
+            error = cross_site_error(scope["headers"], only_posts=self._is_open)
+            return RequestError(403, "cross_site_request", error) if error else None
         scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
         matches = secrets.compare_digest(token.encode("latin-1"), self._key.encode())
         if matches and scheme.lower() == "bearer":

@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 import h11
 
+from torchbft.net.origins import cross_site_error
 from torchbft.net.ports import listening_sockets
 from torchbft.primitives.errors import DecodeError
 
@@ -57,8 +58,8 @@ class HttpResponse(NamedTuple):
 class HttpServer:
     """Serves one request per connection on a loopback port.
 
-    A request that is malformed, too large or too slow gets status 400 and never reaches the
-    handler.
+    A request that is malformed, too large or too slow gets status 400, and one from another web
+    site 403. Neither reaches the handler.
 
     Args:
         handler: Returns the response to a request.
@@ -118,6 +119,8 @@ class HttpServer:
         except (DecodeError, TimeoutError):
             return HttpResponse(HTTPStatus.BAD_REQUEST)
         assert isinstance(head, h11.Request)
+        if error := cross_site_error(head.headers):
+            return HttpResponse(HTTPStatus.FORBIDDEN, error.encode(), "text/plain")
         return await self._handler(HttpRequest(head.method.decode(), head.target.decode(), body))
 
 

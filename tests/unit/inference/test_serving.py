@@ -275,6 +275,24 @@ def test_beyond_loopback_without_a_key_only_released_routes_work(
     assert post(COMPLETIONS, {"prompt": "a", "max_tokens": 1})[0] == 200
 
 
+@pytest.mark.parametrize(
+    ("access", "statuses"),
+    [
+        ({}, [200, 403, 403, 403]),
+        ({"is_exposed": True}, [200, 200, 403, 403]),
+        ({"api_key": "key"}, [200] * 4),
+    ],
+)
+def test_without_a_key_other_web_sites_are_rejected(
+    start: Callable[..., Client], access: dict[str, Any], statuses: list[int]
+) -> None:
+    post, host, origin = start(**access), {"Host": "a.example"}, {"Origin": "http://a.example"}
+    assert statuses == [
+        post(EMBEDDINGS, {"input": "a"}, Authorization="Bearer key", **headers)[0]
+        for headers in ({}, host, origin, host | origin)
+    ]
+
+
 @pytest.mark.parametrize("streams", [False, True])
 def test_a_full_queue_gives_429_until_a_client_disconnects(
     start: Callable[..., Client], monkeypatch: pytest.MonkeyPatch, streams: bool

@@ -142,3 +142,31 @@ def test_the_client_returns_the_body_for_any_framing_and_status(
 def test_the_client_rejects_a_bad_response(tmp_path: Path, reply: bytes, code: str) -> None:
     with raises(DecodeError, code):
         post(tmp_path, reply)
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ("Host: 127.0.0.1:9400", 200),
+        ("Host: [::1]:9400", 200),
+        ("Host: 192.0.2.7:9400", 200),
+        ("Host: host.docker.internal:9400", 200),
+        ("Host: node.example:9400|Accept-Encoding: gzip", 200),
+        ("Host: Mine.example", 200),
+        ("Host: localhost:1|Origin: http://localhost:1", 200),
+        ("Host: localhost|Origin: https://mine.example", 200),
+        ("Host: localhost|Origin: app://editor", 200),
+        ("Host: site.example:9400|Accept-Encoding: gzip, deflate", 403),
+        ("Host: site.example|Origin: http://site.example", 403),
+        ("Host: 127.0.0.1.site.example", 403),
+        ("Host: localhost|Origin: http://192.0.2.7", 403),
+        ("Host: localhost:1|Origin: http://localhost:2", 403),
+        ("Host: localhost|Origin: null", 403),
+    ],
+)
+def test_requests_from_other_web_sites_are_rejected(
+    headers: str, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHBFT_ALLOWED_HOSTS", "other.example, mine.example")
+    request = f"GET / HTTP/1.1|{headers}||".replace("|", "\r\n").encode()
+    assert serve(lambda port: exchange(port, request)).startswith(b"HTTP/1.1 %d" % status)

@@ -4,9 +4,6 @@
 - ``/events``: a server-sent event with the panels whenever they change.
 - ``/rounds?first=&last=&latest=&columns=``: the series and the matrix of a range of rounds.
 - ``/cell?member=&first=&last=``: the reasons behind one cell of the matrix.
-
-A web site that the user visits can reach a loopback port through DNS rebinding. It then sends its
-own name as ``Host``, so every other name than this machine's is rejected.
 """
 
 from __future__ import annotations
@@ -22,14 +19,14 @@ import msgspec
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
+from torchbft.net.origins import cross_site_error
 from torchbft.report.dashboard.monitor import MAX_ROUND, RunMonitor
 
-HOSTS = ("127.0.0.1", "localhost")
 MAX_COLUMNS = 500
 POLL_SECONDS = 0.1
 HEADERS = {
@@ -83,8 +80,18 @@ def create_app(monitor: RunMonitor, stop: threading.Event) -> Starlette:
             Route("/rounds", rounds),
             Route("/cell", cell),
         ],
-        middleware=[Middleware(TrustedHostMiddleware, allowed_hosts=HOSTS, www_redirect=False)],
+        middleware=[Middleware(_reject_other_sites)],
     )
+
+
+def _reject_other_sites(app: ASGIApp) -> ASGIApp:
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        error = cross_site_error(scope["headers"])
+        await (Response(error, 400, media_type="text/plain") if error else app)(
+            scope, receive, send
+        )
+
+    return guarded
 
 
 async def _event_stream(monitor: RunMonitor, stop: threading.Event) -> AsyncIterator[bytes]:
