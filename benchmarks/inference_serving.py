@@ -83,7 +83,9 @@ def _speed(tokens: int, seconds: float, cpu_seconds: float) -> dict[str, float]:
 
 def plain(folder: Path, prompt: list[int]) -> tuple[dict[str, float], list[int]]:
     """Return the speed and the tokens of ``generate`` in one process."""
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        folder, trust_remote_code=False, dtype=torch.float32
+    )
     generate = partial(model.generate, torch.tensor([prompt]), do_sample=False)
     generate(max_new_tokens=1)
     wall, cpu = time.perf_counter(), time.process_time()
@@ -131,7 +133,9 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
 def measure(name: str, peers: int) -> dict[str, Any]:
     """Run all measurements on a model with a chat template."""
     transformers.utils.logging.disable_progress_bar()
-    tokenizer = transformers.AutoTokenizer.from_pretrained(folder := locate(name))
+    tokenizer = transformers.AutoTokenizer.from_pretrained(
+        folder := locate(name), trust_remote_code=False
+    )
     prompt = tokenizer.apply_chat_template(MESSAGES, add_generation_prompt=True)["input_ids"]
     load_model(folder)  # imports the model's code once, before the ranks fork
     results = {"model": name, "peers": peers, "prompt_tokens": len(prompt)}

@@ -56,7 +56,7 @@ def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
         return mlp, torch.randn(SAMPLES, width), lambda x: (mlp(x) - x).square().mean()
     from transformers import AutoModelForCausalLM
 
-    model = AutoModelForCausalLM.from_pretrained(PRETRAINED).train()
+    model = AutoModelForCausalLM.from_pretrained(PRETRAINED, trust_remote_code=False).train()
     for parameter in model.parameters():  # otherwise the baseline's weights stay memory-mapped
         parameter.data = parameter.data.clone()
     if name == "lora":

@@ -31,7 +31,7 @@ parser.add_argument("--model", default="distilbert/distilgpt2", help="hub name o
 parser.add_argument("--text", type=Path, default=DEFAULT_TEXT, help="this member's text file")
 args = parser.parse_args()
 
-tokenizer = AutoTokenizer.from_pretrained(args.model)
+tokenizer = AutoTokenizer.from_pretrained(args.model, trust_remote_code=False)
 tokens = tokenizer(read_text(args.text), verbose=False)["input_ids"]
 if len(tokens) < (needed := 2 * HELD_OUT * CONTEXT):
     parser.error(f"{args.text} has {len(tokens)} tokens, but at least {needed} are needed")
@@ -40,7 +40,9 @@ train_set, held_out = TensorDataset(windows[:-HELD_OUT]), windows[-HELD_OUT:]
 
 torch.manual_seed(0)  # all members must start from the same adapter
 device = "cuda" if torch.cuda.is_available() else "cpu"
-base = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32, use_safetensors=True)
+base = AutoModelForCausalLM.from_pretrained(
+    args.model, trust_remote_code=False, dtype=torch.float32, use_safetensors=True
+)
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
 model = get_peft_model(base, lora).to(device)
 optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=2e-3)

@@ -20,6 +20,7 @@ import torch
 
 from torchbft.attacks.cheats.training import Cheat, HalfBatch, LowPrecision
 from torchbft.bench.audit_trials import SoloMember, load_presented, save_presented
+from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
@@ -137,8 +138,8 @@ def measure_elsewhere(
         out = Path(scratch) / "errors.json"
         pairs = [str(item) for job in jobs.items() for item in job]
         process = subprocess.run(
-            [sys.executable, "-m", __name__, str(out), width, str(probe_above), *pairs],
-            env={**os.environ, "ATEN_CPU_CAPABILITY": width, "OMP_WAIT_POLICY": "PASSIVE"}
+            [sys.executable, "-P", "-m", __name__, str(out), width, str(probe_above), *pairs],
+            env={**inherited_imports(), "ATEN_CPU_CAPABILITY": width, "OMP_WAIT_POLICY": "PASSIVE"}
             | dict(WIDTHS[width]),
             capture_output=True,
             text=True,

@@ -27,6 +27,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.task import Task, load_task
@@ -260,8 +261,8 @@ def _run_variants(
     """Run all variants for one SIMD width in a subprocess and return their outputs."""
     out = weights.with_name(f"{width}.safetensors")
     process = subprocess.run(
-        [sys.executable, "-m", __name__, task, str(weights), str(samples), str(out), *dtypes],
-        env={**os.environ, "ATEN_CPU_CAPABILITY": width},
+        [sys.executable, "-P", "-m", __name__, task, str(weights), str(samples), str(out), *dtypes],
+        env={**inherited_imports(), "ATEN_CPU_CAPABILITY": width},
         capture_output=True,
         text=True,
         timeout=TIMEOUT_SECONDS,

@@ -44,6 +44,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from torchbft.bench.setting import NO_ATTACK, Setting, parse_setting, varying_fields
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.primitives.spelling import choices_hint, did_you_mean
 from torchbft.primitives.toml import convert, decode_toml, read_text
@@ -284,7 +285,7 @@ def _run_all(
         return
     context = get_context("forkserver")  # imports torch once, before any thread starts
     context.set_forkserver_preload(["torchbft.bench.training"])
-    with ProcessPoolExecutor(min(jobs, len(settings)), context) as pool:
+    with safe_child_imports(), ProcessPoolExecutor(min(jobs, len(settings)), context) as pool:
         futures = [pool.submit(run_setting, setting, guard) for setting in settings]
         try:
             for future in as_completed(futures):

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.bench.audit_calibration import WIDTHS, available_widths
+from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
 from torchbft.pytorch.rl.sampling import Tokens, complete, log_probs, padded
@@ -118,8 +119,18 @@ def calibrate_rollouts(
             progress(f"sampling with ATEN_CPU_CAPABILITY={width}")
             settings = {"ATEN_CPU_CAPABILITY": width, "OMP_WAIT_POLICY": "PASSIVE", **WIDTHS[width]}
             process = subprocess.run(
-                [sys.executable, "-m", __name__, str(out), width, spec, str(state), str(prompts)],
-                env=os.environ | settings,
+                [
+                    sys.executable,
+                    "-P",
+                    "-m",
+                    __name__,
+                    str(out),
+                    width,
+                    spec,
+                    str(state),
+                    str(prompts),
+                ],
+                env=inherited_imports() | settings,
                 capture_output=True,
                 text=True,
                 check=False,

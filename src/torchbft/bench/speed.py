@@ -133,7 +133,7 @@ def run(points: Sequence[Point], results: Results, report: Callable[[str], None]
     if not pending:
         return
     with subprocess.Popen(
-        [sys.executable, "-m", __name__, msgspec.json.encode(pending).decode()],
+        [sys.executable, "-P", "-m", __name__, msgspec.json.encode(pending).decode()],
         env={**os.environ, "OMP_NUM_THREADS": "1"},
         stdout=subprocess.PIPE,
         text=True,

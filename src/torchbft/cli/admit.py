@@ -25,6 +25,7 @@ from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, pa
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import (
     MAX_RUN_FILE_BYTES,
     Member,
@@ -83,7 +84,8 @@ def admit(
             "the run has already started, and changing the run file would create a new run",
             code="run-already-started",
             where=str(run_file),
-            hint=f"each member votes instead: torchbft members {run_file} admit {requests[0][0]}",
+            hint=f"each member votes instead: torchbft members {shell_path(run_file)} admit"
+            f" {shell_path(requests[0][0])}",
         )
     for where, request in requests:
         request.check(run, where)

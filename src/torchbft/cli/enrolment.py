@@ -61,7 +61,7 @@ from torchbft.primitives.runspec import (
     parse_run,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.pytorch.runnable import check_runnable, run_warnings
+from torchbft.pytorch.runnable import DOWNLOADS, builtin_task, check_runnable, run_warnings
 from torchbft.storage.keystore import own_entry, rotated_keys, save_contact
 
 POLL_SECONDS = 1.0
@@ -92,7 +92,10 @@ class GuestOptions:
 
 
 def enrol(
-    token: Token, options: GuestOptions, check: Callable[[RunSpec, Member], bool]
+    token: Token,
+    options: GuestOptions,
+    check: Callable[[RunSpec, Member], bool],
+    check_agreed: Callable[[RunSpec], None],
 ) -> tuple[Path, str]:
     """Use a token, and return the path of the run file and this member's name.
 
@@ -103,7 +106,9 @@ def enrol(
         token: The token.
         options: The new member's settings.
         check: Raises if this machine cannot take part in a run as this member. Returns whether
-            a node starts next, in which case a newcomer first waits for the members' votes.
+            a node starts next, in which case a newcomer first waits for the members' votes. It must
+            download nothing.
+        check_agreed: The other checks. They run once the user has agreed, before it is announced.
 
     Raises:
         ConfigError: The token is rejected, or the inviter misbehaves.
@@ -123,7 +128,7 @@ def enrol(
     member = _own_entry(token, options, name, keys, directory)
     inviter = _InviterLink(token, keys.identity)
     inviter.ask()
-    enrolment = _Enrolment(inviter, run_file, member, keys, options.yes, check)
+    enrolment = _Enrolment(inviter, run_file, member, keys, options.yes, check, check_agreed)
     starts_node = enrolment.check_run(inviter.run)
     run = enrolment.complete()
     write_atomic(receipt, f'guest = "{guest}"\nrun_id = "{run.run_id.hex()}"\n')
@@ -227,7 +232,8 @@ class _InviterLink:
         except DecodeError as error:
             raise self.misbehaviour(f"sent a malformed reply: {error}") from None
         if isinstance(reply, Rejection):
-            raise ConfigError(reply.what, code=reply.code, where=self.where, hint=reply.hint)
+            hint = reply.hint and f"the inviter writes: {reply.hint!r}"  # it is not our advice
+            raise ConfigError(reply.what, code=reply.code, where=self.where, hint=hint)
         if reply.run or self.query.known is None:
             try:
                 self.run = parse_run(reply.run)
@@ -281,6 +287,7 @@ class _Enrolment:
     keys: PeerKeys
     yes: bool
     check: Callable[[RunSpec, Member], bool]
+    check_agreed: Callable[[RunSpec], None]
 
     @property
     def directory(self) -> Path:
@@ -411,7 +418,7 @@ class _Enrolment:
             " that shows that these keys are theirs"
         )
         if self.yes or _is_confirmed(question):
-            return
+            return self.check_agreed(run)
         self.inviter.query = replace(self.inviter.query, signature=None, declined=True)
         self.inviter.try_to_ask()
         print_status("declined; to reconsider, run the same command again")
@@ -437,6 +444,8 @@ def _summary(run: RunSpec, me: Member) -> str:
         "tolerates": f"{faults.f} Byzantine of {faults.n} contributors, and"
         f" {run.validator_faults.f} of {run.validator_faults.n} votes",
     }
+    if download := DOWNLOADS.get(builtin_task(run)):
+        rows["downloads"] = f"{download}, once you agree"
     return "\n".join(["", "in short:", *(f"  {key:10} {text}" for key, text in rows.items())])
 
 

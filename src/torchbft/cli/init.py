@@ -42,6 +42,7 @@ from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.incentives import default_tables
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import (
     LATEST_VERSION,
     MAX_CONTRIBUTORS,
@@ -217,7 +218,9 @@ def init(
                 " tested than the embedded engine; override with --ledger embedded"
             )
     else:
-        print_status(f"{run_file} already exists; to join it, run: torchbft request {run_file}")
+        print_status(
+            f"{run_file} already exists; to join it, run: torchbft request {shell_path(run_file)}"
+        )
     data = {
         "name": name,
         "identity": member.identity,

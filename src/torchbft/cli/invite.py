@@ -48,7 +48,7 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
-from torchbft.pytorch.runnable import builtin_task, check_runnable, run_warnings
+from torchbft.pytorch.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.report.run_view import read_status
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
@@ -287,8 +287,8 @@ def _print_tokens(inviter: _Inviter, invitations: Sequence[Invitation], *, as_js
     is_local = is_loopback(inviter.entry.host)
     options = "" if all(each.name for each in invitations) else " --name NAME"
     options += "" if is_local else " --host HOST"
-    if (task := inviter.run.task.name) and not builtin_task(inviter.run):
-        options += f" --task FILE.py:{task}"
+    if inviter.run.task.name and not builtin_task(inviter.run):
+        options += f" --task FILE.py:{task_class(inviter.run)}"
     print_status(f"send each token privately; its holder runs: torchbft join TOKEN{options}")
     if is_local:
         print_status(

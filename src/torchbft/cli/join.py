@@ -26,8 +26,9 @@ from torchbft.node.invitations.token import is_token, parse_token
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
-from torchbft.pytorch.runnable import builtin_task, check_runnable
+from torchbft.pytorch.runnable import DOWNLOADS, builtin_task, check_runnable, task_class
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.storage.keystore import member_entry
@@ -157,7 +158,8 @@ def join(
         parse_head(head)
     if is_token(str(run_file)):
         check = partial(_check_invited_run, options)
-        run_file, name = enrol(parse_token(str(run_file)), guest, check)
+        check_agreed = partial(_check_invited_task, options, is_agreed=True)
+        run_file, name = enrol(parse_token(str(run_file)), guest, check, check_agreed)
         return train_or_explain(run_file, name, options, as_json=as_json)
     if guest != GuestOptions(name, yes=yes) or not train:
         raise ConfigError(
@@ -174,10 +176,17 @@ def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -
     check_role(run, member)
     if member.port:
         check_port(*options.address(member))
-    if run.task.digest and (spec := options.task or builtin_task(run)):
+    _check_invited_task(options, run, is_agreed=False)
+    return options.is_training(run)
+
+
+def _check_invited_task(options: TrainingOptions, run: RunSpec, *, is_agreed: bool) -> None:
+    """Check the task before the question, or after it if loading it may download something."""
+    spec = options.task or builtin_task(run)
+    may_download = spec in DOWNLOADS or ".py:" in spec
+    if run.task.digest and spec and may_download == is_agreed:
         with report_if_slow("loading PyTorch and the task"):
             check_pinned_task(run, spec)
-    return options.is_training(run)
 
 
 def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool) -> None:
@@ -186,7 +195,7 @@ def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_
     if options.is_training(run):
         return _train(run_file, name, options, as_json=as_json)
     script = f'run your script, which calls torchbft.join("{run_file}", model, optimizer)'
-    print_status(f"next: {f'torchbft join {run_file}' if run.task.name else script}")
+    print_status(f"next: {f'torchbft join {shell_path(run_file)}' if run.task.name else script}")
     result = {"name": name, "run_file": str(run_file), "run_id": run.run_id.hex()}
     print_result(result, as_json=as_json)
 
@@ -235,7 +244,8 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
     print_result(result, as_json=as_json, text=text)
     if over.status == "finished":
         print_status(f"checkpoints are in {directory / 'checkpoints'}")
-        print_status(f"next: torchbft report {run_dir}, or torchbft export {run_dir}")
+        quoted = shell_path(run_dir)
+        print_status(f"next: torchbft report {quoted}, or torchbft export {quoted}")
     if over.status == "stopped":
         print_status(f"see {log} for details; run torchbft join again to resume")
     if over.reason == NODE_ENDED:
@@ -273,7 +283,7 @@ def _builtin_task(run: RunSpec) -> str:
     else:
         digest = f" (SHA-256 {run.task.digest[:16]}…)" if run.task.digest else ""
         what = f"the run's task {name!r}{digest} is not built in"
-        hint = f"review your copy of its source, then pass --task file.py:{name.rpartition(':')[2]}"
+        hint = f"review your copy of its source, then pass --task file.py:{task_class(run)}"
     raise ConfigError(what, code="task-required", where="--task", hint=hint)
 
 

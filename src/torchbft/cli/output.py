@@ -5,8 +5,10 @@ Text may come from other peers, so control characters are replaced before it rea
 
 from __future__ import annotations
 
+import json
 import logging
 import os
+import re
 import sys
 from contextlib import AbstractContextManager
 from enum import IntEnum
@@ -14,7 +16,7 @@ from enum import IntEnum
 import msgspec
 
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
-from torchbft.primitives.printable import printable
+from torchbft.primitives.printable import printable_lines
 from torchbft.primitives.timers import warn_if_slow
 
 DEBUG_VARIABLE = "TORCHBFT_DEBUG"
@@ -52,14 +54,20 @@ def print_result(data: object, *, as_json: bool, text: str = "") -> None:
     """Print a command's result to stdout: ``data`` as JSON, or else ``text`` if there is any."""
     if as_json:
         encoded = msgspec.json.encode(data, enc_hook=str)
-        print(msgspec.json.format(encoded, indent=2).decode(), flush=True)
+        text = msgspec.json.format(encoded, indent=2).decode()
+        print(re.sub(r"[^\n -~]", _escape_unprintable, text), flush=True)
     elif text:
-        print(_printable_lines(text.rstrip("\n")), flush=True)
+        print(printable_lines(text.rstrip("\n")), flush=True)
+
+
+def _escape_unprintable(match: re.Match[str]) -> str:
+    """JSON need not escape the 8-bit controls, which some terminals obey."""
+    return match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1]
 
 
 def print_status(message: str) -> None:
     """Print a progress message, note or warning to stderr."""
-    sys.stderr.write(_printable_lines(message) + "\n")
+    sys.stderr.write(printable_lines(message) + "\n")
     sys.stderr.flush()
 
 
@@ -89,7 +97,3 @@ class _StderrHandler(logging.Handler):
             print_status(self.format(record))
         except Exception:  # as in the standard handlers, a failed write must not stop the caller
             self.handleError(record)
-
-
-def _printable_lines(text: str) -> str:
-    return "\n".join(map(printable, text.split("\n")))

@@ -20,6 +20,7 @@ from torchbft.node.invitations.request import (
 )
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.storage.keystore import create_rotated_key, save_contact
@@ -63,10 +64,11 @@ def request(
         return
     path = out or run_file.parent / f"{signed.member.name}.request.toml"
     write_atomic(path, to_toml(signed))
+    run_name, name = shell_path(run_file.name), shell_path(path.name)
     print_status(
         f"wrote {path}, the request of {me} to join {run.name!r}\n"
-        f"before the run starts, one member runs: torchbft admit {run_file.name} {path.name}\n"
-        f"during the run, each member runs: torchbft members {run_file.name} admit {path.name}"
+        f"before the run starts, one member runs: torchbft admit {run_name} {name}\n"
+        f"during the run, each member runs: torchbft members {run_name} admit {name}"
     )
     print_result({"request": str(path), "member": signed.member}, as_json=as_json, text=str(path))
 

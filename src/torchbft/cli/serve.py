@@ -29,6 +29,7 @@ from torchbft.cli.output import (
 )
 from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
 from torchbft.node.launch import KEY_FILES
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key
@@ -129,6 +130,7 @@ def serve(
             return
         if secret != NO_SECRET:
             child = partial(_run_child, files, secret, peers, seat.meet, shards_only)
+            stack.enter_context(safe_child_imports())
             stack.enter_context(_children(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}

@@ -12,6 +12,7 @@ import typer
 
 from torchbft.cli.options import Jobs, Json, Peers
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 
@@ -86,7 +87,7 @@ def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[Round
 
     if jobs == 1 or len(seeds) == 1:
         return [run(seed, peers, byzantine) for seed in seeds]
-    with ProcessPoolExecutor(max_workers=min(jobs, len(seeds))) as pool:
+    with safe_child_imports(), ProcessPoolExecutor(max_workers=min(jobs, len(seeds))) as pool:
         return list(pool.map(run, seeds, repeat(peers), repeat(byzantine)))
 
 

@@ -20,6 +20,7 @@ from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.incentives import Stake
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import VOTED_DOMAIN, RunSpec, load_run, voted_body
 from torchbft.primitives.toml import decode_toml
 from torchbft.protocols.credit.accounts import MAX_UNITS
@@ -89,8 +90,10 @@ def stake(
         claim = _claim(run, directory, b"", applies=True)
         write_atomic(path, to_toml(ApplicationFile(wire.encode(claim))))
         print_status(
-            f"wrote {path}; any one member runs: torchbft stake {run_file.name} relay {path.name}\n"
-            f"start your node now, and it will wait for its seat: torchbft join {run_file.name}"
+            f"wrote {path}; any one member runs: torchbft stake {shell_path(run_file.name)} relay"
+            f" {path.name}\n"
+            f"start your node now, and it will wait for its seat: torchbft join"
+            f" {shell_path(run_file.name)}"
         )
         print_result({"name": me, "application": str(path)}, as_json=as_json, text=str(path))
         return

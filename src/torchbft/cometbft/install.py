@@ -79,7 +79,8 @@ def _recent_go() -> Path | None:
     """Return the ``go`` on the ``PATH``, if it can build CometBFT."""
     if (go := shutil.which("go")) is None:
         return None
-    output = subprocess.run([go, "version"], capture_output=True, text=True, check=False).stdout
+    # A go.mod in the working directory would make it download and run another toolchain.
+    output = subprocess.run([go, "version"], cwd="/", capture_output=True, text=True).stdout
     found = re.search(r" go(\d+)\.(\d+)", output)
     return Path(go) if found and (int(found[1]), int(found[2])) >= MIN_GO else None
 

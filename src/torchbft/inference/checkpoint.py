@@ -91,6 +91,7 @@ def locate(name: str, *, weights: bool = True) -> Path:
         raise _unusable("not a directory or a hub name", name, "for a checkpoint, add --task")
     from huggingface_hub import snapshot_download
 
+    _log.info("downloading %s from the hub, unless it is cached", name)  # an adapter can name it
     patterns = [*TOKENIZER_PATTERNS, *(["*model*.safetensors"] if weights else [])]
     try:
         ignored = [*UNUSED_DIRECTORIES]
@@ -168,7 +169,9 @@ def _merge_adapter(adapter: Path, base: Path, scratch: Path) -> Path:
     if not (adapter / "adapter_model.safetensors").is_file():
         raise _unusable("no adapter_model.safetensors", adapter, "pickled adapters are not loaded")
     with library_errors(adapter, "only adapters that can be merged, such as LoRA, are served"):
-        model = _auto_class(base).from_pretrained(base, dtype=torch.float32)
+        model = _auto_class(base).from_pretrained(
+            base, trust_remote_code=False, dtype=torch.float32
+        )
         peft.PeftModel.from_pretrained(model, adapter).merge_and_unload().save_pretrained(scratch)
     return scratch
 
@@ -240,15 +243,17 @@ def load_model(folder: Path | str, *, generates: bool = True) -> Any:
     """
     import transformers
 
-    folder, safely = Path(folder), {"trust_remote_code": False, "dtype": torch.float32}
+    folder = Path(folder)
     auto = _auto_class(folder, generates=generates)
     with library_errors(folder):
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         with register_module_parameter_registration_hook(_without_storage):
-            model = auto.from_config(config, **safely)
+            model = auto.from_config(config, trust_remote_code=False, dtype=torch.float32)
         if missing := _attach_weights(model, folder):
             _log.warning("%s is not in a safetensors file, so the model is loaded whole", missing)
-            model = auto.from_pretrained(folder, local_files_only=True, **safely)
+            model = auto.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False, dtype=torch.float32
+            )
         elif model.can_generate() and (folder / "generation_config.json").is_file():
             model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
     return model.eval()

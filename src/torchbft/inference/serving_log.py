@@ -17,6 +17,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.printable import printable
 
 FILE = "serving.jsonl"
 MAX_BYTES = 8 << 20
@@ -53,7 +54,7 @@ class ServingEvent(msgspec.Struct, omit_defaults=True):
         who = "the server" if self.rank is None else f"rank {self.rank}"
         who += f" ({self.member})" if self.member else ""
         what = "is an outlier" if self.event == "outlier" else self.event
-        return f"{who} {what}" + (f": {self.detail}" if self.detail else "")
+        return printable(f"{who} {what}" + (f": {self.detail}" if self.detail else ""))
 
 
 class ServingLog:

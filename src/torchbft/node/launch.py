@@ -284,11 +284,12 @@ def spawn(
     """
     ours, theirs = endpoint_pair()
     descriptor = theirs.socket.fileno()
-    command = [sys.executable, "-m", "torchbft.node", str(run_path), str(folder), str(descriptor)]
+    # Without -P, the process that holds the keys would import from the working directory.
+    command = [sys.executable, "-P", "-m", "torchbft.node", str(run_path), str(folder)]
     try:
         with (folder / "node.log").open("ab") as log, StartMarker(folder) as marker:
             process = subprocess.Popen(
-                [*command, listen or "-", head or "-", str(metrics_port)],
+                [*command, str(descriptor), listen or "-", head or "-", str(metrics_port)],
                 pass_fds=[descriptor, *marker.descriptors],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -323,8 +324,8 @@ def terminate(process: subprocess.Popen[bytes]) -> None:
 def main(arguments: list[str]) -> int:
     """Run a node from command-line arguments, and return its exit code.
 
-    Usage: ``python -m torchbft.node RUN DIRECTORY [FD|-] [HOST:PORT|-] [HEAD|-] [METRICS_PORT]``,
-    where ``FD`` is the file descriptor of the trainer socket.
+    Usage: ``python -P -m torchbft.node RUN DIRECTORY [FD|-] [HOST:PORT|-] [HEAD|-] [METRICS]``,
+    where ``FD`` is the file descriptor of the trainer socket, and ``METRICS`` a port.
     """
     from torchbft.net.ports import parse_address
 

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.printable import printable_record
 
 MAX_RESTARTS = 100
 """Restarts per peer. After that the peer stays down, and the run continues without it."""
@@ -81,6 +82,7 @@ class PeerProcesses:
 def configure_logging() -> None:
     """Log to stderr with timestamps and levels, replacing any inherited handlers."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", force=True)
+    logging.getLogger().handlers[0].addFilter(printable_record)
     logging.getLogger("torchbft").setLevel(logging.INFO)
 
 
@@ -132,7 +134,7 @@ def last_error_line(log: Path) -> str:
             lines = file.read().decode(errors="replace").strip().splitlines()
     except OSError:
         return ""
-    return next((line for line in reversed(lines) if not line.startswith("hint: ")), "")
+    return next((line for line in reversed(lines) if not line.lstrip().startswith("hint: ")), "")
 
 
 class Supervisor:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 
+from torchbft.primitives.printable import printable_lines
+
 
 class TorchbftError(Exception):
     """Base class of all torchbft errors. ``str(error)`` is the single line ``where: what``.
@@ -27,9 +29,9 @@ class TorchbftError(Exception):
     def __init__(self, what: str, *, where: str = "", hint: str = "", code: str = "") -> None:
         self.what, self.where, self.hint = what, where, hint
         self.code = code or self.code
-        super().__init__(f"{where}: {what}" if where else what)
+        super().__init__(printable_lines(f"{where}: {what}" if where else str(what)))
         if hint:
-            self.add_note(f"hint: {hint}")
+            self.add_note(printable_lines(f"hint: {hint}"))
 
 
 class MisuseError(TorchbftError):

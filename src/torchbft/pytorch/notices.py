@@ -7,6 +7,7 @@ from collections import Counter
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
+from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
@@ -37,6 +38,7 @@ _REASONS = {
 """Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""
 
 _log = logging.getLogger(__name__)
+_log.addFilter(printable_record)  # the user's handlers get reasons that other members wrote
 
 
 class Notices:

@@ -16,7 +16,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
-from torchbft.pytorch.tasks import names
+from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL, names
 
 NEEDS_MORE_MEMBERS = (
     "m-min-too-large",
@@ -32,6 +32,8 @@ DEFAULT_RULE_MEMBERS = 15
 """The most contributors for which the default rule's bound is proven."""
 LARGE_RUN_RULE = "arc+nnm+trimmed_mean"
 """The rule for larger runs. Its bound holds for any number of contributors."""
+DOWNLOADS = {"lora": f"the model {DEFAULT_LANGUAGE_MODEL} from the Hugging Face hub"}
+"""What loading a built-in task downloads, unless it is cached."""
 
 
 def check_runnable(run: RunSpec) -> None:
@@ -253,9 +255,15 @@ def builtin_task(run: RunSpec) -> str:
     return run.task.name if run.task.name.replace("-", "_") in names() else ""
 
 
+def task_class(run: RunSpec) -> str:
+    """Return the task's class for a suggested command, or a placeholder if it is no identifier."""
+    name = run.task.name.rpartition(":")[2]
+    return name if name.isidentifier() else "Class"
+
+
 def repin_command(run: RunSpec) -> str:
     """Return the command that computes the run's task digests again."""
-    option = "" if builtin_task(run) else f" --task file.py:{run.task.name[:40] or 'Class'}"
+    option = "" if builtin_task(run) else f" --task file.py:{task_class(run)}"
     return f"torchbft admit run.toml --repin{option}"
 
 

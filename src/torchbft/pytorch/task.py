@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import inspect
+import logging
 import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
@@ -22,14 +23,18 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from torchbft import exact
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.local_tensors import check_local_patterns
+from torchbft.pytorch.runnable import DOWNLOADS
 from torchbft.pytorch.tasks import get_task
 from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState
+
+_log = logging.getLogger(__name__)
 
 
 class Task(ABC):
@@ -138,7 +143,7 @@ def build_model(task: Task, run: RunSpec) -> nn.Module:
     """Build the task's model from the run's seed, leaving torch's generator unchanged."""
     with torch.random.fork_rng():
         torch.manual_seed(derive_seed(run, "model"))
-        with _arithmetic(run):
+        with _arithmetic(run), safe_child_imports():  # the rl task may start python -m
             model = task.build_model()
     if run.is_exact:
         exact.convert(model)
@@ -294,6 +299,8 @@ def load_task(spec: str, digest: str = "") -> Task:
         ConfigError: The file is unreadable, has another digest, or defines no such task.
     """
     if ".py:" not in spec:
+        if spec in DOWNLOADS:  # a run file can name it
+            _log.info("the task %s downloads %s, unless it is cached", spec, DOWNLOADS[spec])
         task = get_task(spec)
         check_source_digest(source_digest(task), digest, spec)
         return task

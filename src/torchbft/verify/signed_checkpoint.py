@@ -12,6 +12,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.ids import Height, Round
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.events import RootSigned
@@ -137,6 +138,6 @@ def _signed_roots(
     raise ConfigError(
         "no round has been completed and signed yet, so there is no agreed model",
         where=str(run_dir),
-        hint=f"check the run's progress with torchbft status {run_dir}",
+        hint=f"check the run's progress with torchbft status {shell_path(run_dir)}",
         code="no-signed-round",
     )

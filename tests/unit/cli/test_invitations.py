@@ -28,7 +28,9 @@ from torchbft.node.invitations.request import candidate_id, sign_request
 from torchbft.node.invitations.token import is_token, parse_token
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import RunSpec, load_run, new_member
+from torchbft.primitives.runspec import RunSpec, Task, dump_run, load_run, new_member
+from torchbft.pytorch.runnable import repin_command
+from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 from torchbft.storage.keystore import load_proposals
 
 Torchbft = Callable[..., Any]
@@ -134,6 +136,49 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
     assert load_run(founder.root / "b" / "run.toml") == desk.final
 
 
+def pin(founder: Founder, task: str) -> None:
+    run = replace(load_run(founder.file), task=Task(name=task, digest="1" * 64), signatures=())
+    for path in (founder.file, founder.file.parent / "peers" / "a" / "signed.toml"):
+        path.write_text(dump_run(run))
+
+
+@pytest.mark.parametrize(
+    ("task", "options", "loads_first"),
+    [("lora", (), False), ("Net", ("--task", "own.py:Net"), False), ("digits", (), True)],
+)
+def test_a_task_that_may_download_is_loaded_only_after_the_guest_agrees(
+    founder: Founder,
+    monkeypatch: pytest.MonkeyPatch,
+    task: str,
+    options: tuple[str, ...],
+    loads_first: bool,
+) -> None:
+    def load(spec: str, digest: str) -> None:
+        raise ConfigError(spec, code="loaded")
+
+    (token,) = founder.tokens("b")
+    pin(founder, task)
+    monkeypatch.setattr("torchbft.pytorch.task.load_task", load)
+    with founder.serving() as desk:
+        answer(monkeypatch, "n\n")
+        declined = founder.join(token, "b", *options)
+        assert ("[loaded]" in declined.err) == loads_first
+        assert (DEFAULT_LANGUAGE_MODEL in declined.err) == (task == "lora")
+        founder.join(token, "b", "--yes", *options).assert_error("loaded")
+        assert desk.final is None
+
+
+@pytest.mark.parametrize(("task", "shown"), [("Net", "Net"), ("Net;echo hello", "Class")])
+def test_the_inviter_cannot_put_shell_text_into_a_hint(
+    founder: Founder, task: str, shown: str
+) -> None:
+    (token,) = founder.tokens("b")
+    pin(founder, task)
+    with founder.serving():
+        founder.join(token, "b").assert_error("task-required", f"--task file.py:{shown}\n")
+    assert repin_command(load_run(founder.file)).endswith(f"--task file.py:{shown}")
+
+
 def test_a_used_token_works_only_for_its_first_holder_even_after_a_restart(
     founder: Founder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,7 +188,7 @@ def test_a_used_token_works_only_for_its_first_holder_even_after_a_restart(
         assert founder.join(token, "b").code == 1
     assert founder.tokens("b") == [token]
     with founder.serving():
-        founder.join(token, "thief", "--yes").assert_error("token-used", "'b'")
+        founder.join(token, "thief", "--yes").assert_error("token-used", "'b'", "inviter writes")
         assert founder.join(token, "b", "--yes").code == 0
     assert not (founder.root / "thief").exists()
 
@@ -275,7 +320,9 @@ def test_a_quorum_on_one_file_does_not_hide_a_member_that_signed_another(founder
     def join(token: str) -> str:
         options = enrolment.GuestOptions(directory=founder.root / token[-8:], yes=True)
         with pytest.raises(ConfigError) as caught:
-            enrolment.enrol(parse_token(token), options, lambda run, member: False)
+            enrolment.enrol(
+                parse_token(token), options, lambda run, member: False, lambda run: None
+            )
         return caught.value.code
 
     tokens = founder.tokens("b", "c", "d")

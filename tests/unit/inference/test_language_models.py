@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -187,6 +189,25 @@ def test_an_adapter_is_merged_into_its_base(tmp_path: Path, transformers: Any) -
     text = torchbft.parallelize(load_model(files.path), 4).generate(**GREEDY)
     assert torch.equal(text, tuned.generate(**GREEDY))
     assert not torch.equal(text, tiny_models.build("Llama").generate(**GREEDY))
+
+
+def test_remote_code_of_an_adapters_base_is_not_offered(
+    tmp_path: Path, transformers: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("peft")
+    base, adapter, questions = tiny_models.save("Llama", tmp_path / "base"), tmp_path / "lora", []
+    custom = {"model_type": "own", "auto_map": {"AutoConfig": "own.Config", "AutoModel": "own.Net"}}
+    (base / "config.json").write_text(json.dumps(custom))
+    shutil.copytree(base, adapter)
+    (adapter / "model.safetensors").rename(adapter / "adapter_model.safetensors")
+    (adapter / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": str(base)}))
+    monkeypatch.setattr("builtins.input", lambda question: questions.append(question) or "n")
+    with raises(ConfigError, "unusable-model"):
+        find_model(str(adapter), tmp_path / "scratch")
+    assert not questions
+    with pytest.raises(ValueError, match="custom code"):
+        transformers.AutoModel.from_pretrained(base)
+    assert questions
 
 
 def test_smollm2_answers_as_plain_generate_despite_a_byzantine_rank(transformers: Any) -> None:

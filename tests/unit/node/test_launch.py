@@ -162,4 +162,4 @@ def test_the_node_program_logs_a_startup_error_with_its_hint(
     assert done.returncode == EXIT_REJECTED
     error, hint = done.stderr.splitlines()
     assert "ERROR run file 'swarm': " in error
-    assert hint.startswith("hint: ")
+    assert hint.startswith("  hint: ")

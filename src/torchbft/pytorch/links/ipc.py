@@ -19,6 +19,7 @@ from torchbft.primitives.errors import (
     TorchbftError,
 )
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.printable import printable_record
 from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
 from torchbft.tensors.state import AgreedState
@@ -27,6 +28,7 @@ NODE_ENDED = "this member's node has exited"
 _JOIN_ERRORS: dict[str, type[TorchbftError]] = {"refused": ConfigError, "storage": StorageError}
 
 _log = logging.getLogger(__name__)
+_log.addFilter(printable_record)
 
 
 class ProcessLink:

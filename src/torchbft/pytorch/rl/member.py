@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torchbft.node.rollout_service import CHECK_JOB, GENERATE_JOB, RolloutJob
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.rollouts.ledger import REVIEW_ROUNDS
 from torchbft.protocols.round.rollouts.records import Order, Policy, Ticket
@@ -42,6 +43,7 @@ from torchbft.storage.keystore import member_entry
 from torchbft.tensors.state import AgreedState
 
 _log = logging.getLogger(__name__)
+_log.addFilter(printable_record)
 
 
 def check_rl_task(task: supervised.Task, run: RunSpec) -> None:
