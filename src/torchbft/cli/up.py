@@ -122,6 +122,6 @@ def _print_trainer_log_tail(run_dir: Path) -> None:
     """Print the last line of the first non-empty trainer log, which is usually the task's error."""
     for log in sorted(run_dir.glob("peers/*/trainer.log")):
         if lines := log.read_text(errors="replace").strip().splitlines():
-            tail = lines[-2:] if lines[-1].startswith("hint:") else lines[-1:]
+            tail = lines[-2:] if lines[-1].lstrip().startswith("hint:") else lines[-1:]
             print_status(f"{log} ends with: " + "\n".join(tail))
             return

@@ -44,6 +44,6 @@ def test_a_crashed_measurement_process_is_reported_with_its_exit_code(
     dying = tmp_path / "dying.py"
     dying.write_text("import os\nos.kill(os.getpid(), 4)\n")  # SIGILL
     monkeypatch.setattr(calibration, "__name__", "dying")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.syspath_prepend(tmp_path)
     ran = torchbft("calibrate", "distance", "--samples", "2", "--steps", "1")
     ran.assert_error("measurement-failed", "default", "-4")

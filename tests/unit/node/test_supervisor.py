@@ -230,7 +230,7 @@ def test_an_expected_error_is_logged_with_its_hint_and_a_bug_with_a_traceback(
     assert (
         (tmp_path / A / "node.log")
         .read_text()
-        .endswith(" ERROR run file: no such thing [no-such-thing]\nhint: look again\n")
+        .endswith(" ERROR run file: no such thing [no-such-thing]\n  hint: look again\n")
     )
     log = (tmp_path / A / "trainer.log").read_text()
     assert "Traceback" in log
