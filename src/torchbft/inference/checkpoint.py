@@ -28,6 +28,7 @@ from torchbft.inference.tensor_parallel.sharding import (
 )
 from torchbft.primitives.digests import blake3_digest, sha256
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError, StorageError
+from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.allreduce.arithmetic import as_bytes
 
 HUB_NAME = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)?")
@@ -90,6 +91,7 @@ def locate(name: str, *, weights: bool = True) -> Path:
         raise _unusable("not a directory or a hub name", name, "for a checkpoint, add --task")
     from huggingface_hub import snapshot_download
 
+    _log.info("downloading %s from the hub, unless it is cached", name)  # an adapter can name it
     patterns = [*TOKENIZER_PATTERNS, *(["*model*.safetensors"] if weights else [])]
     try:
         ignored = [*UNUSED_DIRECTORIES]
@@ -153,7 +155,7 @@ def _adapter_base(folder: Path) -> Path:
     require("peft")
     path = folder / "adapter_config.json"
     with library_errors(path):
-        base = msgspec.json.decode(path.read_bytes(), type=_AdapterConfig).base_model_name_or_path
+        base = decode_json(path.read_bytes(), _AdapterConfig).base_model_name_or_path
     if not base:
         raise _unusable("names no base model", path, "set base_model_name_or_path in it")
     check_model_directory(found := locate(base))
@@ -167,7 +169,9 @@ def _merge_adapter(adapter: Path, base: Path, scratch: Path) -> Path:
     if not (adapter / "adapter_model.safetensors").is_file():
         raise _unusable("no adapter_model.safetensors", adapter, "pickled adapters are not loaded")
     with library_errors(adapter, "only adapters that can be merged, such as LoRA, are served"):
-        model = _auto_class(base).from_pretrained(base, dtype=torch.float32)
+        model = _auto_class(base).from_pretrained(
+            base, trust_remote_code=False, dtype=torch.float32
+        )
         peft.PeftModel.from_pretrained(model, adapter).merge_and_unload().save_pretrained(scratch)
     return scratch
 
@@ -211,7 +215,7 @@ def weights_digest(files: list[Path]) -> bytes:
 def is_causal_lm(folder: Path) -> bool:
     """Return whether a ``transformers`` directory holds a model that generates text."""
     with library_errors(folder / "config.json"):
-        config = msgspec.json.decode((folder / "config.json").read_bytes(), type=dict[str, Any])
+        config = decode_json((folder / "config.json").read_bytes(), dict[str, Any])
         names = config.get("architectures") or ()
         return any(name.endswith(("ForCausalLM", "GPT2LMHeadModel")) for name in names)
 
@@ -239,15 +243,17 @@ def load_model(folder: Path | str, *, generates: bool = True) -> Any:
     """
     import transformers
 
-    folder, safely = Path(folder), {"trust_remote_code": False, "dtype": torch.float32}
+    folder = Path(folder)
     auto = _auto_class(folder, generates=generates)
     with library_errors(folder):
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         with register_module_parameter_registration_hook(_without_storage):
-            model = auto.from_config(config, **safely)
+            model = auto.from_config(config, trust_remote_code=False, dtype=torch.float32)
         if missing := _attach_weights(model, folder):
             _log.warning("%s is not in a safetensors file, so the model is loaded whole", missing)
-            model = auto.from_pretrained(folder, local_files_only=True, **safely)
+            model = auto.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False, dtype=torch.float32
+            )
         elif model.can_generate() and (folder / "generation_config.json").is_file():
             model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
     return model.eval()

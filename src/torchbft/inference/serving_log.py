@@ -16,6 +16,9 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.printable import printable
+
 FILE = "serving.jsonl"
 MAX_BYTES = 8 << 20
 """A larger log is renamed to ``serving.jsonl.1``, which replaces the previous one."""
@@ -51,7 +54,7 @@ class ServingEvent(msgspec.Struct, omit_defaults=True):
         who = "the server" if self.rank is None else f"rank {self.rank}"
         who += f" ({self.member})" if self.member else ""
         what = "is an outlier" if self.event == "outlier" else self.event
-        return f"{who} {what}" + (f": {self.detail}" if self.detail else "")
+        return printable(f"{who} {what}" + (f": {self.detail}" if self.detail else ""))
 
 
 class ServingLog:
@@ -90,8 +93,8 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     events = []
     with path.open("rb") as file:
         for line in file.read(2 * MAX_BYTES).splitlines():
-            with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-                events.append(msgspec.json.decode(line, type=ServingEvent))
+            with suppress(msgspec.DecodeError):
+                events.append(decode_json(line, ServingEvent))
     outliers = [event for event in events if event.event == "outlier"]
     return {
         "log": str(path),
