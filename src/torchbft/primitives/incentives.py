@@ -19,6 +19,8 @@ MAX_BALANCES = 256
 MAX_POOL = 2**59
 SCORING_DELAY = 2
 """An update is rated at most this many rounds after its own."""
+MAX_CHAIN_PERCENT = 25
+"""The ledger and the contract each pay a reporter, so a validator can recover twice the share."""
 DEFAULT_SILENCE_LIMIT = 86_400.0
 """It is part of the genesis of runs that do not set ``silence_limit``, so it never changes."""
 
@@ -62,7 +64,9 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     audit window.
     """
     reporter_percent: Annotated[int, msgspec.Meta(ge=0, le=50)] = 10
-    """The share of a slashed amount that goes to the reporter. The rest is burned."""
+    """The share of a slashed amount that goes to the reporter. The rest is burned. At most 25 on a
+    chain, from version 3 on.
+    """
     probation_limit: _Rounds = 64
     """Rounds after which a member admitted by stake loses its seat if it is still on probation."""
     balances: Annotated[dict[_Identity, _Amount], msgspec.Meta(max_length=MAX_BALANCES)] = {}
@@ -115,6 +119,13 @@ def _stake_error(run: RunSpec, stake: Stake, credit: Credit) -> ConfigError | No
     if stake.silence_limit and run.version < 3:
         what = f"stake.silence_limit needs version = 3, got {run.version}"
         return _invalid(what, "remove it, or set version = 3", code="needs-version-3")
+    if stake.on_chain and stake.reporter_percent > MAX_CHAIN_PERCENT and run.version > 2:
+        what = (
+            f"stake.reporter_percent must be at most {MAX_CHAIN_PERCENT} on a chain,"
+            f" got {stake.reporter_percent}"
+        )
+        hint = "lower it, or a validator that reports itself recovers most of its stake"
+        return _invalid(what, hint, code="reporter-share")
     if stake.on_chain and stake.balances:
         what = "stake.balances would create units that no deposit backs"
         return _invalid(what, "remove it, or set on_chain = false", code="balances-on-chain")

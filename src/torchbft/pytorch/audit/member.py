@@ -18,6 +18,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import map_file
+from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Count, Wire
 from torchbft.protocols.round.audit import commitments
@@ -50,6 +51,7 @@ from torchbft.tensors.state import AgreedState
 MAX_JOB_BYTES = 1 << 20
 
 _log = logging.getLogger(__name__)
+_log.addFilter(printable_record)
 
 
 class OwnRecord(Wire, frozen=True):

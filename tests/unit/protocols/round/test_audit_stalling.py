@@ -3,10 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
+from checks import raises
 from credit_runs import accounts_of, staked_run
 from torchbft import attacks
 from torchbft.attacks.cheats.auditing import AuditAgent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Audit, Training
 from torchbft.protocols.round.audit import interface as io
 from torchbft.protocols.round.audit import queries
@@ -216,3 +218,15 @@ def test_a_false_accuser_opens_one_dispute_per_window(version, withdraws):
     harness = finish(Counting(run, byzantine=agent("d", results)))
     assert len(disputes) == 1 if version == 3 else len(disputes) >= 6
     assert harness.violations() == []
+
+
+@pytest.mark.parametrize(
+    ("stake", "version", "code"),
+    [
+        ({"silence_limit": 60.0}, 2, "needs-version-3"),
+        ({"reporter_percent": 26, "on_chain": True}, 3, "reporter-share"),
+    ],
+)
+def test_settings_that_would_weaken_slashing_are_rejected(stake, version, code):
+    with raises(ConfigError, code):
+        staked_run(4, version=version, **stake)
